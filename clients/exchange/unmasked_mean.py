@@ -10,7 +10,7 @@ from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from ...server_free.arrays.models import Model, Signature
+from ...server_free.arrays.models import Model, Signature, num_bytes
 from ...server_free.compression import Base as CodecBase
 from ...server_free.errors import PeerError
 from ...server_free.messages import (
@@ -20,7 +20,6 @@ from ...server_free.messages import (
     Replacement,
     replaced_by,
 )
-from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.client.interface import Publication
 from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
 from ...server_free.plans import Plan, Source, in_turn
@@ -36,6 +35,7 @@ from .averaging import Company, Mixed, SentModel
 from .fallback import NotArrived, missing_models
 from .fetcher import Fetcher, initial_arrays
 from .notes import Heard, Notes
+from .omissions import OmittingLink
 from .publisher import Outgoing, Publisher
 from .validator import Received, heard_in, not_trained
 
@@ -48,13 +48,16 @@ class _Sum(NamedTuple):
     lacking: NotArrived
     heard: Heard
     members: frozenset[int]
+    holders: frozenset[int] = frozenset()
+    """The members that would have the mean."""
+    mean_bytes: int = 0
 
 
 _latest: dict[Hashable, _Sum] = {}
 """The sum used last in this process. Threads that miss it compute it too, so that none waits."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class UnmaskedMean:
     """An :class:`.Averaging` with the results of :class:`.GroupMean`.
 
@@ -63,7 +66,7 @@ class UnmaskedMean:
     """
 
     plan: Plan
-    link: PeerClient
+    link: OmittingLink
     timeouts: FetchTimeouts
     signature: Signature
     options: ExchangeOptions
@@ -71,6 +74,8 @@ class UnmaskedMean:
     fetcher: Fetcher
     publisher: Publisher
     arrived: Arrived | None
+    _spared_bytes: int = 0
+    _spared_fetches: int = 0
 
     def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
         """Publish a trained model; ``private`` is the model with which its training began."""
@@ -92,19 +97,29 @@ class UnmaskedMean:
         key = context.key, context.training, round, self.plan.active(round), left_out
         summed = _latest.get(key)
         if summed is None:
+            before = self.link.traffic
             summed = self._sum(round)
+            self._spared_bytes -= self.link.traffic.bytes_fetched - before.bytes_fetched
+            self._spared_fetches -= self.link.traffic.fetches - before.fetches
             _latest.clear()
             _latest[key] = summed
         if summed.mean is None:
             return self._unchanged(slot, round, summed)
+        if context.node not in summed.holders:
+            self._spared_bytes += summed.mean_bytes
+            self._spared_fetches += 1
         used = replaced_by(has_own=False, is_exact=True)
         missing = missing_models(summed.lacking, context.node, slot, used)
         model = dict(summed.mean)
         return Mixed(model, round + 1, missing=missing, heard=summed.heard, is_common=True)
 
     def counted(self, traffic: Traffic) -> Traffic:
-        """Return the traffic as it is."""
-        return traffic
+        """Return the traffic of a node that fetches only a mean; the ServerApp adds the sums."""
+        return replace(
+            traffic,
+            bytes_fetched=traffic.bytes_fetched + self._spared_bytes,
+            fetches=traffic.fetches + self._spared_fetches,
+        )
 
     def _encode(
         self, slot: int, round: int, h: Model, notes: Notes, bases: Mapping[int, CodecBase]
@@ -147,7 +162,9 @@ class UnmaskedMean:
         for id, one in notes.items():
             if id.node in heads.with_model and one.examples is not None:
                 notes[id] = replace(one, examples=examples)
-        return _Sum(mean, lacking, Heard(notes), members)
+        omitted = set(self.link.omitted(mean))
+        mean_bytes = num_bytes({name: one for name, one in mean.items() if name not in omitted})
+        return _Sum(mean, lacking, Heard(notes), members, heads.with_model, mean_bytes)
 
     def _base(self, round: int, trainer: Source) -> Base:
         start = self.fetcher.untrained(trainer.slot, round)

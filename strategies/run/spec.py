@@ -16,6 +16,7 @@ from ...server_free.compression.codec import NONE
 from ...server_free.flower_internals import from_record
 from ...server_free.peers.own_keys import make_key
 from ...server_free.secure.orders import UPDATE_BITS, Secure, SharedNoise
+from ...server_free.secure.sizes import SumSizes
 from ..settings import Settings
 from .initial import InitialModel
 
@@ -120,6 +121,14 @@ class RunSpec:
             in_turn=in_turn,
             noise=self.noise,
         )
+
+    @cached_property
+    def sum_sizes(self) -> SumSizes | None:
+        """The sizes of the messages of these sums."""
+        secure = self.secure(in_turn=False)
+        if secure is None:
+            return None
+        return SumSizes(from_record(self.initial.shared), self.initial.roles, secure)
 
     def reshaped(self, reshaped: Reshaped) -> RunSpec:
         """Return the specification of the training that has the shapes of the first replies."""

@@ -9,6 +9,7 @@ a deployment would have each model, and moves it only when a training or the Ser
   initial model. Evaluations and queries cost nothing.
 - A mean costs one exchange among the nodes that trained, in trees unless they are few and the model
   is small. Other nodes that train it fetch it from those, and each passes it on to two more.
+- With ``secure``, the sums of :mod:`.secure_sum` take its place, and an evaluation costs its sum.
 - Reading a mean at the server costs one upload; the final model is always read. A changed model
   costs two downloads, and passing it on.
 - A lost transfer of a model is repeated after ``peer_timeout``. A node that stays offline for so
@@ -30,7 +31,7 @@ charged only for ``evaluate_fn`` and the old API's ``evaluate`` in such a run.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -63,6 +64,7 @@ from ...server_free.simulation.network.order_clock import (
     TransferClock,
     Turn,
 )
+from ...server_free.simulation.network.secure_sum import SumEnd, SumWork, evaluation_cost
 from ...server_free.simulation.network.server_clock import warn_of_waiting
 from ...server_free.simulation.network.tree_average import KnownSpeeds
 from ..nodes.messenger import Answers
@@ -205,6 +207,10 @@ class TrafficCounter:
             self._sent[ended.sender.node] += ended.sent
             self._received[ended.receiver.node] += 0 if ended.reason else ended.sent
 
+    def add_small(self, num_bytes: int) -> None:
+        """Count messages between nodes that are not played one by one."""
+        self._between += num_bytes
+
     def totals(self) -> TrafficTotal:
         """Return the traffic so far."""
         return TrafficTotal(self._between, self._through)
@@ -226,6 +232,8 @@ class _Round:
     is_shared: bool = False
     """True once its nodes have averaged together, which they can do only once."""
     timeout_s: float = inf
+    secure: SumWork | None = None
+    summed: SumEnd | None = None
 
 
 class OrderClock(Timekeeper):
@@ -294,6 +302,27 @@ class OrderClock(Timekeeper):
             round = order.last if isinstance(order, SegmentOrder) else order.round
             self._where.collect(model.number, self.spec.model_bytes, round)
         return replace(send(order, real), working=self._late.at_work)
+
+    def sum_securely(self, plan: Plan, answers: Answers) -> Collection[int]:
+        """Play the secure sums of a round, and return the nodes that have missed them."""
+        sizes, round = self.spec.sum_sizes, self._round
+        if sizes is None or round.number != answers.last:
+            return ()
+        slots = {node: slot for slot, node in enumerate(plan.active(round.number))}
+        updates = {node: round.sizes.get(slots[node], 0) for node in answers.reports}
+        work = SumWork.of(sizes, updates, num_planned=len(plan.row(0, round.number)))
+        summed = order_clock.secure_sum(self.clock, answers.reports, work, round.number)
+        # After a skipped sum, there is no mean to try out.
+        kept = {} if summed.is_skipped else round.sizes
+        self._round = replace(round, sizes=kept, secure=work, summed=summed)
+        return answers.reports.keys() - summed.members
+
+    def sum_evaluation(self, nodes: Sequence[int], round: int) -> None:
+        """Charge the secure sum of an evaluation at these nodes."""
+        if self.spec.sum_sizes:
+            seconds, between = evaluation_cost(self._network, self.spec.sum_sizes, nodes, round)
+            self.clock.run_until(self.clock.now + seconds)
+            self._traffic.add_small(between)
 
     def take(self) -> Outcome:
         """Return the totals, with the rounds and the missing models since the last call."""
@@ -383,6 +412,8 @@ class OrderClock(Timekeeper):
         sizes: Counter[int] = Counter()
         for slot in slots:
             sizes[active[slot]] += round.sizes.get(slot, spec.model_bytes)  # or a late update
+        if round.summed:
+            return MeanWork(sizes, holders=round.summed.holders)
         if round.is_shared or not spec.allows_parts or has_repeats(plan, round.number):
             return MeanWork(sizes)
         averagers = sorted(active[slot] for slot in round.sizes)
@@ -481,7 +512,13 @@ class OrderClock(Timekeeper):
             return number
         sizes = dict.fromkeys(nodes, max(round.sizes.values(), default=size))
         mean = MeanWork(sizes)
-        if self.spec.allows_parts:
+        if round.secure:
+            work = round.secure._replace(num_planned=len(turns), with_model=nodes, hiding=nodes)
+            summed = order_clock.secure_sum(clock, nodes, work, round.number + 1)
+            if summed.is_skipped:
+                return number
+            mean = MeanWork(sizes, holders=summed.holders)
+        elif self.spec.allows_parts:
             cutting = cutting_on(self._network, nodes, self._sent_bytes)
             group = sorted(turns) if parts.count(len(turns), size, cutting) else []
             mean = MeanWork(sizes, nodes, group, size, is_read=True, cutting=cutting)

@@ -13,10 +13,13 @@ from ...server_free.compression.choco import WHOLE_EVERY
 from ...server_free.compression.codec import AUTO, NONE
 from ...server_free.flower_internals import from_record
 from ...server_free.messages import Report
+from ...server_free.secure.sizes import SumSizes
 from ...server_free.simulation.network.app_timeline import Cost
 from ...server_free.simulation.network.networks import Network
+from ...server_free.simulation.network.secure_sum import ONLY_ZEROS
 from ...server_free.simulation.warm_up import WarmUp, call_of
 from ..nodes.messenger import Answers
+from ..nodes.replies import Reported
 from ..run.spec import RunSpec
 
 
@@ -55,7 +58,10 @@ class RoundCosts:
             report = reported.report
             amount = self._amount(round, node, report, answers.replies[node], seconds.get(node, 0))
             model_bytes, slot_bytes = report.published
-            if differs:
+            if self._spec.sum_sizes and model_bytes:
+                model_bytes = _update_bytes(self._spec.sum_sizes, reported)
+                slot_bytes = len(reported.request.run.plan.algorithm.own) * mean_bytes
+            elif differs:
                 model_bytes = self._as_difference(model_bytes, set(report.omitted))
             costs[node] = Cost(amount, model_bytes, slot_bytes, mean_bytes)
         return costs
@@ -75,3 +81,12 @@ class RoundCosts:
         sent = {name: one for name, one in self._initial.items() if name not in omitted}
         coded = coded_bytes(sent, self._codec.quantizer, self._spec.initial.roles)
         return model_bytes * coded // max(1, num_bytes(sent))
+
+
+def _update_bytes(sizes: SumSizes, reported: Reported) -> int:
+    """Return the size of a node's input to a secure sum."""
+    report, round = reported.report, reported.request.last
+    if report.unpublished or not report.rounds:
+        return ONLY_ZEROS
+    num_planned = len(reported.request.run.plan.row(0, round))
+    return max(ONLY_ZEROS + 1, sizes.body_bytes(num_planned, set(report.omitted)))

@@ -47,29 +47,28 @@ class SharedPeer(Runtime):
         self.sequential = sequential
         self._host = host
         self._failed_writes = 0
-        self._sums = UnmaskedSums()
+        self._sums: UnmaskedSums | None = None
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
         """Register the run with the peer, and give it the initial model."""
         self._open(spec)
-        if spec.settings.secure and self.sequential:
+        if self._sums:
             log(INFO, _WITHOUT_MASKS)
         return Outcome()
 
     def begin_again(self, spec: RunSpec) -> None:
         """Do the same for the new training."""
         self._open(spec)
-        self._sums = UnmaskedSums()
 
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
         """Return the answers, after the secure sum that clients have left to the ServerApp."""
-        return self._sums.pooled(send(order, records))
+        return self._pooled(plan, order, send(order, records))
 
     def request_fields(
         self, spec: RunSpec, plan: Plan, order: Order, nodes: Sequence[int], started: set[int]
     ) -> dict[int, dict[str, Any]]:
         """Return for each node which models such a sum has left out."""
-        arrived = self._sums.arrived
+        arrived = self._sums and self._sums.arrived
         return {node: {"arrived": arrived} for node in nodes} if arrived else {}
 
     def peer_setup(self, spec: RunSpec) -> PeerSetup:
@@ -87,9 +86,20 @@ class SharedPeer(Runtime):
         self._failed_writes = describe(self._host.local_address, timeout_s=timeout_s).failed_writes
         return self._failed_writes <= before
 
+    def _pooled(self, plan: Plan, order: Order, answers: Answers) -> Answers:
+        if self._sums is None or answers.shapes:
+            return answers
+        if isinstance(order, SegmentOrder) and order.has_rounds:
+            return self._sums.pooled(answers, absent=self.time.sum_securely(plan, answers))
+        summing = [node for node, one in answers.reports.items() if one.report.secure_sums]
+        self.time.sum_evaluation(sorted(summing), answers.last)
+        return self._sums.pooled(answers)
+
     def _open(self, spec: RunSpec) -> None:
         self._host.open(spec.training, spec.key, spec.resumed, spec.run_no)
         self._host.put_initial(spec.training, from_record(spec.initial.shared))
+        if spec.sum_sizes and self.sequential:
+            self._sums = UnmaskedSums(spec.sum_sizes)
 
     def _start_s(self, spec: RunSpec) -> float:
         return max(_SEQUENTIAL_START_S if self.sequential else START_S, spec.settings.peer_timeout)
@@ -131,11 +141,10 @@ class SimulatedNetwork(SharedPeer):
             slots: dict[int, int | None] = {node: order.tasks[node].slot for node in nodes}
         else:
             slots = {node: plan.slot(node, order.first) for node in nodes}
-        return {
-            node: {"arrived": deliveries.arrived(slot)}
-            for node, slot in slots.items()
-            if slot is not None and slot >= 0
-        }
+        found = {n: deliveries.arrived(s) for n, s in slots.items() if s is not None and s >= 0}
+        if self._sums:  # a node without a slot may be asked for the mean
+            found = {node: self._sums.delivered(found.get(node)) for node in nodes}
+        return {node: {"arrived": arrived} for node, arrived in found.items()}
 
     def start_segment(self, order: SegmentOrder) -> Outcome:
         """Return the models that the nodes of this round do without."""
@@ -175,7 +184,7 @@ class OrderedNetwork(SharedPeer):
 
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
         """Return the answers that arrive on the clock."""
-        return self._sums.pooled(self.time.carry_out(plan, order, records, send))
+        return self._pooled(plan, order, self.time.carry_out(plan, order, records, send))
 
     def add_answers(self, answers: Answers, before: TrafficTotal) -> TrafficTotal:
         """Return the traffic as it was: only what the clock has moved counts."""

@@ -20,6 +20,8 @@ What is charged:
   transfer. A node that has missed a round waits for the models once. The report's timeline shows a
   transfer during a training as training. The start of a real client's fetching process is not
   counted: add it to ``message_s``.
+- With ``secure``, the exchange is that of :mod:`.secure_sum`, and a node that was not in it fetches
+  the mean. The sum of an evaluation delays all later rounds, but not the outages of the devices.
 - Segments are as long as in a deployment, except that the short one after a crash is not simulated.
   If a strategy configures each round, each is a segment.
 - With ``evaluate_fn``, ``should_stop`` or an overridden ``configure_evaluate``, each evaluation
@@ -87,6 +89,7 @@ from ...server_free.simulation.network.app_timeline import (
 from ...server_free.simulation.network.lease_times import LeaseTimes
 from ...server_free.simulation.network.networks import Network
 from ...server_free.simulation.network.replay import replayed_advice
+from ...server_free.simulation.network.secure_sum import evaluation_cost
 from ...server_free.simulation.network.timeline import Step
 from ...server_free.support.logs import warn_once
 from ..live.terms import LEASE_S
@@ -196,6 +199,7 @@ class Totals:
     """True if the latest round has the way of its mean to the server."""
     _server_bytes: int = 0  # for the round whose exchange is next
     _num_taken: int = 0
+    _delay_s: float = 0.0  # that the timelines do not know of
 
     def add(self, played: Played) -> None:
         """Add the exchange before a round, unless another timeline has done so."""
@@ -207,7 +211,7 @@ class Totals:
             self.has_mean = bool(through)
             totals = SimulatedRound(
                 # If nodes do not wait, the last one may begin a round later than others the next.
-                seconds=max(before.seconds, played.seconds),
+                seconds=max(before.seconds, played.seconds + self._delay_s),
                 bytes_between_clients=before.bytes_between_clients + step.bytes + between,
                 bytes_through_server=before.bytes_through_server + server_bytes + through,
                 received=step.received,
@@ -229,6 +233,12 @@ class Totals:
             bytes_between_clients=latest.bytes_between_clients + between,
             bytes_through_server=latest.bytes_through_server + through,
         )
+        self._num_taken = min(self._num_taken, len(self.by_round) - 1)
+
+    def add_delay(self, seconds: float) -> None:
+        """Add time to the latest round and to all later ones."""
+        self._delay_s += seconds
+        self.by_round[-1] = replace(self.by_round[-1], seconds=self.by_round[-1].seconds + seconds)
         self._num_taken = min(self._num_taken, len(self.by_round) - 1)
 
     def take(self) -> Outcome:
@@ -326,8 +336,29 @@ class RunClock(Timekeeper):
         return self.deliveries.outcome(readers, self.spec.settings.weighting == EXAMPLES)
 
     def end_segment(self, plan: Plan, answers: Answers, codecs: CodecChoice) -> Outcome:
-        """Learn the costs of a round from its answers, and play the exchange after it."""
-        model_bytes = codecs.sizes[NONE]  # without the arrays that do not travel
+        """Return the totals after the exchange that follows a round."""
+        if not self.spec.settings.secure:  # else that came before the answers could be read
+            self._exchange(plan, answers, codecs.sizes[NONE])
+        return self.totals.take()
+
+    def sum_securely(self, plan: Plan, answers: Answers) -> Collection[int]:
+        """Play the secure sums of a round, and return the nodes that have missed them."""
+        sent = max((one.report.published[0] for one in answers.reports.values()), default=0)
+        summed = self._exchange(plan, answers, sent or self.spec.model_bytes).summed
+        return answers.reports.keys() - (summed.members if summed else ())
+
+    def sum_evaluation(self, nodes: Sequence[int], round: int) -> None:
+        """Charge the secure sum of an evaluation at these nodes."""
+        if self.spec.sum_sizes:
+            seconds, between = evaluation_cost(self.network, self.spec.sum_sizes, nodes, round)
+            self.totals.add_delay(seconds)
+            self.totals.add_traffic(between, 0)
+
+    def _exchange(self, plan: Plan, answers: Answers, model_bytes: int) -> Played:
+        """Learn the costs of a round from its answers, and play the exchange after it.
+
+        ``model_bytes`` is without the arrays that do not travel.
+        """
         round = answers.last
         holders = plan.active(round)
         ends_segment = self._segments.ends_with(round)
@@ -359,7 +390,7 @@ class RunClock(Timekeeper):
         if not self._behind:
             self.totals.add(played)
         self._pin(self.spec.training, self.deliveries.old_models())
-        return self.totals.take()
+        return played
 
     def measured(self, answers: Answers, codecs: CodecChoice) -> list[Measured]:
         """Return the times of the slowest node at the end of a segment, to choose a codec."""
@@ -397,7 +428,7 @@ class RunClock(Timekeeper):
             missing = deliveries.outcome(readers, self.spec.settings.weighting == EXAMPLES)
             sent = state.sent_bytes(self.spec)
             # A pause after the last round has brought the mean already.
-            serving = [] if self.totals.has_mean else _adding(deliveries.step, served)
+            serving = [] if self.totals.has_mean else _adding(self.spec, deliveries.step, served)
             back_s, between, through = ahead.way_back(serving, trained, sent)
             seconds += back_s
             self.totals.add_traffic(between, through)  # the last row has the run's traffic
@@ -523,14 +554,16 @@ def _serving(spec: RunSpec, exchange: Step) -> list[int]:
     """Return the nodes that add up a mean after this exchange."""
     online = partial(is_online, exchange, spec.settings.max_staleness > 0)
     slots = spread(held_slots(exchange.plan, exchange.round - 1), spec.settings, online)
-    return _adding(exchange, slots)
+    return _adding(spec, exchange, slots)
 
 
-def _adding(exchange: Step, slots: Sequence[int]) -> list[int]:
+def _adding(spec: RunSpec, exchange: Step, slots: Sequence[int]) -> list[int]:
     """Return the holders of ``slots``; only the first if the exchange has given it their mean."""
     plan, round = exchange.plan, exchange.round - 1
     holders = plan.active(round)
-    if slots and is_common(plan, exchange.in_parts):
+    if spec.settings.secure:
+        slots = slots[:1]
+    elif slots and is_common(plan, exchange.in_parts):
         slots = slots if slots[0] in exchange.missing.by_reader else slots[:1]
     return [holders[slot] for slot in slots]
 
@@ -546,13 +579,14 @@ def _timeline_maker(spec: RunSpec) -> Callable[..., AppTimeline]:
         initial_bytes=spec.model_bytes,
         mean_bytes=0 if spec.whole_models else spec.model_bytes,
         whole_bytes=_whole_bytes(spec),
+        secure=spec.sum_sizes,
         timeout_s=spec.settings.peer_timeout,
         max_staleness=spec.settings.max_staleness,
     )
 
 
 def _whole_bytes(spec: RunSpec) -> int:
-    return spec.model_bytes if spec.allows_parts else 0
+    return spec.model_bytes if spec.allows_parts and not spec.settings.secure else 0
 
 
 def _check_density(plan: Plan, whole_bytes: int) -> None:

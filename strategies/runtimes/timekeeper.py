@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -43,6 +43,13 @@ class Timekeeper:
         return nullcontext()
 
     # ----- how long the work took
+
+    def sum_securely(self, plan: Plan, answers: Answers) -> Collection[int]:
+        """Return the nodes that have trained, but have missed the secure sums of their round."""
+        return ()
+
+    def sum_evaluation(self, nodes: Sequence[int], round: int) -> None:
+        """Take note of the secure sum of an evaluation at these nodes."""
 
     def end_segment(self, plan: Plan, answers: Answers, codecs: CodecChoice) -> Outcome:
         """Return the time and the traffic of a segment, if the answers do not tell them."""

@@ -23,6 +23,7 @@ from ...server_free.secure.metrics import Reply
 from ...server_free.secure.orders import LEFT_OUT, Secure, SumReport, Unsummed, quorum_of
 from ...server_free.secure.pooling import NO_MODEL, Heads, Input, group_of
 from ...server_free.secure.protocol import SAME_MODEL, SMALLEST_GROUP, Terms
+from ...server_free.secure.sizes import SumSizes, pair_bytes
 from ..nodes.messenger import Answers
 from ..nodes.replies import Reported, read_reply
 
@@ -37,6 +38,7 @@ _Key = tuple[bool, str]
 class UnmaskedSums:
     """The sums of one run."""
 
+    sizes: SumSizes
     arrived: Arrived | None = None
     """The slots that are not in the sum of the latest round that any node has trained."""
     _ledgers: defaultdict[_Key, dict[int, frozenset[int]]] = field(
@@ -78,7 +80,32 @@ class UnmaskedSums:
             active = enumerate(request.run.plan.active(answers.last))
             left_out = {slot: LEFT_OUT for slot, n in active if n in terms.planned - largest}
             self.arrived = Arrived(answers.last, left_out, {}, None)
-        return _with_results(answers, results)
+        return _with_results(answers, results, self._fetched_bytes(answers, largest, trains))
+
+    def delivered(self, own: Arrived | None) -> Arrived | None:
+        """Return ``arrived`` for a reader, given what a simulated network delivers to it.
+
+        One that gets nothing at all continues from the model with which the round began.
+        """
+        summed = self.arrived
+        if summed is None or own is None:
+            return summed or own
+        missing = own.missing if own.round == summed.round else {}
+        return Arrived(summed.round, summed.missing | missing, {}, own.fallback)
+
+    def _fetched_bytes(
+        self, answers: Answers, members: frozenset[int], trains: bool
+    ) -> dict[int, int]:
+        """Return node -> the bytes that it would have fetched in the sums of these members."""
+        reports = [answers.reports[node].report for node in members]
+        if len(members) < SMALLEST_GROUP:
+            return {}
+        sums = self.sizes.of_evaluation(len(members))
+        if trains:
+            omitted = [set(one.omitted) for one in reports if one.published[0]] or [set()]
+            body_bytes = self.sizes.body_bytes(len(members), set.intersection(*omitted))
+            sums = self.sizes.of_training(len(members), body_bytes)
+        return dict.fromkeys(members, (len(members) - 1) * pair_bytes(sums))
 
 
 _OTHER_MEMBERS = f"this node or another {SAME_MODEL} with other members"
@@ -129,13 +156,16 @@ def _skipped(reason: str) -> Result:
     return None, SumReport(skipped=reason)
 
 
-def _with_results(answers: Answers, results: Mapping[int, Result]) -> Answers:
+def _with_results(
+    answers: Answers, results: Mapping[int, Result], fetched: Mapping[int, int]
+) -> Answers:
     replies, reports = dict(answers.replies), dict(answers.reports)
     # In a deployment, all have those of the mean.
     checksums = next(filter(None, (reports[node].report.checksums for node in results)), {})
     for node, (pooled, account) in results.items():
         request, round = reports[node].request, answers.last
         report = structs.replace(reports[node].report, secure_sums={round: account})
+        report.bytes_fetched += 0 if account.skipped else fetched.get(node, 0)
         means = pooled or Reply({}, {})
         records = {round: means.records} if means.records else {}
         metrics = means.metrics

@@ -16,11 +16,13 @@ import numpy as np
 from ...arrays import mean_trees, speeds
 from ...plans import VACANT, Plan
 from ...runs.devices import DeviceStates
+from ...secure.sizes import SumSizes
 from .clock import Clock
 from .distributions import Floats
 from .jobs import Job, Round, Transfer
 from .networks import Network, cutting_on
-from .planned_averages import SlotBytes
+from .planned_averages import Exchange, SlotBytes
+from .secure_sum import SumEnd
 from .server_link import simultaneous_s
 from .timeline import Step, Timeline
 from .tree_average import KnownSpeeds
@@ -107,6 +109,7 @@ class Pause(NamedTuple):
     exchange: Step
     between: int = 0
     through: int = 0
+    summed: SumEnd | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +124,8 @@ class Played:
         The slowest node's training time, and the time that a byte of a model took to reach it.
     pause : Pause, optional
         The one before this round, if the nodes mixed in it. The ``step`` has the bytes of that.
+    summed : SumEnd, optional
+        The end of the secure sums of the round before.
     """
 
     step: Step
@@ -128,6 +133,7 @@ class Played:
     training_s: float
     s_per_byte: float
     pause: Pause | None = None
+    summed: SumEnd | None = None
 
     @property
     def seconds(self) -> float:
@@ -141,7 +147,8 @@ class AppTimeline(Timeline):
     If it ``replans``, a segment leaves out the nodes that are offline at its start. The ``options``
     are those of the base class. If the server's link is given, a node gets ``initial_bytes`` at the
     start of the first segment in which it is active. ``mean_bytes`` is the size of a model if a
-    mean may be added up in parts.
+    mean may be added up in parts. In a ``secure`` run, the ``model_bytes`` of a cost are those of
+    the update in a sum.
 
     If the link or ``message_s`` is given, the reports and the next order travel between two
     ``segments``. A round that nobody trains then ends its segment, and is played again when a node
@@ -157,6 +164,7 @@ class AppTimeline(Timeline):
         *,
         initial_bytes: int,
         mean_bytes: int = 0,
+        secure: SumSizes | None = None,
         replans: bool = False,
         states: DeviceStates | None = None,
         **options: Any,
@@ -175,6 +183,7 @@ class AppTimeline(Timeline):
         self._pause: Pause | None = None
         self._initial_bytes = initial_bytes + network.overhead_bytes
         self._mean_bytes = mean_bytes
+        self._secure = secure
         self._first = 1  # of the current segment
         self._server_bytes = 0
         self._rounds[0].ended_at = network.message_s  # the message that asks the nodes who they are
@@ -224,7 +233,8 @@ class AppTimeline(Timeline):
         training_s, transfer_s = max(times, key=sum, default=(0.0, 0.0))
         s_per_byte = transfer_s / (self._model_bytes.pop(current.number - 1, 0.0) or 1.0)
         server_bytes, self._server_bytes = self._server_bytes, 0
-        return Played(step, server_bytes, training_s, s_per_byte, pause)
+        summed = self._averages.sum_end(current.number)
+        return Played(step, server_bytes, training_s, s_per_byte, pause, summed)
 
     def ending(self, step: Step) -> Played:
         """Return the exchange that would follow if ``step`` were the last round."""
@@ -348,13 +358,14 @@ class AppTimeline(Timeline):
 
     def _paused(self, before: Step, segment: Segment, latency_s: float) -> Pause:
         """Return the pause after a round, which ends as the run would if it were the last."""
-        exchange = self._ending(before, self._averages.speeds).step
+        played = self._ending(before, self._averages.speeds)
+        exchange, summed = played.step, played.summed
         if segment.serving is None:
-            return Pause(exchange.mixed_s + latency_s, exchange)
+            return Pause(exchange.mixed_s + latency_s, exchange, summed=summed)
         sizes = self._costs.of(before.round, before.plan.active(before.round))[:, 3]
         holders = segment.serving(exchange)
         back_s, between, through = self.way_back(holders, before.round, round(sizes.max()))
-        return Pause(exchange.mixed_s + max(back_s, latency_s), exchange, between, through)
+        return Pause(exchange.mixed_s + max(back_s, latency_s), exchange, between, through, summed)
 
     def _segment_end(self, first: int) -> int:
         if first > self._plan.num_rounds:
@@ -392,6 +403,14 @@ class AppTimeline(Timeline):
         self._model_bytes[round] = float(sizes[:, 0].mean())
         model, own, exact = sizes.round().astype(np.int64).T.tolist()
         return SlotBytes(model, own, exact)
+
+    def _add_averages(self, before: Round, round: Round, sizes: SlotBytes) -> dict[int, Exchange]:
+        if self._secure is None:
+            return super()._add_averages(before, round, sizes)
+        # Unlike other averages, the sums of a pause are not computed again.
+        pause = self._pause if self._pause and self._pause.exchange.round == round.number else None
+        played = pause.summed if pause else None
+        return self._averages.add_secure(self._clock, before, round, sizes, self._secure, played)
 
     def _add_inputs(self, round: Round) -> None:
         super()._add_inputs(round)

@@ -219,6 +219,8 @@ class Round:
         Number of jobs that have not ended, and of those that ended with a model.
     ended_at : float
         Time at which the latest job ended or was given up.
+    secure : list of Transfer
+        Those of the secure sums before the round, which belong to none of its jobs.
     """
 
     number: int
@@ -226,6 +228,7 @@ class Round:
     unfinished: int = 0
     trained: int = 0
     ended_at: float = 0.0
+    secure: list[Transfer] = field(default_factory=list)
 
     def add(self, slot: int, node: Node, seconds: float) -> None:
         """Add a job. A node runs one at a time, in the order in which they are added."""
@@ -236,7 +239,7 @@ class Round:
     @property
     def transfers(self) -> list[Transfer]:
         """All transfers that bring models or averages to the jobs of this round."""
-        return [transfer for job in self.jobs.values() for transfer in job.inputs]
+        return [transfer for job in self.jobs.values() for transfer in job.inputs] + self.secure
 
 
 class Flows:

@@ -21,6 +21,7 @@ from ...errors import NoNodesLeft
 from ...ordered_models import COPIES, KEEPERS, Holders, passing_tree
 from .jobs import Job, Node, Round, Transfer
 from .networks import Network
+from .secure_sum import Messages, SecureSum, SumEnd, SumWork
 from .server_clock import LOST_MESSAGE, LOST_REPLY, OFFLINE, TIMEOUT_S, WaitingClock
 from .server_link import ServerFlows
 from .tree_average import (
@@ -71,6 +72,8 @@ class MeanWork(NamedTuple):
         Whether the same order asks for the mean, which one node then sends as soon as it has it.
     cutting : Cutting
         Decides the number of parts and, without a codec, their size.
+    holders : frozenset of int
+        The nodes that have the mean already, from a secure sum.
     """
 
     sizes: Mapping[int, int]
@@ -79,6 +82,7 @@ class MeanWork(NamedTuple):
     whole_bytes: int = 0
     is_read: bool = False
     cutting: parts.Cutting = parts.NOTHING_KNOWN
+    holders: frozenset[int] = frozenset()
 
 
 class Averaged(NamedTuple):
@@ -222,6 +226,9 @@ def signal(clock: TransferClock, nodes: Collection[int], round: int) -> None:
 
 def average(clock: TransferClock, mean: MeanWork, speeds: KnownSpeeds, round: int) -> Averaged:
     """Order the mean of a round's models, and play until nodes have it."""
+    if mean.holders:
+        signal(clock, mean.holders, round)
+        return Averaged(mean.holders, frozenset(), 0.0)
     for _ in range(_MAX_TRIES):
         online = clock.await_any(mean.sizes, f"a model of round {round}")
         averagers = mean.averagers or online[:1]
@@ -289,6 +296,15 @@ def _average_in_parts(
         transfer_s=trees.transfer_s(),
         is_at_server=sender in lacking and lacking[sender] == usual and not uploads[0].reason,
     )
+
+
+def secure_sum(clock: TransferClock, nodes: Collection[int], work: SumWork, round: int) -> SumEnd:
+    """Play the secure sums of the nodes that have done their training."""
+    ends: list[SumEnd] = []
+    messages = Messages(clock, clock.network, round, [])
+    SecureSum(messages, {node: clock.node(node) for node in nodes}, work, ends.append).begin()
+    clock.run_until(inf, lambda: ends)
+    return ends[0]
 
 
 def collect(clock: TransferClock, holders: Collection[int], size: int, round: int) -> None:

@@ -1,4 +1,4 @@
-"""The averages in parts that the rounds of a timeline begin with."""
+"""The averages in parts, or the secure sums, that the rounds of a timeline begin with."""
 
 from __future__ import annotations
 
@@ -10,11 +10,15 @@ from typing import NamedTuple
 
 from ...arrays import parts
 from ...plans import Plan
+from ...secure.sizes import SumSizes
 from .clock import Clock
 from .jobs import Job, Round
 from .networks import Network, cutting_on
 from .pairs import ArrivalTimes, MissingEdges, Pair
+from .secure_sum import Messages, SecureAverage, SumEnd
 from .tree_average import Group, GroupMember, KnownSpeeds, TreeAverage
+
+Exchange = TreeAverage | SecureAverage
 
 
 class SlotBytes(NamedTuple):
@@ -35,7 +39,7 @@ class PlannedAverages:
     network: Network
     whole_bytes: int
     speeds: KnownSpeeds
-    _by_round: dict[int, dict[int, TreeAverage]] = field(default_factory=dict)  # then by slot
+    _by_round: dict[int, dict[int, Exchange]] = field(default_factory=dict)  # then by slot
 
     def emptied(self, speeds: KnownSpeeds) -> PlannedAverages:
         """Return a copy without any exchange, which uses these ``speeds``."""
@@ -43,7 +47,7 @@ class PlannedAverages:
 
     def add(
         self, plan: Plan, clock: Clock, before: Round, round: Round, sizes: SlotBytes
-    ) -> dict[int, TreeAverage]:
+    ) -> dict[int, Exchange]:
         """Create the exchanges whose readers are the jobs of ``round``, and return them by slot."""
         averages = self._by_round[round.number] = {}
         if not self.whole_bytes or (before.number == plan.num_rounds and not plan.is_complete):
@@ -58,13 +62,39 @@ class PlannedAverages:
                 averages |= self._of_group(plan, clock, slots, num_parts, before, round, sizes)
         return averages
 
+    def add_secure(
+        self,
+        clock: Clock,
+        before: Round,
+        round: Round,
+        sizes: SlotBytes,
+        secure: SumSizes,
+        played: SumEnd | None,
+    ) -> dict[int, Exchange]:
+        """Do the same for a secure run; the sums may have been ``played`` already."""
+        holders = {slot: job.node for slot, job in before.jobs.items()}
+        members = {
+            s: GroupMember(s, holders.get(s), round.jobs.get(s), sizes.model[s], sizes.own[s])
+            for s in sorted({*holders, *round.jobs})
+        }
+        messages = Messages(clock, self.network, before.number, round.secure)
+        average = SecureAverage(clock, messages, secure, members, max(sizes.exact), played)
+        self._by_round[round.number] = dict.fromkeys(members, average)
+        return self._by_round[round.number]
+
+    def sum_end(self, round: int) -> SumEnd | None:
+        """Return the end of the secure sums before ``round``, if there are any."""
+        average = next(iter(self._by_round.get(round, {}).values()), None)
+        return average.end if isinstance(average, SecureAverage) else None
+
     def end(self, round: int) -> None:
         """Learn the speeds from the exchanges of a round that has ended; drop the earlier ones."""
         for average in dict.fromkeys(self._by_round.get(round, {}).values()):
-            self.speeds.add(average)
+            if isinstance(average, TreeAverage):
+                self.speeds.add(average)
         self._by_round.pop(round - 1, None)
 
-    def of(self, round: int, slot: int) -> TreeAverage | None:
+    def of(self, round: int, slot: int) -> Exchange | None:
         """Return the exchange before ``round`` in which a slot is a member."""
         return self._by_round.get(round, {}).get(slot)
 

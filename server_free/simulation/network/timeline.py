@@ -40,7 +40,7 @@ from .distributions import Floats
 from .jobs import Job, Round, Transfer
 from .networks import Network
 from .pairs import MissingEdge, MissingEdges
-from .planned_averages import PlannedAverages, SlotBytes
+from .planned_averages import Exchange, PlannedAverages, SlotBytes
 from .staleness import StaleFetcher
 from .tree_average import KnownSpeeds
 
@@ -402,7 +402,7 @@ class Timeline:
             return
         before = self._rounds[round.number - 1]
         sizes = self._sizes(before.number)
-        averages = self._averages.add(self._plan, self._clock, before, round, sizes)
+        averages = self._add_averages(before, round, sizes)
         topology, own_round = self._plan.topology_in(before.number)
         phase = topology.phase(own_round)
         for slot, job in round.jobs.items():
@@ -418,6 +418,9 @@ class Timeline:
         failures = self.network.lost(senders, receivers, before.number).tolist()
         for transfer, seconds, fails in zip(remote, latency, failures, strict=True):
             transfer.latency, transfer.fails = seconds, fails
+
+    def _add_averages(self, before: Round, round: Round, sizes: SlotBytes) -> dict[int, Exchange]:
+        return self._averages.add(self._plan, self._clock, before, round, sizes)
 
     def _connect(
         self, jobs: Mapping[int, Job], slots: Sequence[int], reader: Job, sizes: SlotBytes
