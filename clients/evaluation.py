@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import time
+from dataclasses import dataclass, replace
 from logging import INFO, WARNING
 from pathlib import Path
 
@@ -58,9 +59,12 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
             fetched = _fetch(session, request)
             group = node_group(session, code.ctxt.node_config) if request.evaluate else None
             if group:  # within the session, so that the other members see this node at work
+                began = time.monotonic()
                 own = None if fetched.model is None else evaluate(fetched.model)
                 records = RecordDict({run.config_key: config, **added})
                 evaluation = group.pool_evaluation(request.round, fetched.model, records, own)
+                # Like that of a round, its time includes the sum.
+                evaluation = evaluation and replace(evaluation, seconds=time.monotonic() - began)
     except Exception as error:
         fault = fault_of(error, "evaluate", RecordDict(), run)
     usage = session.usage(has_failed=fault is not None) if session else Usage()

@@ -100,6 +100,14 @@ class MeasuredSpeed:
             links={pair: transfer * seconds for pair, seconds in self.links.items()},
         )
 
+    def shortened(self, seconds: float) -> MeasuredSpeed:
+        """Return the speed with rounds that are so much shorter."""
+        return replace(
+            self,
+            first_s=[max(0.0, one - seconds) for one in self.first_s],
+            round_s=[max(0.0, one - seconds) for one in self.round_s],
+        )
+
     def lines(self) -> tuple[dict[int, float], dict[int, float]]:
         """Return each node's fastest transfer as a reader and as a holder.
 

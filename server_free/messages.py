@@ -584,7 +584,8 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     ----------
     rounds_s : list of float
         Seconds of each round, from the moment when all models were there until the own one was
-        published. They include neither the wait for other nodes nor evaluations.
+        published. They include neither the wait for other nodes nor evaluations. A secure sum,
+        with its wait, is part of a round and of an evaluation.
     evaluation_s : float
         Seconds of the longest call of the evaluate function.
     links : dict of int to (int, float)
@@ -595,7 +596,8 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     peak_rates : dict of int to float
         Holder -> the bytes per second of its quickest transfer, with the time for the request.
     fetches, bytes_fetched : int
-        The number and size of all models that were fetched from other nodes for mixing.
+        The number and size of all models that were fetched from other nodes for mixing. Here and in
+        ``links``, each message of a secure sum counts as one, however small.
     memory, peer_memory : int
         The peak memory of the client's process, and that of its peer in this run, in bytes; 0 in a
         simulation, whose processes work for several nodes.

@@ -18,7 +18,8 @@ training between two exchanges, the ServerApp changes the codec for the next seg
 - Only the arrays that travel count, so a frozen backbone changes nothing.
 - It works in a deployment and on a grid with a simulated network. Other runtimes cannot choose.
 
-With ``codec="none"``, such a run with slow transfers recommends ``"auto"`` in the log.
+With ``codec="none"``, such a run with slow transfers recommends ``"auto"`` in the log, unless it is
+secure.
 """
 
 from __future__ import annotations
@@ -51,6 +52,8 @@ class CodecChoice:
         The codec of the next segment.
     sizes : dict of str to int
         Codec -> bytes of a model, without the arrays that did not travel in the latest round.
+    omitted : set of str
+        The names of those arrays.
     safe : tuple of str
         The codecs that "auto" may choose, from the most exact one on.
     """
@@ -61,21 +64,23 @@ class CodecChoice:
         settings = spec.settings
         self._is_auto = settings.codec == AUTO
         self.current = NONE if self._is_auto else settings.codec
-        self._is_open = has_transfers and not settings.rehearsal and self.current == NONE
+        # The times of a secure sum are not those of models, and it refuses "auto".
+        may_choose = has_transfers and not (settings.rehearsal or settings.secure)
+        self._is_open = may_choose and self.current == NONE
         self.safe = _safe_codecs(settings, plan)
         if chosen:
             latest = chosen[max(chosen)]
             place = (CHOICE if latest in CHOICE else EXACT_CHOICE).index(latest)
             self.current = self.safe[min(place, len(self.safe) - 1)]
         self._initial = spec.initial
-        self._omitted: set[str] = set()
+        self.omitted: set[str] = set()
         self.sizes = _sizes(spec.initial, ())
 
     def update_sizes(self, round: int, reports: Iterable[Report]) -> None:
         """Leave out of the ``sizes`` the arrays that no node has sent in a segment's last round."""
         lists = [set(one.omitted) for one in reports if round in one.rounds]
-        if lists and (omitted := set.intersection(*lists)) != self._omitted:
-            self._omitted, self.sizes = omitted, _sizes(self._initial, omitted)
+        if lists and (omitted := set.intersection(*lists)) != self.omitted:
+            self.omitted, self.sizes = omitted, _sizes(self._initial, omitted)
 
     def update(self, first: int, reported: Iterable[Measured]) -> dict[int, str]:
         """Choose the codec of the rounds from ``first`` on, by the times of the segment before.

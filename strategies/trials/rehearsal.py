@@ -33,18 +33,22 @@ model took from the moment when it was ready. Waiting for slow nodes is in neith
 - It waits for all nodes, also with ``wait_for``, so that it can time them. It recommends that
   option for the slow sites if it pays with 1.3 times as many rounds, unless nodes are sampled. The
   forecast of the traffic is that of a run without it.
+- With ``secure``, a round is timed with its sums, so a site's own time is that of its train
+  function. The only codecs that it recommends are those of secure sums.
 - In a simulation, it forecasts the duration of the simulation, and says nothing of ``overlap`` and
   ``wait_for``.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import ceil, inf
 from statistics import median
 from typing import NamedTuple
+
+from msgspec import structs
 
 from ...server_free import overlap_advice
 from ...server_free.arrays import parts
@@ -61,7 +65,10 @@ from ...server_free.forecast import (
     finish_times,
 )
 from ...server_free.messages import Measured
+from ...server_free.options import refuse
 from ...server_free.plans import Plan
+from ...server_free.secure.orders import UPDATE_BITS
+from ...server_free.secure.sizes import SumSizes
 from ...server_free.topologies import from_spec
 from ..loop.contract import SegmentStrategy
 from ..loop.evaluating import evaluate_at_server
@@ -111,7 +118,7 @@ def rehearse(
     with open_run(strategy, roster, whole, short, policy, RunKind(records=[measurements])) as run:
         evaluate_at_server(run, arguments.evaluate_fn, is_due=False)
         is_ordered = strategy._orders_each_step
-        rehearsal = Rehearsal(run, plan, arguments, usual, measurements.by_node, is_ordered)
+        rehearsal = Rehearsal(run, plan, arguments, usual, measurements, is_ordered)
         run_segments(strategy, run, short, policy, steer=rehearsal.next_policy)
         forecast = rehearsal.forecast()
     return replace(run.state.result, forecast=forecast)
@@ -123,11 +130,15 @@ class Measurements:
 
     by_node: dict[int, list[Measured]] = field(default_factory=dict)
     """Node -> its measurements, one for each order."""
+    call_s: dict[int, float] = field(default_factory=dict)
+    """Node -> the seconds of the latest call of its train function."""
 
     def add(self, outcome: Outcome) -> None:
         """Keep the measurements of an outcome."""
         for node, report in outcome.reports:
             self.by_node.setdefault(node, []).append(report.measured)
+            if report.call_s is not None:
+                self.call_s[node] = report.call_s
 
 
 class Course(NamedTuple):
@@ -160,7 +171,7 @@ class Rehearsal:
     arguments: StartArguments
     usual: Policy
     """The policy that the strategy's class asks for."""
-    measured: Mapping[int, Sequence[Measured]]
+    measurements: Measurements
     is_ordered: bool
     """True if a project's strategy will order each training and each evaluation."""
     _rounds: list[tuple[int, int, float]] = field(default_factory=list)  # first, last, seconds
@@ -175,6 +186,11 @@ class Rehearsal:
         self._opened_s = self.arguments.log.seconds()
 
     @property
+    def measured(self) -> Mapping[int, Sequence[Measured]]:
+        """Node -> its measurements, one for each order."""
+        return self.measurements.by_node
+
+    @property
     def _sequential(self) -> bool:
         return self.run.runtime.sequential
 
@@ -182,7 +198,8 @@ class Rehearsal:
     def _whole_bytes(self) -> int:
         """The size of a model if the nodes average in parts where they can, else 0."""
         spec = self.run.spec
-        return spec.model_bytes if self.run.runtime.peer_setup(spec).in_parts else 0
+        in_parts = self.run.runtime.peer_setup(spec).in_parts and not spec.settings.secure
+        return spec.model_bytes if in_parts else 0
 
     def next_policy(self, policy: Policy) -> Policy | None:
         """Return the policy after a segment, or None to end the rehearsal.
@@ -263,10 +280,11 @@ class Rehearsal:
         else:
             received, sent = traffic.of_plan(half_step=self._fetched_bytes())
         roster, reports = run.roster, self.measured
+        own_s = self._of_all(self.measurements.call_s) if run.spec.sum_sizes else measured.round_s
         sites = tuple(
             SiteForecast(
                 name=member.identity,
-                round_s=measured.round_s[node],
+                round_s=own_s[node],
                 bytes_received=received[node],
                 bytes_sent=sent[node],
                 client_memory=max((one.memory for one in reports.get(node, ())), default=0),
@@ -280,7 +298,7 @@ class Rehearsal:
             num_rounds=plan.num_rounds,
             num_messages=num_messages + alone_messages,
             sites=sites,
-            links=measured.links,
+            links=self._links(),
             unreachable=tuple(run.state.result.unreachable),
             relayed=dict(run.state.result.relayed),
             failures={node: reasons[-1] for node, reasons in sorted(roster.failures.items())},
@@ -314,8 +332,6 @@ class Rehearsal:
         """
         first: dict[int, float] = {}
         steady: dict[int, float] = {}
-        counts: Counter[Pair] = Counter()
-        links_s: defaultdict[Pair, float] = defaultdict(float)
         for node, reports in self.measured.items():
             trained = [one.rounds_s for one in reports if one.rounds_s]
             trained = trained[1:] or trained
@@ -323,21 +339,30 @@ class Rehearsal:
                 first[node] = median(rounds[0] for rounds in trained)
                 further = [seconds for rounds in trained for seconds in rounds[1:]]
                 steady[node] = median(further) if further else first[node]
-            for one in _with_fetches(reports):
-                for holder, (count, seconds) in one.links.items():
-                    counts[node, holder] += count
-                    links_s[node, holder] += seconds
-        links = {pair: links_s[pair] / count for pair, count in counts.items()}
         within = self._evaluations_within(first)
         evaluation_s = self._of_all(within) if within else self._final_evaluation_s()
         return MeasuredSpeed(
             self._of_all(first),
             self._of_all(steady),
             evaluation_s,
-            links,
+            {} if self.run.spec.settings.secure else self._links(),  # its rounds have the transfers
             self._sequential,
             postpones=not self.run.spec.settings.private,
         )
+
+    def _links(self) -> dict[Pair, float]:
+        """Return (reader, holder) -> the seconds for the transfer of a model."""
+        num_models = defaultdict[Pair, float](float)
+        links_s = defaultdict[Pair, float](float)
+        for node, reports in self.measured.items():
+            for one in _with_fetches(reports):
+                for holder, (count, seconds) in one.links.items():
+                    share: float = count
+                    if self.run.spec.settings.secure:  # most of its messages are small
+                        share = one.bytes_fetched / len(one.links) / self._fetched_bytes()
+                    num_models[node, holder] += share
+                    links_s[node, holder] += seconds
+        return {pair: links_s[pair] / count for pair, count in num_models.items() if count}
 
     def _evaluations_within(self, first_s: Mapping[int, float]) -> dict[int, float]:
         """Return node -> the seconds that the evaluation has added to a segment, if it had one.
@@ -388,6 +413,9 @@ class Rehearsal:
         has_helper = plan.algorithm.overlaps and runtime.deployed
         message_s = self._message_s + has_helper * _OVERLAP_START_S
         evaluation_s = self._message_s + max(self._final_evaluation_s())
+        # The nodes of a secure sum have their mean, so a pause moves no model.
+        is_secure = self.run.spec.settings.secure and not self._sequential
+        only_evaluates = is_secure and arguments.evaluate_fn is None
         last, seconds, num_messages = 0, 0.0, 0
         while last < num_rounds:
             first, last = last + 1, scheduler.last_round(last + 1, policy)
@@ -398,8 +426,10 @@ class Rehearsal:
             is_evaluated = every and last % every == 0 and last < num_rounds
             if is_ordered and last < num_rounds:
                 seconds += self._between_rounds_s(plan, speed, bool(is_evaluated))
+            elif only_evaluates and is_evaluated:
+                seconds += evaluation_s
             elif policy.pauses and is_evaluated:
-                within = 0.0 if arguments.should_stop else evaluation_s
+                within = 0.0 if policy.waits_for_metrics else evaluation_s
                 seconds += max(0.0, overheads.end_s - within)
         share = plan.num_rounds / num_rounds
         if not self._has_leases:
@@ -426,7 +456,8 @@ class Rehearsal:
             evaluation_s = (sum if self._sequential else max)(speed.evaluation_s)
             seconds += self._message_s + evaluation_s
         if is_read or plan.has_idle_nodes:  # it goes to the server, or on to other nodes
-            link_s = median(speed.links.values()) if speed.links else 0.0
+            links = self._links() if run.spec.settings.secure else speed.links
+            link_s = median(links.values()) if links else 0.0
             transfer_s = link_s * run.spec.model_bytes / (self._fetched_bytes() or inf)
             seconds += self._message_s + (is_read + plan.has_idle_nodes) * transfer_s
         return seconds
@@ -472,14 +503,16 @@ class Rehearsal:
         if share := late_forecast.advised_share(plan, course.speed, settings.changed(), places):
             longer = replace(plan, num_rounds=ceil(late_forecast.MORE_ROUNDS * plan.num_rounds))
             found[f"wait_for={share}"] = self._waiting_for(share, course._replace(plan=longer))
-        if compression.current == NONE and settings.wait_for == 1:
+        if spec.sum_sizes:
+            found |= self._secure_codecs(course, spec.sum_sizes)
+        elif compression.current == NONE and settings.wait_for == 1:
             for codec in ("bf16", *(one for one in compression.safe[-1:] if one in UPDATES)):
                 size = compression.sizes[codec] / max(1, compression.sizes[NONE])
                 found[f'codec="{codec}"'] = course._replace(speed=course.speed.scaled(1.0, size))
         # Nodes that average in parts receive less than two models, so this would save little.
         in_parts = parts.group(plan, 0, 1, self._whole_bytes)
         needs_it = settings.needs_fixed_neighbours or settings.robust or settings.codec in UPDATES
-        needs_it = needs_it or settings.wait_for < 1
+        needs_it = needs_it or settings.wait_for < 1 or settings.secure
         if not (needs_it or in_parts or settings.weighting == EXAMPLES):  # the graph is directed
             topology = from_spec("one-peer-exponential", plan.num_slots)
             found[f'topology="{topology.spec}"'] = course._replace(
@@ -488,6 +521,28 @@ class Rehearsal:
         if every and every < plan.num_rounds:
             policy = replace(course.policy, evaluate_every=plan.num_rounds)
             found[f"evaluate_every={plan.num_rounds}"] = course._replace(policy=policy)
+        return found
+
+    def _secure_codecs(self, course: Course, sizes: SumSizes) -> dict[str, Course]:
+        """Return the runs with a codec of secure sums, which shortens their parts and sums."""
+        run, size, links = self.run, self.plan.num_slots, self._links()
+        if run.codecs.current != NONE or not links:
+            return {}
+        s_per_byte = median(links.values()) / self._fetched_bytes()
+        found = {}
+        # The more exact codec comes first, and the other counts only if it is smaller.
+        before = now = sizes.body_bytes(size, run.codecs.omitted)
+        for codec in sorted(UPDATE_BITS.keys() - {NONE}, key=UPDATE_BITS.__getitem__, reverse=True):
+            try:
+                refuse({**run.spec.settings.changed(), "codec": codec}, *run.runtime.places)
+            except PlanError:
+                continue
+            secure = structs.replace(sizes.secure, update_bits=UPDATE_BITS[codec])
+            coded = replace(sizes, secure=secure).body_bytes(size, run.codecs.omitted)
+            if coded < before:
+                before = coded
+                saved_s = 2 * (now - coded) / size * s_per_byte
+                found[f'codec="{codec}"'] = course._replace(speed=course.speed.shortened(saved_s))
         return found
 
     def _waiting_for(self, share: float, course: Course) -> Course:
@@ -499,6 +554,8 @@ class Rehearsal:
 
     def _fetched_bytes(self) -> float:
         """Return the size of a model between nodes, which may be compressed."""
+        if self.run.spec.settings.secure:
+            return max(1, self.run.codecs.sizes[NONE])
         reports = [one for own in self.measured.values() for one in _with_fetches(own)]
         fetched = sum(one.bytes_fetched for one in reports)
         return fetched / max(1, sum(one.fetches for one in reports))

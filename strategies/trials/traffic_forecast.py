@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import permutations
 
 from ...server_free.arrays import mean_trees, parts, trees
@@ -13,6 +14,7 @@ from ...server_free.arrays.trees import edges
 from ...server_free.forecast import Pair, fetches, holders
 from ...server_free.ordered_models import passing_tree
 from ...server_free.plans import VACANT, Plan
+from ...server_free.secure.sizes import StepBytes, SumSizes, pair_bytes
 from ..loop.start_arguments import StartArguments
 from ..loop.training_run import TrainingRun
 from ..planning.mean_model import is_common, is_shared
@@ -61,6 +63,8 @@ class TrafficForecast:
 
         If they average in parts, that is the size of some parts, so the codec's size counts.
         """
+        if self.run.spec.sum_sizes:
+            return _by_node(self._secure(self.run.spec.sum_sizes))
         rehearsed = self.run.state.plan
         if parts.group(rehearsed, 0, 1, self.whole_bytes) or self._group(rehearsed, 0, 1):
             half_step = self._coded_bytes
@@ -79,7 +83,7 @@ class TrafficForecast:
     def _planned(self, half_step: float) -> Iterator[Transfers]:
         plan, arguments, run = self.plan, self.arguments, self.run
         last, every = plan.num_rounds, arguments.evaluate_every
-        share, mean = self._share, self._mean_bytes
+        share = self._share
         evaluations = run.evaluations
         for t in range(1, self.num_computed):
             yield from _times(share, self._mixing(t, half_step, closes=False))
@@ -95,7 +99,40 @@ class TrafficForecast:
         yield from self._mixing(last, half_step, closes=True)
         mean_holder, averaged = self._averaged(last)
         yield from averaged
-        evaluators = evaluations.evaluators.sample(plan, last) if evaluations.enabled else {}
+        yield from self._final(mean_holder, half_step)
+
+    def _secure(self, sizes: SumSizes) -> Iterator[Transfers]:
+        """Yield the sums of all rounds, and the means for the nodes that were not in them."""
+        plan, every, mean = self.plan, self.arguments.evaluate_every, self._mean_bytes
+        for t in range(1, self.num_computed):
+            members, active = holders(plan, t), plan.active(t)
+            following = holders(plan, t + 1).items()
+            moved = Counter((node, active[s]) for node, s in following if node not in members)
+            transfers = [self._summed(sizes, t), (moved, (1 + len(plan.algorithm.own)) * mean)]
+            if every and t % every == 0:
+                evaluators = self._evaluators(t)
+                transfers.append(self._evaluated(t, evaluators, mean))
+                transfers.append(_all_to_all(evaluators, sizes.of_evaluation))
+            yield from _times(self._share, transfers)
+        last = plan.num_rounds
+        yield self._summed(sizes, last)
+        yield from self._final(self._averaged(last)[0], mean)
+        yield _all_to_all(self._evaluators(last), sizes.of_evaluation)
+
+    def _summed(self, sizes: SumSizes, round: int) -> Transfers:
+        """Return the messages of the secure sums of a training."""
+        members = holders(self.plan, round)
+        body_bytes = sizes.body_bytes(len(members), self.run.codecs.omitted)
+        return _all_to_all(members, partial(sizes.of_training, body_bytes=body_bytes))
+
+    def _evaluators(self, round: int) -> Mapping[int, int]:
+        evaluations = self.run.evaluations
+        return evaluations.evaluators.sample(self.plan, round) if evaluations.enabled else {}
+
+    def _final(self, mean_holder: int, half_step: float) -> Iterator[Transfers]:
+        """Yield the transfers by which nodes get the final model, to evaluate or to save it."""
+        plan, run, last, mean = self.plan, self.run, self.plan.num_rounds, self._mean_bytes
+        evaluators = self._evaluators(last)
         if is_shared(run.spec, run.state.plan) and not plan.robust:
             nodes = list(dict.fromkeys([*evaluators, *run.roster.saving]))
             sources = run.planner.mean_sources(run.spec, run.state, nodes, mean_holder)
@@ -108,7 +145,7 @@ class TrafficForecast:
 
     def _evaluated(self, round: int, slots: Mapping[int, int], half_step: float) -> Transfers:
         """Return the transfers by which nodes get the mixed models of ``slots``, node -> slot."""
-        if self.plan.robust or not self.run.runtime.deployed:
+        if self.plan.robust or not (self.run.runtime.deployed or self.run.spec.settings.secure):
             return fetches(self.plan, round, slots), half_step
         active = self.plan.active(round)
         return Counter((n, active[s]) for n, s in slots.items() if n != active[s]), self._mean_bytes
@@ -182,7 +219,11 @@ class TrafficForecast:
         is_evaluated = run.evaluations.enabled and (is_last or (every and round % every == 0))
         evaluators = set(range(plan.num_nodes)) if is_evaluated else set()
         followers = set(run.roster.saving if is_last else holders(plan, round + 1))
-        size = self._coded_bytes
+        size, secure = self._coded_bytes, run.spec.sum_sizes
+        if secure:
+            yield self._summed(secure, round)
+            yield _all_to_all(evaluators, secure.of_evaluation)
+            size = 0  # the trainers have the mean
         if not run.runtime.deployed:  # one node computes the mean, and each order fetches it anew
             first, *others = trainers
             yield Counter((first, other) for other in others), size
@@ -198,6 +239,11 @@ class TrafficForecast:
         sources = {node: trainers[node % len(trainers)] for node in readers}
         sources |= passing_tree(trainers, readers, has_it=True)
         yield Counter(sources.items()), self._mean_bytes
+
+
+def _all_to_all(nodes: Collection[int], sums: Callable[[int], list[StepBytes]]) -> Transfers:
+    """Return the messages of secure sums, which ``sums`` returns for a number of members."""
+    return Counter(permutations(nodes, 2)), pair_bytes(sums(len(nodes))) if nodes else 0
 
 
 def _times(factor: float, transfers: Iterable[Transfers]) -> Iterator[Transfers]:
