@@ -80,6 +80,8 @@ class Evaluators:
         active = plan.active(round)
         held = [slot for slot in slots if active[slot] != VACANT] or slots
         wanted = {node: slots[node % len(slots)] for node in self.roster.live}
+        if self.settings.secure:  # all slots have the same model, so a holder need not fetch one
+            wanted |= {active[slot]: slot for slot in slots if active[slot] in wanted}
         return {
             node: held[node % len(held)] if active[slot] == VACANT else slot
             for node, slot in wanted.items()

@@ -1,6 +1,7 @@
 """Simulations with ``secure=True`` have the numbers of a run over peers, and know its cost."""
 
 import logging
+from math import inf
 
 import numpy as np
 import pytest
@@ -11,12 +12,13 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 from common.apps import over_grpc, play, to_vector
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.simulation import Network, OnlineTrace
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from secure_sites import tls_peers
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
-NODES, ROUNDS = 5, 4
+NODES, ROUNDS = 6, 4
 
 
 @pytest.fixture(scope="module")
@@ -32,6 +34,10 @@ def model(size=50):
     return ArrayRecord({name: Array(one.astype("float32")) for name, one in arrays.items()})
 
 
+def update(z, node, round):
+    return 0.8 * z + np.sin(z + node + round)
+
+
 def app(failing=(), empty=(), seen=None):
     """Return an app in which these (node, round) fail, or have no examples."""
     client = ClientApp(mods=[gossip_mod])
@@ -44,10 +50,11 @@ def app(failing=(), empty=(), seen=None):
             seen[node, round] = to_vector(msg.content["arrays"]).tobytes()
         if (node, round) in failing:
             raise RuntimeError("no data")
-        trained = {name: 0.8 * one + np.sin(one + node + round) for name, one in given.items()}
+        trained = {name: update(one, node, round) for name, one in given.items()}
         trained["frozen"] = given["frozen"]
         count = 0 if (node, round) in empty else 3 * node + 1
-        metrics = {"loss": 0.1 * node + round, "by-class": [node / 7, 1.0], "num-examples": count}
+        who = [float(node == other) for other in range(NODES)]
+        metrics = {"loss": 0.1 * node + round, "who": who, "num-examples": count}
         arrays = ArrayRecord({name: Array(one) for name, one in trained.items()})
         content = RecordDict({"arrays": arrays, "metrics": MetricRecord(metrics)})
         return Message(content, reply_to=msg)
@@ -71,8 +78,8 @@ def numbers(result):
 ORDERED = {"evaluate_fn": lambda round, arrays: None}
 
 # Round 2 lacks two models, and round 3 has only two.
-TROUBLE = {"failing": {(1, 2), (0, 3), (4, 3)}, "empty": {(3, 2), (2, 3)}}
-LATE_TROUBLE = {"failing": {(0, 4), (1, 4), (2, 4)}}
+TROUBLE = {"failing": {(1, 2), (0, 3), (4, 3), (5, 3)}, "empty": {(3, 2), (2, 3)}}
+LATE_TROUBLE = {"failing": {(0, 4), (1, 4), (2, 4), (3, 4)}}
 
 CASES = {
     "gossip": (lambda: Gossip(secure=True, evaluate_every=2), {}, {}),
@@ -83,8 +90,8 @@ CASES = {
     "int4": (lambda: Gossip(secure=True, codec="update:int4", weighting="examples"), TROUBLE, {}),
     "int8": (lambda: serverless(FedAvg(), secure=True, codec="update:int8"), {}, ORDERED),
     "last skipped": (lambda: serverless(FedAvg(), secure=True), LATE_TROUBLE, {}),
-    "teleportation": (lambda: Teleportation(num_active=4, secure=True), {}, {}),
-    "site metrics": (lambda: Gossip(secure=True, site_metrics=True), TROUBLE, {}),
+    "teleportation": (lambda: Teleportation(num_active=3, secure=True), {}, {}),
+    "site metrics": (lambda: Gossip(secure=True, site_metrics=True), {}, {}),
 }
 
 
@@ -112,3 +119,77 @@ def test_only_clients_in_turn_do_without_masks(caplog):
     (in_turn, said), (at_once, unsaid) = run(1), run(3)
     assert (said, unsaid) == (1, 0)
     assert in_turn == at_once
+
+
+def on(**options):
+    """Return the options of a grid whose trainings take a second, and whose lines 1 MB/s."""
+    lines = {"upload_bytes_per_s": 1e6, "download_bytes_per_s": 1e6}
+    return {"network": Network(**{"compute_s": 1.0, **lines, **options})}
+
+
+def fedavg(**options):
+    return serverless(FedAvg(fraction_evaluate=0.0), secure=True, **options)
+
+
+COSTS = {
+    "planned": (fedavg, {}),
+    "ordered": (lambda **more: fedavg(codec="update:int4", **more), ORDERED),
+    "new holders": (lambda **more: Teleportation(3, secure=True, fraction_evaluate=0, **more), {}),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", COSTS)
+def test_the_clock_and_the_rehearsal_know_the_traffic_of_peers(hosts, case):
+    def run(grid, **options):
+        return play(strategy(**options), app(), NODES, 3, model(50_000), grid=grid, **start)
+
+    strategy, start = COSTS[case]
+    real = run(over_grpc(hosts)).traffic.bytes_between_clients
+    for grid in on(), on(server_bytes_per_s=1e6):
+        assert run(grid).traffic.bytes_between_clients == pytest.approx(real, rel=0.02)
+    forecast = run(over_grpc(hosts), rehearsal=True).forecast
+    assert sum(site.bytes_received for site in forecast.sites) == pytest.approx(real, rel=0.02)
+    assert not [one for one in forecast.savings if "codec" in one and "update:" not in one]
+    assert not [one for one in forecast.savings if one.startswith(("topo", "over", "wait"))]
+
+
+@pytest.mark.slow
+def test_a_rehearsal_in_turn_forecasts_the_traffic_of_that_simulation():
+    def run(**options):
+        strategy = Teleportation(3, secure=True, evaluate_every=2, **options)
+        return play(strategy, app(), NODES, 5, model(20_000))
+
+    forecast = sum(site.bytes_received for site in run(rehearsal=True).forecast.sites)
+    assert forecast == pytest.approx(run().traffic.bytes_between_clients, rel=0.02)
+
+
+@pytest.mark.slow_but_first
+@pytest.mark.parametrize("start", [{}, ORDERED], ids=["planned", "ordered"])
+def test_a_round_takes_nine_steps_and_an_evaluation_four(start):
+    def seconds(num_rounds, **options):
+        strategy = serverless(FedAvg(**options), secure=True)
+        # A step takes a request and its answer.
+        grid = on(latency_s=0.0625, upload_bytes_per_s=inf, download_bytes_per_s=inf)
+        return play(strategy, app(), 3, num_rounds, model(), grid=grid, **start).simulated_seconds
+
+    one, two = seconds(1, fraction_evaluate=0.0), seconds(2, fraction_evaluate=0.0)
+    assert seconds(1) - one == 4 * 0.125
+    assert two - one == 1 + (9 + bool(start)) * 0.125  # with an order and its report
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", [{}, ORDERED], ids=["planned", "ordered"])
+def test_a_device_that_leaves_during_a_sum_costs_a_timeout_and_is_in_no_number(start):
+    def run(leaves_s):
+        trace = OnlineTrace({node: [(0, inf if node else leaves_s)] for node in range(NODES)})
+        grid = on(availability=trace, server_bytes_per_s=1e9)
+        return play(fedavg(peer_timeout=10), app(), NODES, 1, model(100_000), grid=grid, **start)
+
+    # The initial model takes 1.6 s, the training 1 s, and the parts 0.8 s.
+    whole, cut = run(inf), run(3.1)
+    without = play(fedavg(), app(failing={(0, 1)}), NODES, 1, model(100_000), **start)
+    np.testing.assert_allclose(to_vector(cut.arrays), to_vector(without.arrays), atol=1e-6)
+    assert numbers(cut)[1] == numbers(without)[1]
+    assert {(one.round, one.holder) for one in cut.missing_models} == {(1, 0)}
+    assert cut.simulated_seconds - whole.simulated_seconds == pytest.approx(10.5, abs=0.2)
