@@ -14,6 +14,7 @@ from ..arrays.roles import Roles
 from ..arrays.serialization import encoded_bytes
 from .masks import SECRET_BYTES, WORD_BYTES, Body
 from .metrics import Reply
+from .noise import NoisyBodies
 from .notes import Ack, Hello, Message, Note, Part, Release, Sum, to_model
 from .orders import Secure
 from .pooling import Heads, Input, group_of
@@ -37,16 +38,21 @@ class SumSizes:
 
     def body_bytes(self, size: int, omitted: Collection[str] = ()) -> int:
         """Return the bytes of an update among ``size`` members, without the ``omitted`` arrays."""
-        everything = [1] * self._survey_words  # has changed, and nothing is tied any more
-        scale = self._base.scale(everything, size, self.secure.update_bits, self.roles)
+        if self.secure.noise:  # which all arrays get, also frozen and tied ones
+            scale, omitted = NoisyBodies(self._base, self.secure.noise, max(2, size)).scale, ()
+        else:
+            everything = [1] * self._survey_words  # has changed, and nothing is tied any more
+            scale = self._base.scale(everything, size, self.secure.update_bits, self.roles)
         _, slices = scale.places(self.model)
         sent = {name: cut.stop - cut.start for name, cut in slices.items() if name not in omitted}
         return sum(length * scale.codings[name].bits // 8 for name, length in sent.items())
 
     def of_training(self, size: int, body_bytes: int) -> list[StepBytes]:
         """Return the sums of a training, one after the other."""
-        survey = _steps(size, self._about, self._survey_words, 0)
-        return [survey, _steps(size, self._about, self._head_words, body_bytes)]
+        update = _steps(size, self._about, self._head_words, body_bytes)
+        if self.secure.noise:
+            return [update]
+        return [_steps(size, self._about, self._survey_words, 0), update]
 
     def of_evaluation(self, size: int) -> list[StepBytes]:
         """Return those of an evaluation."""

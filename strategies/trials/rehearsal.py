@@ -526,7 +526,7 @@ class Rehearsal:
     def _secure_codecs(self, course: Course, sizes: SumSizes) -> dict[str, Course]:
         """Return the runs with a codec of secure sums, which shortens their parts and sums."""
         run, size, links = self.run, self.plan.num_slots, self._links()
-        if run.codecs.current != NONE or not links:
+        if run.codecs.current != NONE or sizes.secure.noise or not links:
             return {}
         s_per_byte = median(links.values()) / self._fetched_bytes()
         found = {}
