@@ -4,5 +4,6 @@
 - :mod:`.masks` derives its keys and masks, and :mod:`.notes` parses its messages.
 - :mod:`.updates` turns a model's update into integers, and :mod:`.metrics` its metrics.
 - :mod:`.pooling` joins the two, for nodes and simulations alike.
+- :mod:`.noise` adds clipped updates with shared noise instead, for central differential privacy.
 - :mod:`.orders` has the parts of requests and reports that concern it.
 """
