@@ -42,6 +42,7 @@ from flwr_gossip.server_free.plans import Plan, PlanContent
 from flwr_gossip.server_free.quorum import PauseState
 from flwr_gossip.server_free.reachability import Probed, RelayAccess, Relayed, Unreachable
 from flwr_gossip.server_free.schedules import Teleport
+from flwr_gossip.server_free.secure.orders import SumReport
 from flwr_gossip.server_free.site_progress import SiteProgress
 from flwr_gossip.server_free.support.versions import plugin_version
 from flwr_gossip.server_free.topologies import ring
@@ -63,6 +64,7 @@ RUN = RunSetup(
     measures=True,
 )
 NESTED: dict[str, Any] = {
+    "dict[Count, SumReport]": {3: SumReport(members=(0, 1, 2), retries=1, withheld=("site",))},
     "RunSetup": RUN,
     "Signature": RUN.signature,
     "dict[int, str]": {1: "text"},
