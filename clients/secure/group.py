@@ -252,8 +252,12 @@ def secure_group(session: Session, node_config: Mapping[str, object]) -> SecureG
     if secure is None or secure.in_turn:
         return None
     site_rules.check_peers(session.run, session.link.info)
-    minimum = site_rules.min_group(node_config) or SMALLEST_GROUP
-    return SecureGroup(session, secure, minimum, Ledger(session.link))
+    minimum = site_rules.min_group(node_config)
+    if minimum and not session.run.local:
+        ledger = Ledger.of_site(session.peer, session.link.info, site_rules.identities(session.run))
+    else:
+        ledger = Ledger.of_training(session.link, session.plan.num_nodes)
+    return SecureGroup(session, secure, minimum or SMALLEST_GROUP, ledger)
 
 
 def _reply_of(training: TrainingOutcome) -> Reply | None:

@@ -4,78 +4,131 @@ Two trainings from one model give nearly the same update. Two sums of them, with
 would show that node's. So a node joins readable sums from one model with one set of members only.
 
 The ledger is in the own peer, like the account of a privacy budget. It outlasts the client and a
-resumed run, and with ``--store`` the peer. It recognizes a model by its exact bits.
+resumed run, and with ``--store`` the peer. Each training has its own, but a site that insists keeps
+one for all, in which members count by their peers' keys or addresses. A ledger has the latest
+32,768 models, and recognizes a model by its exact bits.
 """
 
 from __future__ import annotations
 
+import hashlib
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 import numpy as np
 
 from ...server_free.arrays.models import metadata_of, with_metadata
 from ...server_free.errors import PeerError
+from ...server_free.membership import Membership
 from ...server_free.migrations.formats import SUM_LEDGER
-from ...server_free.peers.client.connect import PeerClient
-from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
+from ...server_free.peers.client.connect import PeerClient, connect
+from ...server_free.peers.types import (
+    KEY_BYTES,
+    FetchTimeouts,
+    Kind,
+    Missing,
+    ModelId,
+    PeerInfo,
+    RunContext,
+)
 
-_KEY_BYTES = 12
+STRANGER = -1
+"""Stands for the members of an earlier run's sum that are not in this run."""
+
+_DIGEST_BYTES = 12
+_MOST_MODELS = 1 << 15
 _SLOT = 1  # the privacy budget has slot 0
 
-_Stored = list[tuple[frozenset[int], bytes]]
-"""Each set of members, with the keys of its models one after another."""
+OF_THE_SITE = "ledger"
+"""The training under which a peer keeps the ledger of all runs. Only local clients can read it, so
+its key need not be secret."""
+
+
+class _Stored(msgspec.Struct, frozen=True, array_like=True):
+    groups: list[frozenset[int]]
+    models: list[tuple[bytes, int]]
+    """The digest of each, oldest first, and the place of its group."""
 
 
 @dataclass(slots=True)
 class Ledger:
-    """The ledger of the node of ``link``; ``key`` is a digest of the model and the kind of sum."""
+    """A ledger in the peer to which ``open_link`` connects; ``names`` has that of each node.
 
-    link: PeerClient
-    _members: dict[bytes, frozenset[int]] | None = None
+    A ``key`` is a digest of a model and of the kind of sum.
+    """
+
+    open_link: Callable[[], AbstractContextManager[PeerClient]]
+    names: Sequence[int]
+    _groups: dict[bytes, frozenset[int]] | None = None
+
+    @staticmethod
+    def of_training(link: PeerClient, num_nodes: int) -> Ledger:
+        """Return the ledger of the link's node in its training."""
+        return Ledger(partial(nullcontext, link), range(num_nodes))
+
+    @staticmethod
+    def of_site(local: str, peer: PeerInfo, identities: Sequence[str]) -> Ledger:
+        """Return the ledger of the peer at ``local``; ``identities`` are those of the nodes."""
+        context = RunContext(
+            training=OF_THE_SITE,
+            key=bytes(KEY_BYTES),
+            node=0,
+            segment="",
+            addresses=(peer.address,),
+            members=Membership(1, (peer.certificate,) if peer.certificate else ()),
+            checkpoint=0,  # so that a store keeps it for good
+        )
+        digests = (hashlib.sha256(one.encode()).digest() for one in identities)
+        return Ledger(partial(connect, local, context), [int.from_bytes(d[:8]) for d in digests])
 
     def members(self, key: bytes) -> frozenset[int] | None:
         """Return the members of the sums from a model that may be readable, if there are any."""
-        return self._load().get(key[:_KEY_BYTES])
+        group = self._load().get(key[:_DIGEST_BYTES])
+        if group is None:
+            return None
+        nodes = {name: node for node, name in enumerate(self.names)}
+        return frozenset(nodes.get(name, STRANGER) for name in group)
 
     def note(self, key: bytes, members: frozenset[int] | None) -> None:
         """Store the members for a model, or with None that none of its sums is readable."""
         if members == self.members(key):
             return
-        entries = self._load()
+        groups = self._load()
         if members is None:
-            del entries[key[:_KEY_BYTES]]
+            del groups[key[:_DIGEST_BYTES]]
         else:
-            entries[key[:_KEY_BYTES]] = members
-        by_members: dict[frozenset[int], list[bytes]] = {}
-        for one, nodes in entries.items():
-            by_members.setdefault(nodes, []).append(one)
-        stored = [(sorted(nodes), b"".join(keys)) for nodes, keys in by_members.items()]
+            groups[key[:_DIGEST_BYTES]] = frozenset(self.names[node] for node in members)
+        latest = list(groups.items())[-_MOST_MODELS:]
+        places = {group: place for place, group in enumerate({group for _, group in latest})}
+        stored = _Stored(list(places), [(digest, places[group]) for digest, group in latest])
         data = {"data": np.frombuffer(msgspec.msgpack.encode(stored), np.uint8)}
-        self.link.publish(self._id, with_metadata(data, format=str(SUM_LEDGER.number)), ())
-
-    @property
-    def _id(self) -> ModelId:
-        return ModelId(0, _SLOT, self.link.context.node, Kind.ACCOUNT)
+        with self.open_link() as link:
+            link.publish(_id(link), with_metadata(data, format=str(SUM_LEDGER.number)), ())
 
     def _load(self) -> dict[bytes, frozenset[int]]:
-        if self._members is None:
-            self._members = {
-                keys[start : start + _KEY_BYTES]: nodes
-                for nodes, keys in self._read()
-                for start in range(0, len(keys), _KEY_BYTES)
-            }
-        return self._members
+        if self._groups is None:
+            with self.open_link() as link:
+                self._groups = _read(link)
+        return self._groups
 
-    def _read(self) -> _Stored:
-        where = f"the ledger of node {self.link.context.node}'s secure sums"
-        (found,) = self.link.fetch([self._id], FetchTimeouts())
-        if isinstance(found, Missing):
-            if found.kind == "dropped":  # the peer answers, and has none
-                return []
-            raise PeerError(f"{where} cannot be read: {found.reason}")
-        found = SUM_LEDGER.upgrade(found, metadata_of(found).get("format"), where)
-        try:
-            return msgspec.msgpack.decode(found["data"].tobytes(), type=_Stored)
-        except (KeyError, msgspec.MsgspecError) as error:
-            raise PeerError(f"{where} is damaged: {error}. Start a new run.") from None
+
+def _id(link: PeerClient) -> ModelId:
+    return ModelId(0, _SLOT, link.context.node, Kind.ACCOUNT)
+
+
+def _read(link: PeerClient) -> dict[bytes, frozenset[int]]:
+    where = "this node's ledger of secure sums"
+    (found,) = link.fetch([_id(link)], FetchTimeouts())
+    if isinstance(found, Missing):
+        if found.kind == "dropped":  # the peer answers, and has none
+            return {}
+        raise PeerError(f"{where} cannot be read: {found.reason}")
+    found = SUM_LEDGER.upgrade(found, metadata_of(found).get("format"), where)
+    try:
+        stored = msgspec.msgpack.decode(found["data"].tobytes(), type=_Stored)
+        return {digest: stored.groups[place] for digest, place in stored.models}
+    except (LookupError, msgspec.MsgspecError) as error:
+        raise PeerError(f"{where} is damaged: {error}. Give the peer another --store.") from None

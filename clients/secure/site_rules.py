@@ -17,6 +17,7 @@ from ...server_free.peers.types import PeerInfo
 from ...server_free.secure.orders import MIN_GROUP_KEY, STANDARD_COUNT
 from ...server_free.secure.protocol import SMALLEST_GROUP
 from ...server_free.support.logs import brief
+from .ledger import OF_THE_SITE
 
 _HARMLESS = (MessageType.QUERY, "get_properties")
 
@@ -58,6 +59,8 @@ def check_run(run: RunSetup, node_config: Mapping[str, object]) -> None:
         objection = "this run has none. Write secure=True in the strategy."
     elif (secure.in_turn or run.local) and not is_simulated:
         objection = "this run would leave out the masks, as a simulation does."
+    elif run.training == OF_THE_SITE:
+        objection = "this run has the name under which the site keeps its ledger."
     elif secure.site_metrics:
         objection = "this run asks for its own metrics. Leave site_metrics out."
     elif run.options.weighted_by not in ("", STANDARD_COUNT):
@@ -79,12 +82,14 @@ def check_peers(run: RunSetup, own: PeerInfo) -> None:
             "a secure sum needs peers with mutual TLS, and this node's has none. Start it without "
             "--insecure, and with --ssl-ca-certfile if it has an issued certificate."
         )
-    present = [node for node in range(len(run.addresses)) if node not in run.members.removed]
-    certificates = run.members.certificates
-    # The address of a closed peer is that of a port on its own machine.
-    names = [certificates[n] if n < len(certificates) else run.addresses[n] for n in present]
+    names = [one for node, one in enumerate(identities(run)) if node not in run.members.removed]
     if len(set(names)) < len(names):
         raise ModError("two nodes have the same peer, so that one site would count twice in a sum.")
+
+
+def identities(run: RunSetup) -> tuple[str, ...]:
+    """Return for each node what TLS checks of its peer: its self-made key, or else its address."""
+    return run.members.certificates or run.addresses
 
 
 def _insists(minimum: int) -> str:

@@ -204,6 +204,26 @@ def test_a_site_stays_out_of_a_group_below_its_minimum(tmp_path):
     np.testing.assert_allclose(to_vector(result.arrays), expected, atol=1e-8)
 
 
+@pytest.mark.slow
+def test_a_site_that_insists_remembers_its_groups_across_runs(tmp_path):
+    def train(peers, num_rounds):
+        config = over_grpc(peers)["node_config"]
+        grid = over_grpc(peers) | {"node_config": lambda n: config(n) | {"gossip-min-group": 3}}
+        strategy = serverless(FedAvg(fraction_evaluate=0.0), secure=True)
+        app = quadratic_app()
+        return play(strategy, app, len(peers), num_rounds, initial("float64"), grid=grid)
+
+    options = {"store": lambda node: Store(tmp_path / f"store-{node}")}
+    with tls_peers(5, tmp_path, **options) as hosts:
+        train(hosts[:4], 1)
+    with tls_peers(5, tmp_path, **options) as hosts:
+        with pytest.raises(GossipError, match="in a sum from the same model"):
+            train(hosts[:3], 1)
+        with_newcomer = train(hosts, 2)
+    expected = fedavg([range(4), range(5)])
+    np.testing.assert_allclose(to_vector(with_newcomer.arrays), expected, atol=1e-8)
+
+
 def test_the_ledger_outlasts_the_client_the_run_and_the_peer(tmp_path):
     def ledger_at(host, run_no):
         key, addresses = bytes([run_no]) * 32, (host.address,)
@@ -212,11 +232,11 @@ def test_the_ledger_outlasts_the_client_the_run_and_the_peer(tmp_path):
 
     first, second, third = (bytes([number]) * 32 for number in range(3))
     with PeerHost(store=Store(tmp_path)) as host, ledger_at(host, 0) as link:
-        ledger = Ledger(link)
+        ledger = Ledger.of_training(link, 4)
         ledger.note(first, frozenset({0, 1, 2}))
         ledger.note(second, frozenset({0, 2, 3}))
         ledger.note(third, frozenset({0, 1, 2}))
         ledger.note(third, None)
     with PeerHost(store=Store(tmp_path)) as host, ledger_at(host, 1) as link:
-        found = [Ledger(link).members(key) for key in (first, second, third)]
+        found = [Ledger.of_training(link, 4).members(key) for key in (first, second, third)]
     assert found == [{0, 1, 2}, {0, 2, 3}, None]

@@ -120,7 +120,7 @@ class LocalService(LocalPeerServicer):
         )
         # It checks certificates and may read models from disk, while heartbeats must go on.
         await in_thread(lambda: register(_checked(request.members)))
-        if request.training != self._latest:
+        if request.segment and request.training != self._latest:
             self._latest, self._peak_bytes = request.training, 0
         self._relay_pairs.add(request.training, relayed)
         # Only now, so that readers who come through a tunnel find their certificates known.
