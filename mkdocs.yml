@@ -56,6 +56,7 @@ nav:
       - Keep your own server code: server-code.md
       - Simulate: simulate.md
       - Results: results.md
+      - Hide each site's update: secure-aggregation.md
       - Add noise for privacy: privacy.md
   - Choose:
       - Gossip or Teleportation?: teleportation.md
