@@ -48,7 +48,7 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
     fetched, session, fault, evaluation = _Fetched(), None, None, None
 
     def evaluate(model: Model) -> EvaluationOutcome:
-        if given is None:
+        if given is None or not run.layout.has_stand_ins:
             return code.evaluation(request.round, config, model, run.layout, added)
         # The nodes have only zeros that stand in for the initial arrays.
         return code.evaluation(request.round, config, from_record(given), ArrayLayout(), added)
@@ -57,7 +57,7 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
     try:
         with open_session(request, msg, code.ctxt) as session:
             fetched = _fetch(session, request)
-            group = node_group(session, code.ctxt.node_config) if request.evaluate else None
+            group = node_group(session, code) if request.evaluate else None
             if group:  # within the session, so that the other members see this node at work
                 began = time.monotonic()
                 own = None if fetched.model is None else evaluate(fetched.model)

@@ -104,7 +104,7 @@ def participant(
         shared=secure.noise if secure else None,
     )
     trainer = LocalTrainer(code, noisy, budget, session.exchange.check, earlier)
-    return Participant(session, code, trainer, node_group(session, code.ctxt.node_config))
+    return Participant(session, code, trainer, node_group(session, code))
 
 
 def _work(

@@ -967,4 +967,6 @@ def read_request(values: Mapping[str, Any]) -> WorkRequest:
 @lru_cache(maxsize=4)
 def _read_setup(encoded: bytes) -> RunSetup:
     content = zlib.decompressobj().decompress(encoded, _MAX_SETUP_BYTES)
-    return msgspec.json.decode(content, type=RunSetup)
+    setup = msgspec.json.decode(content, type=RunSetup)
+    vars(setup)["encoded"] = encoded  # the members of a secure sum compare these very bytes
+    return setup

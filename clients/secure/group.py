@@ -24,6 +24,7 @@ from ...server_free.secure.updates import Base
 from ...server_free.support.logs import RateLimitedLog, brief
 from ..outcomes import EvaluationOutcome, Fault, TrainingOutcome
 from ..session import Session
+from ..user.user_code import UserCode
 from . import site_rules
 from .ledger import Ledger
 from .transport import Purpose, Transport
@@ -57,6 +58,7 @@ class SecureGroup:
     secure: Secure
     minimum: int
     ledger: Ledger
+    message_type: str  # it selects the user's function
     log: RateLimitedLog = field(default_factory=RateLimitedLog)
 
     def pool_training(
@@ -222,14 +224,12 @@ class SecureGroup:
     def _terms(
         self, key: bytes, round: int, records: RecordDict, planned: frozenset[int], quorum: int
     ) -> Terms:
-        """Return terms that only nodes with the same model, config and options agree to.
+        """Return terms that only nodes with the same model, config and order agree to.
 
         Otherwise an order could give all but one node a learning rate of zero.
         """
-        run = self.session.run
-        order = run.training, run.run_no, run.members.version, round, sorted(planned)
-        options = self.secure, run.options.weighted_by, run.options.seed
-        label = _digest(key, order, options, plain_contents(records))
+        order = self.session.run.encoded, self.message_type, round
+        label = _digest(key, order, plain_contents(records))
         return Terms(label, planned, quorum, self.minimum, self.ledger.members(key))
 
     def _member(self, terms: Terms, own: Input, input_for: Callable[[Group], Vector]) -> Member:
@@ -246,18 +246,19 @@ class SecureGroup:
             self.ledger.note(key, member.exposed_with or member.terms.bound_to)
 
 
-def secure_group(session: Session, node_config: Mapping[str, object]) -> SecureGroup | None:
+def secure_group(session: Session, code: UserCode) -> SecureGroup | None:
     """Return the node's group, if the run has secure sums with masks."""
     secure = session.run.options.secure
     if secure is None or secure.in_turn:
         return None
     site_rules.check_peers(session.run, session.link.info)
-    minimum = site_rules.min_group(node_config)
+    minimum = site_rules.min_group(code.ctxt.node_config)
     if minimum and not session.run.local:
         ledger = Ledger.of_site(session.peer, session.link.info, site_rules.identities(session.run))
     else:
         ledger = Ledger.of_training(session.link, session.plan.num_nodes)
-    return SecureGroup(session, secure, minimum or SMALLEST_GROUP, ledger)
+    kind = code.metadata.message_type
+    return SecureGroup(session, secure, minimum or SMALLEST_GROUP, ledger, kind)
 
 
 def _reply_of(training: TrainingOutcome) -> Reply | None:

@@ -7,7 +7,7 @@ computes the mean, and reports its own metrics, which the ServerApp replaces by 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from flwr.app import RecordDict
@@ -20,6 +20,7 @@ from ...server_free.secure.pooling import Input
 from ...server_free.secure.updates import Base
 from ..outcomes import EvaluationOutcome, Fault, TrainingOutcome
 from ..session import Session
+from ..user.user_code import UserCode
 from .group import Pooled, SecureGroup, plain_contents, secure_group
 
 
@@ -72,14 +73,12 @@ class InTurnGroup:
         return replace(own, secure_sum=SumReport(unsummed=unsummed))
 
 
-def node_group(
-    session: Session, node_config: Mapping[str, object]
-) -> SecureGroup | InTurnGroup | None:
+def node_group(session: Session, code: UserCode) -> SecureGroup | InTurnGroup | None:
     """Return the node's group of either kind, if the run is secure."""
     secure = session.run.options.secure
     if secure and secure.in_turn:
         return InTurnGroup(session, secure)
-    return secure_group(session, node_config)
+    return secure_group(session, code)
 
 
 def _config_of(records: RecordDict) -> str:

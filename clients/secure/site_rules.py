@@ -49,7 +49,9 @@ def check_plain_message(message_type: str, node_config: Mapping[str, object]) ->
 def check_run(run: RunSetup, node_config: Mapping[str, object]) -> None:
     """Raise ``ModError`` if a run would show what its options or the site want hidden."""
     minimum, secure = min_group(node_config), run.options.secure
-    if secure and (run.plan.algorithm.overlaps or run.layout.follows_shapes):
+    # With other shapes, a node would keep its first reply, or get a model that no other one checks.
+    changes_shapes = run.layout.follows_shapes or run.layout.has_stand_ins
+    if secure and (run.plan.algorithm.overlaps or changes_shapes):
         raise ModError("the order asks for secure sums, and for steps that would bypass them.")
     if not minimum:
         return

@@ -191,6 +191,25 @@ def test_a_site_that_insists_checks_each_order_itself(hosts, objection):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("difference", ["config", "setup"])
+def test_a_site_with_an_order_of_its_own_is_in_no_sum_with_the_others(hosts, difference):
+    write = MessageCarrier._message
+
+    def single_out(carrier, request, records, spec):
+        if request.node == 3 and difference == "setup":
+            request = replace(request, run=replace(request.run, measures_peer=True))
+        message = write(carrier, request, records, spec)
+        if request.node == 3 and difference == "config":
+            message.content["config"] = ConfigRecord({"learning-rate": 1000.0})
+        return message
+
+    strategy = serverless(FedAvg(fraction_evaluate=0.0), secure=True)
+    with patch.object(MessageCarrier, "_message", single_out), by_flower():
+        result = play(strategy, quadratic_app(), 4, 1, initial("float64"), grid=over_grpc(hosts))
+    np.testing.assert_allclose(to_vector(result.arrays), fedavg([range(3)]), atol=1e-8)
+
+
+@pytest.mark.slow
 def test_a_site_stays_out_of_a_group_below_its_minimum(tmp_path):
     def fail(node, round):
         if (node, round) == (4, 2):

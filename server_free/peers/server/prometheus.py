@@ -21,6 +21,8 @@ from ..types import Kind, NotComing, Ready
 from .limits import Refusal
 from .mailbox import Mailbox
 
+_OFTEN_ABSENT = (Kind.STATE, Kind.ACCOUNT)
+
 OUTCOMES = ("served", "gone", "dropped", "refused", "challenged", "later", "left", "relayed")
 """The ways in which a request can end:
 
@@ -92,7 +94,7 @@ class Monitor:
         finally:
             if self.metrics:
                 self.metrics.fetched(event)
-            is_first_look = event.outcome == "dropped" and request.id.kind == Kind.STATE
+            is_first_look = event.outcome == "dropped" and request.id.kind in _OFTEN_ABSENT
             if event.reason and not is_first_look:
                 self._log.warning(
                     f"gossip peer: {event.outcome} training={brief(request.training)} "
