@@ -132,7 +132,7 @@ def open_run(
         state.apply(beginning)
         earlier = merged([earlier, beginning])
         log(INFO, "%d nodes, runtime: %s", len(roster.members), runtime.kind)
-        log_start(spec.settings)
+        log_start(spec)
         evaluations = _evaluations(spec, plan, roster, policy, kind)
         config = run_config(description_of(strategy, kind), spec, plan, roster, runtime)
         recording = arguments.recording.record(

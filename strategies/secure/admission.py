@@ -53,9 +53,10 @@ def check_members(settings: Settings, members: Members) -> None:
             )
 
 
-def log_start(settings: Settings) -> None:
-    """Say what the nodes report in a secure run."""
-    if not settings.secure:
+def log_start(spec: RunSpec) -> None:
+    """Say what the nodes report in a secure run. One with shared noise has said so already."""
+    settings = spec.settings
+    if not settings.secure or spec.noise:
         return
     weights = "by examples" if settings.weighting == EXAMPLES else "equally"
     replies = "each node's own metrics and number of examples (site_metrics)"
