@@ -65,7 +65,7 @@ class Entry(NamedTuple):
         return 1 if self.length == _SCALAR else self.length
 
 
-class Layout(msgspec.Struct, frozen=True, array_like=True):
+class MetricLayout(msgspec.Struct, frozen=True, array_like=True):
     """The form of a reply, without any of its values."""
 
     records: tuple[tuple[str, Literal["metrics", "config"]], ...] = ()
@@ -78,7 +78,7 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
             raise ValueError(f"a layout has {size} numbers, allowed are {MOST_NUMBERS}")
 
     @staticmethod
-    def of(reply: Reply) -> Layout:
+    def of(reply: Reply) -> MetricLayout:
         """Return the layout of the numbers in a reply, as far as they fit into a sum."""
         entries, floats = [], set()
         num_numbers = text = 0
@@ -96,17 +96,17 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
                 entries.append(entry)
                 if not all(isinstance(one, int) for one in numbers):
                     floats.add(entry)
-        return Layout(tuple(_records(reply)), tuple(entries), frozenset(floats))
+        return MetricLayout(tuple(_records(reply)), tuple(entries), frozenset(floats))
 
     @staticmethod
-    def common(layouts: Sequence[Layout]) -> Layout:
+    def common(layouts: Sequence[MetricLayout]) -> MetricLayout:
         """Return the part that all layouts have, in the order of the first."""
         if not layouts:
-            return Layout()
+            return MetricLayout()
         records = set(layouts[0].records).intersection(*(one.records for one in layouts))
         entries = set(layouts[0].entries).intersection(*(one.entries for one in layouts))
         keys = {None, *(key for key, _ in records)}
-        return Layout(
+        return MetricLayout(
             tuple(one for one in dict.fromkeys(layouts[0].records) if one in records),
             tuple(
                 e for e in dict.fromkeys(layouts[0].entries) if e in entries and e.record in keys
@@ -120,7 +120,7 @@ class MetricSum:
     """The metrics of one sum; ``layout`` is common to all members with a real input."""
 
     count_key: str
-    layout: Layout = field(default_factory=Layout)
+    layout: MetricLayout = field(default_factory=MetricLayout)
 
     def words(self, reply: Reply | None, weight: float, hides: bool) -> tuple[int, ...]:
         """Return a member's head. One that ``hides`` has all entries; of another, none count."""

@@ -19,7 +19,7 @@ from ..errors import ModelError
 from ..messages import ExchangeOptions
 from ..support.logs import brief
 from .masks import Body
-from .metrics import Layout, MetricSum, Reply
+from .metrics import MetricLayout, MetricSum, Reply
 from .orders import MOST_WITHHELD, Secure, SumReport
 from .protocol import Group
 from .updates import Base, Scale
@@ -29,7 +29,7 @@ class _About(msgspec.Struct, frozen=True, array_like=True):
     """A member's public statement."""
 
     has_model: bool = False
-    layout: Layout = Layout()
+    layout: MetricLayout = MetricLayout()
 
 
 class Input(NamedTuple):
@@ -58,7 +58,7 @@ class Input(NamedTuple):
     def about(self, secure: Secure) -> bytes:
         """Return the member's entry in ``Group.about``."""
         is_summed = self.hides and not secure.site_metrics
-        layout = Layout.of(self.reply) if self.reply and is_summed else Layout()
+        layout = MetricLayout.of(self.reply) if self.reply and is_summed else MetricLayout()
         return msgspec.msgpack.encode(_About(self.has_model, layout))
 
 
@@ -110,7 +110,7 @@ class Heads:
     @cached_property
     def _metrics(self) -> MetricSum:
         layouts = [self._about(node).layout for node in sorted(self.group.hiding)]
-        return MetricSum(self.secure.count_key, Layout.common(layouts))
+        return MetricSum(self.secure.count_key, MetricLayout.common(layouts))
 
     def _about(self, node: int) -> _About:
         """Return a member's statement; all members read an invalid one as an empty one."""

@@ -53,7 +53,7 @@ PUBLIC = {
 
 RETURNED = re.compile(
     r"(Round|Segment|Evaluation|ServerEvaluation|CrossSite|MissingModel|Simulated|End)Row"
-    r"|Codec|Layout|Modes|NodeEvaluation|Pass|PrivacySpent|Search|StaleModel"
+    r"|Codec|Layout|Modes|NodeEvaluation|Pass|PrivacySpent|Search|SecureSum|StaleModel"
 )
 """Classes that users get but do not import. The names of their members are public."""
 
