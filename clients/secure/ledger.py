@@ -67,7 +67,7 @@ class Ledger:
     @staticmethod
     def of_training(link: PeerClient, num_nodes: int) -> Ledger:
         """Return the ledger of the link's node in its training."""
-        return Ledger(partial(nullcontext, link), range(num_nodes))
+        return Ledger(lambda: nullcontext(link), range(num_nodes))
 
     @staticmethod
     def of_site(local: str, peer: PeerInfo, identities: Sequence[str]) -> Ledger:

@@ -21,7 +21,7 @@ from ...errors import NoNodesLeft
 from ...ordered_models import COPIES, KEEPERS, Holders, passing_tree
 from .jobs import Job, Node, Round, Transfer
 from .networks import Network
-from .secure_sum import Messages, SecureSum, SumEnd, SumWork
+from .secure_sum import Messages, PlayedSum, SumEnd, SumWork
 from .server_clock import LOST_MESSAGE, LOST_REPLY, OFFLINE, TIMEOUT_S, WaitingClock
 from .server_link import ServerFlows
 from .tree_average import (
@@ -302,7 +302,7 @@ def secure_sum(clock: TransferClock, nodes: Collection[int], work: SumWork, roun
     """Play the secure sums of the nodes that have done their training."""
     ends: list[SumEnd] = []
     messages = Messages(clock, clock.network, round, [])
-    SecureSum(messages, {node: clock.node(node) for node in nodes}, work, ends.append).begin()
+    PlayedSum(messages, {node: clock.node(node) for node in nodes}, work, ends.append).begin()
     clock.run_until(inf, lambda: ends)
     return ends[0]
 

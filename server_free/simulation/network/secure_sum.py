@@ -101,7 +101,7 @@ class Messages:
 
 
 @dataclass(slots=True)
-class SecureSum:
+class PlayedSum:
     """Plays the sums of the ``nodes`` that are there; ``transfer_s`` is the time of their parts."""
 
     messages: Messages
@@ -189,7 +189,7 @@ class SecureAverage:
     direct: dict[Pair, float] = field(default_factory=dict)
     """No reader gets a single model."""
     _trained: dict[int, bool] = field(default_factory=dict)
-    _sum: SecureSum | None = None
+    _sum: PlayedSum | None = None
     _begun: dict[int, None] = field(default_factory=dict)
     _ended_at: dict[int, float] = field(default_factory=dict)
     _cut_off: dict[int, str] = field(default_factory=dict)  # the reasons of readers without a model
@@ -204,7 +204,7 @@ class SecureAverage:
         nodes = {node.node: node for slot, node in holders.items() if self._trained[slot]}
         updates = {node.node: self.members[slot].model_bytes for slot, node in holders.items()}
         work = SumWork.of(self.sizes, {node: updates[node] for node in nodes}, len(holders))
-        self._sum = SecureSum(self.messages, nodes, work, self._summed)
+        self._sum = PlayedSum(self.messages, nodes, work, self._summed)
         self._sum.begin()
 
     def begin(self, slot: int) -> None:
