@@ -16,7 +16,7 @@ messages of the same size. They send zeros and throw them away: nothing is publi
 file, checked or mixed.
 
 With four nodes, bare gRPC takes 1.5 times gloo's CPU time on a ring with 10 million parameters. On
-"complete" it takes 1.7 times, and 2.2 times with 60,000 parameters. In a profile of the large
+"complete" it takes 2.0 times, and 2.2 times with 60,000 parameters. In a profile of the large
 average, copies have 24 % of the samples, Python with asyncio 22 %, gRPC's core with malloc and
 thread switches 22 %, the sockets 17 %, and the checks and the sum 12 %.
 
