@@ -20,6 +20,7 @@ from unittest import mock
 import msgspec
 import numpy as np
 
+from flwr_gossip.server_free.secure import keys as key_derivation
 from flwr_gossip.server_free.secure import masks, protocol
 from flwr_gossip.server_free.secure.masks import SECRET_BYTES, Vector
 from flwr_gossip.server_free.secure.notes import PASS, Ack, Message, Release
@@ -249,13 +250,16 @@ class Members:
 def members_of(kind: type[Member], has_body: bool = True) -> Iterator[Members]:
     """Yield the states of a class of members, and watch their keys meanwhile."""
     keys = Keys()
-    with mock.patch.object(protocol, "masks", keys):
+    with (
+        mock.patch.object(protocol, "masks", keys),
+        mock.patch.object(key_derivation, "masks", keys),
+    ):
         yield Members(kind, has_body, keys)
 
 
 def _frozen(value: Any) -> Hashable:
     """Return all that is in a value, so that only states that are equal in all fields merge."""
-    if value is None or isinstance(value, int | bytes | frozenset):
+    if value is None or isinstance(value, int | str | bytes | frozenset):
         return value
     if isinstance(value, tuple):
         return tuple(map(_frozen, value))

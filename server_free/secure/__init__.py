@@ -1,9 +1,10 @@
 """Secure aggregation without a server; docs/secure-aggregation.md says what it protects.
 
 - :mod:`.protocol` is one secure sum, as a state machine without a transport.
-- :mod:`.masks` derives its keys and masks, and :mod:`.notes` parses its messages.
+- :mod:`.keys` derives its keys, :mod:`.masks` its masks, and :mod:`.notes` parses its messages.
 - :mod:`.updates` turns a model's update into integers, and :mod:`.metrics` its metrics.
 - :mod:`.pooling` joins the two, for nodes and simulations alike.
 - :mod:`.noise` adds clipped updates with shared noise instead, for central differential privacy.
-- :mod:`.orders` has the parts of requests and reports that concern it.
+- :mod:`.orders` has the parts of requests and reports that concern secure sums.
+- :mod:`.sizes` computes their traffic, for simulations and forecasts.
 """

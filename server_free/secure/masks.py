@@ -16,12 +16,12 @@ SECRET_BYTES = 32
 
 WORD_BYTES = 32
 MODULUS = 1 << 8 * WORD_BYTES
-"""That of a vector's head."""
+"""The words of a vector's head are added modulo this number."""
 
 _DOMAIN = b"flwr-gossip secure sum 1"
 
 _ZEROS = memoryview(bytes(1 << 17))
-"""The plain text of a stream. It is small enough for the processor's cache."""
+"""Encrypting these zeros gives a mask. They are few enough for the processor's cache."""
 
 Body = tuple[NDArray[Any], ...]
 """Flat arrays of unsigned integers; sums wrap around."""
@@ -32,6 +32,33 @@ class Vector(NamedTuple):
 
     head: tuple[int, ...]
     body: Body = ()
+
+
+class Partition(NamedTuple):
+    """The division of a body among the ``members``: each adds up one part of each array."""
+
+    members: tuple[int, ...] = ()
+    arrays: tuple[tuple[str, int], ...] = ()
+    """The dtype and the size of each array of the whole body."""
+
+    @staticmethod
+    def of(body: Body, members: tuple[int, ...]) -> Partition:
+        """Return the partition of bodies of this shape."""
+        return Partition(members, tuple((array.dtype.str, array.size) for array in body))
+
+    def part(self, body: Body, owner: int) -> Body:
+        """Return views of the part of a whole body that ``owner`` adds up."""
+        return tuple(array[self._slice(owner, array.size)] for array in body)
+
+    def is_part(self, body: Body, owner: int) -> bool:
+        """Return whether arrays have the dtypes and the sizes of that part."""
+        cuts = [(dtype, self._slice(owner, size)) for dtype, size in self.arrays]
+        expected = [(dtype, cut.stop - cut.start) for dtype, cut in cuts]
+        return [(array.dtype.str, array.size) for array in body] == expected
+
+    def _slice(self, owner: int, size: int) -> slice:
+        place, count = self.members.index(owner), len(self.members)
+        return slice(size * place // count, size * (place + 1) // count)
 
 
 def public_key(secret: bytes) -> bytes:
@@ -66,7 +93,7 @@ def stream_of(key: bytes) -> CipherContext:
 
 
 def masked(vector: Vector, added: Iterable[bytes], subtracted: Iterable[bytes]) -> Vector:
-    """Return a vector with the streams of these keys; its body is changed in place."""
+    """Return a vector plus or minus the masks of these keys; its body is changed in place."""
     head = vector.head
     buffer = bytearray(len(_ZEROS) + 16)  # update_into wants room for one more block
     for sign, operation, keys in ((1, np.add, added), (-1, np.subtract, subtracted)):

@@ -41,7 +41,8 @@ import numpy as np
 
 from ..support.logs import node_list
 from . import masks
-from .masks import Body, Vector
+from .keys import AttemptKeys, public_key_of
+from .masks import Body, Partition, Vector
 from .notes import Ack, Hello, Message, Part, Release, Sum
 
 ATTEMPTS = 3
@@ -56,7 +57,7 @@ Heard = Mapping[int, Message]
 
 
 SAME_MODEL = "has been in a sum from the same model"
-"""Part of the reason of a member that an earlier sum binds to other members."""
+"""The ServerApp recognizes a :meth:`Terms.refusal` by these words, also in a checkpoint."""
 
 
 class Step(IntEnum):
@@ -82,7 +83,7 @@ class Terms:
     minimum: int = SMALLEST_GROUP
     """The least number of members with a real input."""
     bound_to: frozenset[int] | None = None
-    """Those members, if an earlier sum with such inputs may be readable."""
+    """The members with a real input in an earlier, possibly readable sum from the same model."""
 
     def shortage(self, members: frozenset[int], hiding: frozenset[int]) -> str:
         """Return why these members are too few for a sum, or ""."""
@@ -96,14 +97,22 @@ class Terms:
             return f"only {len(hiding)} nodes had something to add, and {minimum} are needed"
         return ""
 
+    def refusal(self) -> str:
+        """Return why a node joins no sum with other members than those in ``bound_to``."""
+        return (
+            f"this node {SAME_MODEL} with {node_list(self.bound_to or ())}; a sum with other "
+            "members would reveal a single node's contribution"
+        )
+
 
 class Group(NamedTuple):
     """The roster of an attempt."""
 
     members: tuple[int, ...]
     hiding: frozenset[int]
-    """Those with a real input, among which the others' are hidden."""
+    """The members with a real input. Only these hide each other's inputs."""
     about: Mapping[int, bytes]
+    """Each member -> its ``Member.about``."""
 
 
 class Turn(NamedTuple):
@@ -120,14 +129,14 @@ class Turn(NamedTuple):
 
 
 class Opened(NamedTuple):
-    """The end of a sum that this member could read."""
+    """The result of a sum that this member could read."""
 
     group: Group
     total: Vector
 
 
 class Skipped(NamedTuple):
-    """The end of a sum that it could not read."""
+    """The result of a sum that this member could not read."""
 
     reason: str
 
@@ -167,9 +176,8 @@ class Member:
     _step: Step = Step.HELLO
     _candidates: frozenset[int] = frozenset()  # those with whom it would try again
     _hellos: Mapping[int, Hello] = field(default_factory=dict)  # of the latest roster
-    _context: bytes = b""
-    _pairs: Mapping[int, bytes] = field(default_factory=dict, repr=False)  # a secret with each
-    _sizes: tuple[int, ...] = ()  # of the arrays of the whole body
+    _keys: AttemptKeys = field(default_factory=AttemptKeys)
+    _partition: Partition = field(default_factory=Partition)
     _held: Vector = field(default=Vector(()), repr=False)  # its part, then its sum, then all sums
     _releases: Mapping[int, Release] = field(default_factory=dict, repr=False)
 
@@ -209,52 +217,43 @@ class Member:
         if reason := self._objection(self._candidates, group.hiding):
             return Skipped(reason)
         if self.terms.bound_to not in (None, group.hiding):
-            return Skipped(self._other_members())
+            return Skipped(self.terms.refusal())
         self.exposed_with = None  # enough members have given up the attempt before
         agreed = msgspec.msgpack.encode([self.terms.label, self.attempt, self._hellos])
-        self._context = hashlib.sha256(agreed).digest()
+        context = hashlib.sha256(agreed).digest()
+        others = {node: hello.key for node, hello in self._hellos.items() if node != self.node}
+        self._keys = AttemptKeys.agree(self.node, self.secret, context, others)
         return self._send_parts(group)
 
     def _send_parts(self, group: Group) -> Turn:
         own = self.input_for(group)
-        others = [node for node in group.members if node != self.node]
-        self._pairs = {node: self._pair_secret(node) for node in others}
-        keys = {node: masks.derive(self._pairs[node], "mask", self._context) for node in others}
-        own_key = self._mask_key(self._token(), self._openers())
-        vector = masks.masked(
-            Vector((1, *own.head), own.body),  # the ones show whether the masks have come off
-            added=[own_key, *(keys[node] for node in others if node > self.node)],
-            subtracted=[keys[node] for node in others if node < self.node],
-        )
-        self._sizes = tuple(array.size for array in vector.body)
-        parts = {
-            node: tuple(array[self._cut(node, array.size)] for array in vector.body)
-            for node in group.members
-        }
+        # The sum of the leading ones shows whether the masks have come off.
+        vector = self._keys.masked(Vector((1, *own.head), own.body))
+        self._partition = Partition.of(vector.body, group.members)
+        parts = {node: self._partition.part(vector.body, node) for node in group.members}
         self._held = Vector(vector.head, tuple(array.copy() for array in parts.pop(self.node)))
-        note = Part(self._context, masks.head_bytes(vector.head))
+        note = Part(self._keys.context, masks.head_bytes(vector.head))
         to_each = {node: Message(note, part) for node, part in parts.items()}
-        return self._turn(Step.PARTS, others)._replace(to_each=to_each)
+        return self._turn(Step.PARTS, group.members)._replace(to_each=to_each)
 
     def _after_parts(self, heard: Heard) -> Next:
         head_bytes = masks.WORD_BYTES * len(self._held.head)
         parts = [
             Vector(masks.head_from(note.head), heard[node].body)
             for node, note in self._notes(Part, heard).items()
-            if len(note.head) == head_bytes and self._is_part(heard[node].body, self.node)
+            if len(note.head) == head_bytes and self._partition.is_part(heard[node].body, self.node)
         ]
-        if len(parts) < len(self._pairs):
+        if len(parts) < len(self._keys.pairs):
             return self._retry(heard)
         self._held = masks.added_up([self._held, *parts])
         if not self._held.body:
             return self._ack()
-        return self._turn(Step.SUMS, self._hellos, Sum(self._context), self._held.body)
+        return self._turn(Step.SUMS, self._hellos, Sum(self._keys.context), self._held.body)
 
     def _after_sums(self, heard: Heard) -> Next:
-        sums = {
-            n: heard[n].body for n in self._notes(Sum, heard) if self._is_part(heard[n].body, n)
-        }
-        if len(sums) < len(self._pairs):
+        bodies = {node: heard[node].body for node in self._notes(Sum, heard)}
+        sums = {node: one for node, one in bodies.items() if self._partition.is_part(one, node)}
+        if len(sums) < len(self._keys.pairs):
             return self._retry(heard)
         sums[self.node] = self._held.body
         columns = zip(*(sums[node] for node in self._hellos), strict=True)
@@ -263,13 +262,13 @@ class Member:
 
     def _ack(self) -> Turn:
         self.exposed_with = self._group().hiding
-        return self._turn(Step.ACK, self._hellos, Ack(self._context, self._token()))
+        return self._turn(Step.ACK, self._hellos, Ack(self._keys.context, self._keys.token))
 
     def _after_acks(self, heard: Heard) -> Next:
         tokens = {node: note.token for node, note in self._notes(Ack, heard).items()}
-        if len(tokens) < len(self._pairs):
+        if len(tokens) < len(self._keys.pairs):
             return self._turn(Step.RELEASE, self._hellos)
-        return self._release(Step.RELEASE, {**tokens, self.node: self._token()}, self._hellos)
+        return self._release(Step.RELEASE, {**tokens, self.node: self._keys.token}, self._hellos)
 
     def _after_releases(self, heard: Heard) -> Next:
         has_released = self.node in self._releases
@@ -284,7 +283,7 @@ class Member:
         return self._release(Step.LATE_RELEASE, tokens, undecided)
 
     def _release(self, step: Step, tokens: dict[int, bytes], senders: Iterable[int]) -> Turn:
-        note = Release(self._context, tokens, self._openers())
+        note = Release(self._keys.context, tokens, self._keys.openers())
         self._releases = {**self._releases, self.node: note}
         return self._turn(step, senders, note)
 
@@ -303,7 +302,7 @@ class Member:
                 openers = releases[node].openers
             else:
                 openers = {other: release.openers[node] for other, release in releases.items()}
-            keys.append(self._mask_key(tokens[node], openers))
+            keys.append(self._keys.own_mask(tokens[node], openers))
         total = masks.masked(self._held, added=(), subtracted=keys)
         if total.head[0] != len(self._hellos):
             return Skipped("the masks did not cancel, so a member has sent a false message")
@@ -322,7 +321,7 @@ class Member:
 
     def _own_hello(self) -> Hello:
         excluded = tuple(sorted(self.terms.planned - self._candidates))
-        key = masks.public_key(self._derived("key"))
+        key = public_key_of(self.secret)
         return Hello(self.terms.label, key, self.hides, excluded, self.about)
 
     def _accepts(self, node: int, hello: Hello) -> bool:
@@ -336,17 +335,10 @@ class Member:
         """Return why this member joins no sum of at most these members, or ""."""
         terms = self.terms
         if terms.bound_to is not None and not terms.bound_to <= hiding:
-            return self._other_members()
+            return terms.refusal()
         if self.node not in members:
             return "other members have not heard from this node, and have gone on without it"
         return terms.shortage(members, hiding)
-
-    def _other_members(self) -> str:
-        return (
-            f"this node {SAME_MODEL} with "
-            f"{node_list(self.terms.bound_to or ())}; one with other members would show a "
-            "single node's share"
-        )
 
     def _group(self) -> Group:
         hiding = frozenset(node for node, hello in self._hellos.items() if hello.hides)
@@ -367,11 +359,11 @@ class Member:
 
     def _notes(self, kind: type[N], heard: Heard) -> dict[int, N]:
         """Return the notes of this kind that other members have sent for this very roster."""
-        notes = {node: heard[node].note for node in self._pairs if node in heard}
+        notes = {node: heard[node].note for node in self._keys.pairs if node in heard}
         return {
             node: note
             for node, note in notes.items()
-            if isinstance(note, kind) and note.context == self._context
+            if isinstance(note, kind) and note.context == self._keys.context
         }
 
     def _add_releases(self, heard: Heard) -> None:
@@ -385,35 +377,3 @@ class Member:
 
     def _lacks_two(self) -> bool:
         return len(self._releases) < len(self._hellos) - 1
-
-    def _cut(self, owner: int, size: int) -> slice:
-        place, count = list(self._hellos).index(owner), len(self._hellos)
-        return slice(size * place // count, size * (place + 1) // count)
-
-    def _is_part(self, body: Body, owner: int) -> bool:
-        cuts = [self._cut(owner, size) for size in self._sizes]
-        dtypes = [array.dtype for array in self._held.body]
-        expected = [(dtype, cut.stop - cut.start) for dtype, cut in zip(dtypes, cuts, strict=True)]
-        return [(array.dtype, array.size) for array in body] == expected
-
-    # ----- keys
-
-    def _derived(self, purpose: str, context: bytes = b"") -> bytes:
-        return masks.derive(self.secret, purpose, context)
-
-    def _pair_secret(self, node: int) -> bytes:
-        # Without the numbers, a member that sends another's public key as its own would make this
-        # one add and subtract the same mask.
-        shared = masks.shared_secret(self._derived("key"), self._hellos[node].key)
-        low, high = sorted((self.node, node))
-        return masks.derive(shared, f"pair {low} {high}", self._context)
-
-    def _token(self) -> bytes:
-        return self._derived("token", self._context)
-
-    def _openers(self) -> dict[int, bytes]:
-        return {n: masks.derive(one, "opener", self._context) for n, one in self._pairs.items()}
-
-    def _mask_key(self, token: bytes, openers: Mapping[int, bytes]) -> bytes:
-        material = b"".join([token, *(openers[node] for node in sorted(openers))])
-        return masks.derive(material, "own mask", self._context)

@@ -16,6 +16,7 @@ from common.secure_members import Violation
 from flwr_gossip.server_free.arrays.roles import Roles
 from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.secure import masks, notes
+from flwr_gossip.server_free.secure.keys import AttemptKeys
 from flwr_gossip.server_free.secure.masks import MODULUS, Vector, added_up
 from flwr_gossip.server_free.secure.metrics import MOST_NUMBERS, Reply
 from flwr_gossip.server_free.secure.notes import PASS, Hello, Message, from_model, to_model
@@ -55,9 +56,16 @@ def test_no_state_breaks_a_promise(search):
     assert search.run().sets > 100
 
 
+class KeysWithoutOpeners(AttemptKeys):
+    def own_mask(self, token, openers):
+        return super().own_mask(token, {})
+
+
 class MasksWithoutOpeners(Member):
-    def _mask_key(self, token, openers):
-        return super()._mask_key(token, {})
+    def _send_parts(self, group):
+        keys = self._keys
+        self._keys = KeysWithoutOpeners(keys.node, keys.context, keys.token, keys.pairs)
+        return super()._send_parts(group)
 
 
 class NeverReleasesLate(Member):

@@ -1,0 +1,73 @@
+"""The keys of one member in one attempt at a secure sum; :mod:`.protocol` says when each is sent.
+
+Each arrow is a derivation by HKDF. All but the first depend on the attempt's context::
+
+    secret                          -> private key
+    secret                          -> token
+    X25519 secret of two members    -> pair secret
+    pair secret                     -> the pair's mask, and its opener
+    token and all openers           -> own mask
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from . import masks
+from .masks import Vector
+
+
+def public_key_of(secret: bytes) -> bytes:
+    """Return a member's public key, which is the same in all attempts of a sum."""
+    return masks.public_key(_private_key(secret))
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptKeys:
+    """The secrets of ``node`` in the attempt with this ``context``; empty before a roster."""
+
+    node: int = -1
+    context: bytes = b""
+    token: bytes = field(default=b"", repr=False)
+    pairs: Mapping[int, bytes] = field(default_factory=dict, repr=False)
+    """Each other member -> the secret of that pair."""
+
+    @staticmethod
+    def agree(node: int, secret: bytes, context: bytes, others: Mapping[int, bytes]) -> AttemptKeys:
+        """Return a member's keys; ``others`` has the public key of each other member."""
+        private = _private_key(secret)
+        pairs = {}
+        for other, public in others.items():
+            # Without the numbers, a member that sends another's public key as its own would make
+            # this one add and subtract the same mask.
+            low, high = sorted((node, other))
+            shared = masks.shared_secret(private, public)
+            pairs[other] = masks.derive(shared, f"pair {low} {high}", context)
+        return AttemptKeys(node, context, masks.derive(secret, "token", context), pairs)
+
+    def openers(self) -> dict[int, bytes]:
+        """Return each other member -> the opener of that pair."""
+        return self._of_pairs("opener")
+
+    def own_mask(self, token: bytes, openers: Mapping[int, bytes]) -> bytes:
+        """Return the key of any member's own mask, from its token and the openers of its pairs."""
+        material = b"".join([token, *(openers[node] for node in sorted(openers))])
+        return masks.derive(material, "own mask", self.context)
+
+    def masked(self, vector: Vector) -> Vector:
+        """Return a vector with the own mask and those of all pairs; its body changes in place."""
+        keys = self._of_pairs("mask")
+        own_key = self.own_mask(self.token, self.openers())
+        return masks.masked(
+            vector,
+            added=[own_key, *(key for other, key in keys.items() if other > self.node)],
+            subtracted=[key for other, key in keys.items() if other < self.node],
+        )
+
+    def _of_pairs(self, purpose: str) -> dict[int, bytes]:
+        return {node: masks.derive(one, purpose, self.context) for node, one in self.pairs.items()}
+
+
+def _private_key(secret: bytes) -> bytes:
+    return masks.derive(secret, "key", b"")
