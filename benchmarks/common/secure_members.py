@@ -226,7 +226,7 @@ class Members:
             return self._number(self.states, State(before.client, before.ledger, result=result))
         if not isinstance(following, Turn):
             return self._number(self.states, State(before.client, before.ledger))
-        # As SecureGroup does before each turn.
+        # As NodeSums does before each turn.
         ledger = member.exposed_with or member.terms.bound_to if member.hides else before.ledger
         masked = self._masked(before.client, member, following) if following.to_each else None
         return self._number(self.states, State(before.client, ledger, member, following, masked))

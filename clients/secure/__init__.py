@@ -4,9 +4,10 @@ A node's trained model and its metrics go into :class:`SecureGroup`, and only th
 out. All later steps, which save, publish and report, never see the node's own.
 
 - :mod:`.group` does that for a training and for an evaluation.
-- :mod:`.in_turn` takes its place in a simulation whose clients cannot wait for each other.
+- :mod:`.sums` runs the sums that they need.
+- :mod:`.in_turn` replaces both in a simulation whose clients cannot wait for each other.
 - :mod:`.transport` passes the messages of a sum through the peers.
-- :mod:`.ledger` remembers with whom the node has summed what came from each model.
+- :mod:`.ledger` remembers the members of the node's sums from each model.
 - :mod:`.site_rules` refuses orders that would show the node's update.
 """
 
