@@ -122,7 +122,7 @@ class SecureGroup:
         sums = self._sums(key, round, records, given, frozenset(run.evaluators), SMALLEST_GROUP)
         end, retries, _ = sums.add_metrics()
         if isinstance(end, Skipped):
-            report = SumReport(retries=retries, skipped=end.reason)
+            report = SumReport(retries=retries, skipped=end.reason, is_refusal=end.is_refusal)
             return EvaluationOutcome(round, own.seconds, secure_sum=report)
         pooled, report = Heads(self.secure, end.group).result(given, end.total.head, retries)
         means = pooled or Reply({}, {})
@@ -170,7 +170,7 @@ def _reply_of(training: TrainingOutcome) -> Reply | None:
 
 def _without_result(training: TrainingOutcome, end: Skipped, retries: int) -> TrainingOutcome:
     """Return the outcome of a training whose sum was skipped: nothing of it may leave the node."""
-    report = SumReport(retries=retries, skipped=brief(end.reason, 500))
+    report = SumReport(retries=retries, skipped=brief(end.reason, 500), is_refusal=end.is_refusal)
     return TrainingOutcome(call_s=training.call_s, fault=training.fault, secure_sum=report)
 
 

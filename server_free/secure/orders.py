@@ -79,6 +79,8 @@ class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     retries: Annotated[int, msgspec.Meta(ge=0, le=16)] = 0
     skipped: Annotated[str, msgspec.Meta(max_length=1000)] = ""
     """The reason why this node has no result, or ""."""
+    is_refusal: bool = False
+    """True if that reason is an earlier sum from the same model, with other members."""
     withheld: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
     """Values of its reply that stay at the node: no numbers, or not reported by all members."""
     unsummed: Unsummed | None = None

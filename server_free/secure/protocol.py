@@ -56,10 +56,6 @@ Heard = Mapping[int, Message]
 """Sender -> its message of a step. Those that have not arrived, or are invalid, are left out."""
 
 
-SAME_MODEL = "has been in a sum from the same model"
-"""The ServerApp recognizes a :meth:`Terms.refusal` by these words, also in a checkpoint."""
-
-
 class Step(IntEnum):
     """The steps of an attempt."""
 
@@ -97,12 +93,14 @@ class Terms:
             return f"only {len(hiding)} nodes had something to add, and {minimum} are needed"
         return ""
 
-    def refusal(self) -> str:
-        """Return why a node joins no sum with other members than those in ``bound_to``."""
-        return (
-            f"this node {SAME_MODEL} with {node_list(self.bound_to or ())}; a sum with other "
-            "members would reveal a single node's contribution"
+    def refusal(self) -> Skipped:
+        """Return the result at a node that joins no sum with other members than ``bound_to``."""
+        reason = (
+            "this node has been in a sum from the same model with "
+            f"{node_list(self.bound_to or ())}; a sum with other members would reveal a single "
+            "node's contribution"
         )
+        return Skipped(reason, is_refusal=True)
 
 
 class Group(NamedTuple):
@@ -139,6 +137,8 @@ class Skipped(NamedTuple):
     """The result of a sum that this member could not read."""
 
     reason: str
+    is_refusal: bool = False
+    """True if an earlier sum from the same model binds it to other members."""
 
 
 Next = Turn | Opened | Skipped
@@ -201,8 +201,8 @@ class Member:
     # ----- the steps
 
     def _hello(self) -> Next:
-        if reason := self._objection(self._candidates, hiding=self._candidates):
-            return Skipped(reason)
+        if skipped := self._objection(self._candidates, hiding=self._candidates):
+            return skipped
         return self._turn(Step.HELLO, self._candidates, self._own_hello())
 
     def _after_hellos(self, heard: Heard) -> Next:
@@ -214,10 +214,10 @@ class Member:
         self._hellos = {node: hellos[node] for node in sorted(hellos.keys() - excluded)}
         self._candidates = frozenset(self._hellos)
         group = self._group()
-        if reason := self._objection(self._candidates, group.hiding):
-            return Skipped(reason)
+        if skipped := self._objection(self._candidates, group.hiding):
+            return skipped
         if self.terms.bound_to not in (None, group.hiding):
-            return Skipped(self.terms.refusal())
+            return self.terms.refusal()
         self.exposed_with = None  # enough members have given up the attempt before
         agreed = msgspec.msgpack.encode([self.terms.label, self.attempt, self._hellos])
         context = hashlib.sha256(agreed).digest()
@@ -331,14 +331,15 @@ class Member:
             return hello == msgspec.structs.replace(before, excluded=hello.excluded)
         return hello.label == self.terms.label and masks.is_public_key(hello.key)
 
-    def _objection(self, members: frozenset[int], hiding: frozenset[int]) -> str:
-        """Return why this member joins no sum of at most these members, or ""."""
+    def _objection(self, members: frozenset[int], hiding: frozenset[int]) -> Skipped | None:
+        """Return why this member joins no sum of at most these members, if it does not."""
         terms = self.terms
         if terms.bound_to is not None and not terms.bound_to <= hiding:
             return terms.refusal()
         if self.node not in members:
-            return "other members have not heard from this node, and have gone on without it"
-        return terms.shortage(members, hiding)
+            return Skipped("the others did not hear from this node, and went on without it")
+        reason = terms.shortage(members, hiding)
+        return Skipped(reason) if reason else None
 
     def _group(self) -> Group:
         hiding = frozenset(node for node, hello in self._hellos.items() if hello.hides)

@@ -23,7 +23,7 @@ from ..records.provenance import Provenance
 from ..results import METRICS
 from ..run.order import Policy, SegmentOrder, UserRecords
 from ..run.outcome import Outcome, SegmentEnd
-from ..secure.sums import why_stuck, why_untrained
+from ..secure.sums import why_untrained
 from .adoption import Adoption
 from .contract import SegmentStrategy
 from .evaluating import (
@@ -281,7 +281,7 @@ class SegmentLoop:
     def _is_stuck(self) -> bool:
         """Return whether secure sums no longer open, and no absent node returns to change that."""
         run = self.run
-        if run.state.is_over or not why_stuck(run.state.result, run.spec.resumed):
+        if run.state.is_over or not run.why_stuck():
             return False
         nodes = range(len(run.roster.members))
         return not run.planner.arrivals.wait_for(nodes, run.spec.settings.join_timeout)

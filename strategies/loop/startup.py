@@ -36,7 +36,7 @@ from ..runtimes.runtime import Runtime
 from ..runtimes.selection import open_runtime
 from ..runtimes.simulated_time import ClockOptions
 from ..secure.admission import check_members, check_start, log_start
-from ..secure.sums import SumWatch, why_stuck
+from ..secure.sums import SumWatch
 from ..settings import Settings
 from ..supervised.progress import ProgressLog
 from ..supervised.release import release_sites
@@ -171,7 +171,7 @@ def open_run(
                 with strategy._working_on(run), stamping(run):
                     yield run
                 run.record_outages(is_last=True)
-                if reason := why_stuck(state.result, spec.resumed):  # its model is saved by now
+                if reason := run.why_stuck():  # its model is saved by now
                     raise NoNodesLeft(f"the run has ended after round {state.last}: {reason}")
             except NoNodesLeft as error:
                 if runtime.deployed and (checkpoint or run.planner.retries.has_trained):

@@ -29,7 +29,6 @@ from ..run.order import Order, SegmentOrder, Task, UserRecords
 from ..run.outcome import Outcome, RunObserver, ServedModel
 from ..run.spec import Reshaped, RunSpec, new_training_id
 from ..run.state import RunState
-from ..secure.sums import why_stuck
 from ..supervised.training import current_training
 from .accounting import Accounting
 from .carrier import Briefing, MessageCarrier
@@ -71,6 +70,10 @@ class TrainingRun:
         self.evaluations = self.planner.evaluations
         self.codecs = self._new_codecs()
         self._growth = GrowthWatch()
+
+    def why_stuck(self) -> str:
+        """Return why skipped secure sums make further rounds useless, or ""."""
+        return self.accounting.sums.why_stuck(self.state.result, self.spec.resumed)
 
     def apply(self, outcome: Outcome) -> None:
         """Apply an outcome to the state, and pass it on to the records."""
@@ -226,7 +229,7 @@ class TrainingRun:
             arrivals.look()
             return False
         has_grown = self._growth.has_grown(self.state, underway.ended)
-        is_stuck = bool(underway.ended and why_stuck(self.state.result, self.spec.resumed))
+        is_stuck = bool(underway.ended and self.why_stuck())
         return arrivals.has_changes() or underway.has_late_node or has_grown or is_stuck or is_due
 
     def _begin_again(self, shapes: Signature) -> None:

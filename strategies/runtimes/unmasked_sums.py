@@ -22,7 +22,7 @@ from ...server_free.secure.masks import Vector, added_up
 from ...server_free.secure.metrics import Reply
 from ...server_free.secure.orders import LEFT_OUT, Secure, SumReport, Unsummed, quorum_of
 from ...server_free.secure.pooling import NO_MODEL, Heads, Input, group_of
-from ...server_free.secure.protocol import SAME_MODEL, SMALLEST_GROUP, Terms
+from ...server_free.secure.protocol import SMALLEST_GROUP, Terms
 from ...server_free.secure.sizes import SumSizes, pair_bytes
 from ..nodes.messenger import Answers
 from ..nodes.replies import Reported, read_reply
@@ -32,6 +32,11 @@ Result = tuple[Reply | None, SumReport]
 
 _Key = tuple[bool, str]
 """Whether a sum is that of a training, and the digest of its model."""
+
+_REFUSED = SumReport(
+    skipped="this node or another has been in a sum from the same model with other members",
+    is_refusal=True,
+)
 
 
 @dataclass(slots=True)
@@ -71,7 +76,7 @@ class UnmaskedSums:
             ledger = self._ledgers[trains, model]
             members = _roster({node: inputs[node] for node in nodes}, terms, ledger)
             largest = max(largest, members, key=len)
-            results |= dict.fromkeys(set(nodes) - members, _skipped(_OTHER_MEMBERS))
+            results |= dict.fromkeys(set(nodes) - members, (None, _REFUSED))
             results |= _summed({node: inputs[node] for node in members}, terms, secure)
             if any(statements[node].binds for node in members):
                 hiding = frozenset(results[min(members)][1].members)
@@ -106,9 +111,6 @@ class UnmaskedSums:
             body_bytes = self.sizes.body_bytes(len(members), set.intersection(*omitted))
             sums = self.sizes.of_training(len(members), body_bytes)
         return dict.fromkeys(members, (len(members) - 1) * pair_bytes(sums))
-
-
-_OTHER_MEMBERS = f"this node or another {SAME_MODEL} with other members"
 
 
 def _terms_of(request: WorkRequest) -> Terms:

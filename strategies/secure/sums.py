@@ -13,14 +13,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice, takewhile
 from logging import WARNING
 
 from ...server_free.messages import MAX_TEXT, Report
 from ...server_free.runs.events import Event
 from ...server_free.secure.orders import SumReport
-from ...server_free.secure.protocol import SAME_MODEL
 from ...server_free.support.logs import brief, counted, listed, log, warn_once
 from ..results import GossipResult, SecureSum
 from ..run.outcome import Outcome
@@ -47,6 +46,7 @@ class SumWatch:
 
     warned: set[str]
     _members: tuple[int, ...] = ()  # of the latest training's sum that has opened
+    _refused: set[int] = field(default_factory=set)  # the rounds whose training a site has refused
 
     def trainings(self, result: GossipResult, reported: Reported) -> Outcome:
         """Return the sums that the ``result`` lacks; it has those of interim reports already."""
@@ -55,6 +55,8 @@ class SumWatch:
         events = []
         for round, one in sums.items():
             self._log(f"round {round}", "training", one, reported[round])
+            if any(report.is_refusal for report in reported[round].values()):
+                self._refused.add(round)
             if one.skipped:
                 events.append(Event.now("skip", round, reported[round], one.skipped))
             elif one.members != self._members:
@@ -74,6 +76,23 @@ class SumWatch:
                 events.append(Event.now("evaluation skip", round, reported[round], one.skipped))
         return Outcome(secure_evaluations=sums, events=tuple(events))
 
+    def why_stuck(self, result: GossipResult, resumed: int) -> str:
+        """Return why further rounds are useless, or ""; only those after ``resumed`` count."""
+        sums = result.secure_sums
+        latest = islice(reversed(sums), MOST_SKIPPED)
+        streak = list(takewhile(lambda round: round > resumed and sums[round].skipped, latest))
+        if not streak:
+            return ""
+        reason = sums[streak[0]].skipped
+        if len(streak) >= MOST_REFUSED and self._refused.issuperset(streak[:MOST_REFUSED]):
+            return (
+                f"the sites refuse all further rounds: {reason}. Bring those nodes back, or start "
+                "a new run."
+            )
+        if len(streak) >= MOST_SKIPPED:
+            return f"the last {len(streak)} secure sums were skipped, the latest because {reason}."
+        return ""
+
     def _log(
         self, subject: str, kind: str, one: SecureSum, reports: Mapping[int, SumReport]
     ) -> None:
@@ -90,21 +109,6 @@ class SumWatch:
                 "all of them report. With site_metrics=True, each node reports all its own values."
             )
             warn_once(self.warned, f"withheld {kind}", text, kind, listed([*map(repr, withheld)]))
-
-
-def why_stuck(result: GossipResult, resumed: int) -> str:
-    """Return why further rounds are useless, by those after round ``resumed``; else ""."""
-    sums = result.secure_sums
-    latest = islice(reversed(sums), MOST_SKIPPED)
-    streak = [sums[t].skipped for t in takewhile(lambda t: t > resumed and sums[t].skipped, latest)]
-    if len(list(takewhile(lambda reason: SAME_MODEL in reason, streak))) >= MOST_REFUSED:
-        return (
-            f"the sites refuse all further rounds: {streak[0]}. Bring those nodes back, or start a "
-            "new run."
-        )
-    if len(streak) >= MOST_SKIPPED:
-        return f"the last {len(streak)} secure sums were skipped, the latest because {streak[0]}."
-    return ""
 
 
 def why_untrained(result: GossipResult) -> str:
@@ -126,9 +130,10 @@ def _combined(reports: Mapping[int, SumReport]) -> SecureSum:
     retries = max(one.retries for one in reports.values())
     if groups := Counter(one.members for one in reports.values() if not one.skipped):
         return SecureSum(groups.most_common(1)[0][0], retries)
-    # A refusal is the cause, and the others then only find that members are lacking.
+    # If a node has refused, that is the cause: the others only notice that it is missing.
+    refusals = {one.skipped for one in reports.values() if one.is_refusal}
     reasons = Counter(one.skipped for one in reports.values())
-    reason = max(reasons, key=lambda one: (SAME_MODEL in one, reasons[one]))
+    reason = max(reasons, key=lambda one: (one in refusals, reasons[one]))
     node = min(node for node, one in reports.items() if one.skipped == reason)
     return SecureSum((), retries, brief(reason.replace("this node", f"node {node}"), MAX_TEXT))
 

@@ -75,7 +75,7 @@ class NeverReleasesLate(Member):
 
 class JoinsAnyGroup(Member):
     def _objection(self, members, hiding):
-        return "" if members > {self.node} else "alone"
+        return None if members > {self.node} else Skipped("alone")
 
 
 @pytest.mark.slow_but_first
