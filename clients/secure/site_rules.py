@@ -14,7 +14,7 @@ from flwr.app import MessageType
 from ...server_free.errors import ModError
 from ...server_free.messages import RunSetup
 from ...server_free.peers.types import PeerInfo
-from ...server_free.secure.orders import MIN_GROUP_KEY, STANDARD_COUNT
+from ...server_free.secure.orders import MIN_GROUP_KEY, site_objection
 from ...server_free.secure.protocol import SMALLEST_GROUP
 from ...server_free.support.logs import brief
 from .ledger import OF_THE_SITE
@@ -53,26 +53,8 @@ def check_run(run: RunSetup, node_config: Mapping[str, object]) -> None:
     changes_shapes = run.layout.follows_shapes or run.layout.has_stand_ins
     if secure and (run.plan.algorithm.overlaps or changes_shapes):
         raise ModError("the order asks for secure sums, and for steps that would bypass them.")
-    if not minimum:
-        return
-    # Only a simulation has its peer in the client's own process.
-    is_simulated = run.local.startswith("memory:")
-    if secure is None:
-        objection = "this run has none. Write secure=True in the strategy."
-    elif (secure.in_turn or run.local) and not is_simulated:
-        objection = "this run would leave out the masks, as a simulation does."
-    elif run.training == OF_THE_SITE:
-        objection = "this run has the name under which the site keeps its ledger."
-    elif secure.site_metrics:
-        objection = "this run asks for its own metrics. Leave site_metrics out."
-    elif run.options.weighted_by not in ("", STANDARD_COUNT):
-        objection = (
-            f"this run weights the sites by {brief(run.options.weighted_by)!r}, which might single "
-            f"one out. Name the number of examples {STANDARD_COUNT!r}."
-        )
-    else:
-        return
-    raise ModError(f"{_insists(minimum)}, but {objection}")
+    if minimum and (objection := _objection(run)):
+        raise ModError(f"{_insists(minimum)}, but {objection}")
 
 
 def check_peers(run: RunSetup, own: PeerInfo) -> None:
@@ -92,6 +74,19 @@ def check_peers(run: RunSetup, own: PeerInfo) -> None:
 def identities(run: RunSetup) -> tuple[str, ...]:
     """Return for each node what TLS checks of its peer: its self-made key, or else its address."""
     return run.members.certificates or run.addresses
+
+
+def _objection(run: RunSetup) -> str:
+    """Return why a site that insists refuses a run, or ""."""
+    secure = run.options.secure
+    # Only a simulation has its peer in the client's own process.
+    is_simulated = run.local.startswith("memory:")
+    if secure and (secure.in_turn or run.local) and not is_simulated:
+        return "this run would leave out the masks, as a simulation does."
+    if secure and run.training == OF_THE_SITE:
+        return f"this run's training id is {OF_THE_SITE!r}, which the site reserves for itself."
+    site_metrics = secure is not None and secure.site_metrics
+    return site_objection(secure is not None, site_metrics, run.options.weighted_by)
 
 
 def _insists(minimum: int) -> str:

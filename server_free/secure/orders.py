@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from ..arrays.weighting import MAX_EXAMPLES
+from ..support.logs import brief
 from .notes import MOST_MEMBERS, Node
 
 UPDATE_BITS: dict[str, Literal[0, 4, 8]] = {"none": 0, "update:int4": 4, "update:int8": 8}
@@ -85,6 +86,23 @@ class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Values of its reply that stay at the node: no numbers, or not reported by all members."""
     unsummed: Unsummed | None = None
     """Only on its way to the ServerApp of a simulation, which fills in the rest."""
+
+
+def site_objection(is_secure: bool, site_metrics: bool, weighted_by: str) -> str:
+    """Return why a site that insists on secure sums refuses a run with these options, or "".
+
+    The ServerApp checks this before a run, and the site checks each order again.
+    """
+    if not is_secure:
+        return "this run has none: write secure=True in the strategy."
+    if site_metrics:
+        return "this run asks each site for its own metrics: leave site_metrics out."
+    if weighted_by not in ("", STANDARD_COUNT):
+        return (
+            f"this run weights the sites by {brief(weighted_by)!r}, which might single one out: "
+            f"report the number of examples as {STANDARD_COUNT!r}."
+        )
+    return ""
 
 
 def quorum_of(num_planned: int) -> int:

@@ -10,7 +10,7 @@ from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.errors import ModelError, PlanError, RosterError
 from ...server_free.messages import JoinReply
 from ...server_free.schedules import Batches, Schedule
-from ...server_free.secure.orders import MIN_GROUP_KEY, STANDARD_COUNT
+from ...server_free.secure.orders import MIN_GROUP_KEY, site_objection
 from ...server_free.secure.protocol import SMALLEST_GROUP
 from ...server_free.support.logs import counted, listed, log, node_list
 from ..nodes.joining import Member
@@ -38,19 +38,14 @@ def check_members(settings: Settings, members: Members) -> None:
     """Raise ``RosterError`` if these nodes cannot be in one run with these options."""
     if settings.secure:
         _check_peers({node: one for node, one in members.items() if one.join_reply.peer})
-    if insisting := [node for node, one in members.items() if one.join_reply.min_group]:
-        rule = f"{MIN_GROUP_KEY} is set at {_named(insisting, members)}"
-        if not settings.secure:
-            raise RosterError(f"{rule}, which allows only secure sums: write secure=True.")
-        if settings.site_metrics:
-            raise RosterError(
-                f"{rule}, which allows no metrics of single nodes: leave site_metrics out."
-            )
-        if settings.weighting == EXAMPLES and settings.weighted_by_key != STANDARD_COUNT:
-            raise RosterError(
-                f"{rule}, which allows no weights by {settings.weighted_by_key!r}: name the number "
-                f"of examples {STANDARD_COUNT!r}."
-            )
+    insisting = [node for node, one in members.items() if one.join_reply.min_group]
+    weighted_by = settings.weighted_by_key if settings.weighting == EXAMPLES else ""
+    objection = site_objection(settings.secure, settings.site_metrics, weighted_by)
+    if insisting and objection:
+        raise RosterError(
+            f"{MIN_GROUP_KEY} is set at {_named(insisting, members)} to insist on secure sums, "
+            f"but {objection}"
+        )
 
 
 def log_start(spec: RunSpec) -> None:
