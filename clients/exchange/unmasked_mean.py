@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from ...server_free.arrays.models import Model, Signature, num_bytes
-from ...server_free.compression import Base as CodecBase
+from ...server_free.compression import Base
 from ...server_free.errors import PeerError
 from ...server_free.messages import (
     FROM_SCRATCH,
@@ -29,7 +29,7 @@ from ...server_free.secure.noise import NoisyBodies, noise_key
 from ...server_free.secure.orders import LEFT_OUT, SUM_SKIPPED, Secure, quorum_of
 from ...server_free.secure.pooling import NO_MODEL, Bodies, Heads, Input, group_of
 from ...server_free.secure.protocol import Terms
-from ...server_free.secure.updates import Base
+from ...server_free.secure.updates import StartModel
 from ..user.records import split
 from .averaging import Company, Mixed, SentModel
 from .fallback import NotArrived, missing_models
@@ -122,7 +122,7 @@ class UnmaskedMean:
         )
 
     def _encode(
-        self, slot: int, round: int, h: Model, notes: Notes, bases: Mapping[int, CodecBase]
+        self, slot: int, round: int, h: Model, notes: Notes, bases: Mapping[int, Base]
     ) -> Outgoing:
         id = ModelId(round, slot, self.link.context.node)
         return Outgoing([Publication(id, h, ())], notes, h, {})
@@ -166,11 +166,11 @@ class UnmaskedMean:
         mean_bytes = num_bytes({name: one for name, one in mean.items() if name not in omitted})
         return _Sum(mean, lacking, Heard(notes), members, heads.with_model, mean_bytes)
 
-    def _base(self, round: int, trainer: Source) -> Base:
+    def _base(self, round: int, trainer: Source) -> StartModel:
         start = self.fetcher.untrained(trainer.slot, round)
         if start is None:
             raise PeerError(f"the model from which round {round} began is gone.")
-        return Base(split(start.model, ())[0])
+        return StartModel(split(start.model, ())[0])
 
     def _noisy_mean(self, round: int, trainers: list[Source], bodies: NoisyBodies) -> Model:
         """Return the mean of the clipped updates, with each member's share of the noise."""
@@ -183,7 +183,7 @@ class UnmaskedMean:
         return bodies.mean(total.body if total else ())
 
     def _mean(
-        self, round: int, base: Base, trainers: list[Source], size: int, weight: float
+        self, round: int, base: StartModel, trainers: list[Source], size: int, weight: float
     ) -> Model:
         """Return the mean for a group of ``size`` members whose weights add up to ``weight``."""
         surveys = [Vector(base.survey(h, n)) for _, h, n in self._models(trainers, round)]

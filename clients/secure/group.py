@@ -16,7 +16,7 @@ from ...server_free.secure.metrics import Reply
 from ...server_free.secure.orders import Secure, SumReport, quorum_of
 from ...server_free.secure.pooling import NO_MODEL, Heads, Input
 from ...server_free.secure.protocol import SMALLEST_GROUP, Skipped, Terms
-from ...server_free.secure.updates import Base
+from ...server_free.secure.updates import StartModel
 from ...server_free.support.logs import RateLimitedLog, brief
 from ..outcomes import EvaluationOutcome, Fault, TrainingOutcome
 from ..session import Session
@@ -65,7 +65,7 @@ class SecureGroup:
         share of the work. ``charge`` counts the privacy that a sum with shared noise costs.
         """
         options, active = self.session.run.options, self.session.plan.active(round)
-        base = Base(start)
+        base = StartModel(start)
         own = Input.of_training(_reply_of(training), training.examples, options.weighted_by)
         if trained is None:
             own = NO_MODEL

@@ -17,7 +17,7 @@ from ...server_free.errors import ModelError
 from ...server_free.secure.metrics import Reply
 from ...server_free.secure.orders import Secure, SumReport, Unsummed
 from ...server_free.secure.pooling import Input
-from ...server_free.secure.updates import Base
+from ...server_free.secure.updates import StartModel
 from ..outcomes import EvaluationOutcome, Fault, TrainingOutcome
 from ..session import Session
 from ..user.user_code import UserCode
@@ -53,7 +53,7 @@ class InTurnGroup:
                 charge()
         elif trained is not None:
             try:
-                bounds = Base(start).survey(trained, weight)[: len(start)]
+                bounds = StartModel(start).survey(trained, weight)[: len(start)]
                 own = Unsummed(own.model, own.config, weight, binds=any(bounds))
             except ModelError as error:
                 training = TrainingOutcome(training.call_s, Fault(str(error), is_invalid=True))

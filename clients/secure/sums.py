@@ -17,7 +17,7 @@ from ...server_free.secure.noise import NoisyBodies, noise_key
 from ...server_free.secure.orders import Secure, SharedNoise
 from ...server_free.secure.pooling import Bodies, Heads, Input
 from ...server_free.secure.protocol import Group, Member, Opened, Skipped, Terms
-from ...server_free.secure.updates import Base
+from ...server_free.secure.updates import StartModel
 from ...server_free.support.logs import RateLimitedLog
 from ..session import Session
 from .ledger import Ledger
@@ -51,7 +51,7 @@ class NodeSums:
         end = self._transport(Purpose.EVALUATION).run(member, lambda: self._record(member))
         return Summed(end, member.attempt)
 
-    def add_updates(self, base: Base, trained: Model, survey: tuple[int, ...]) -> Summed:
+    def add_updates(self, base: StartModel, trained: Model, survey: tuple[int, ...]) -> Summed:
         """Add up the bounds of the updates, and then the updates."""
         first = self._member(self.terms, lambda group: Vector(survey))
         surveyed = self._transport(Purpose.SURVEY).run(first, lambda: None)
@@ -79,7 +79,7 @@ class NodeSums:
         return self._with_mean(end, retries, bodies.mean)
 
     def add_noisy_updates(
-        self, base: Base, trained: Model, noise: SharedNoise, charge: Callable[[], None]
+        self, base: StartModel, trained: Model, noise: SharedNoise, charge: Callable[[], None]
     ) -> Summed:
         """Add up clipped updates with noise; ``charge`` counts the privacy that this costs."""
 

@@ -60,7 +60,7 @@ from ..arrays.models import Model
 from ..messages import ADD_OR_REMOVE, REPLACE, Mechanism
 from .masks import SECRET_BYTES, Body, stream_of
 from .orders import DELTA, SharedNoise
-from .updates import WIDE, Base, Coding, Floats, Scale, changes
+from .updates import WIDE, Coding, Floats, Scale, StartModel, changes
 
 TAIL = 9.5
 """No result of :func:`gaussians` is larger: sqrt(-2 ln 2^-65) is 9.493."""
@@ -74,7 +74,7 @@ _MARGIN = 1 - 2.0**-30  # for the rounding errors of a norm
 class NoisyBodies:
     """The bodies of one attempt, in which ``size`` members have trained from ``base``."""
 
-    base: Base
+    base: StartModel
     noise: SharedNoise
     size: int
 

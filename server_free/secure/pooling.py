@@ -22,7 +22,7 @@ from .masks import Body
 from .metrics import MetricLayout, MetricSum, Reply
 from .orders import MOST_WITHHELD, Secure, SumReport
 from .protocol import Group
-from .updates import Base, Scale
+from .updates import Scale, StartModel
 
 
 class _About(msgspec.Struct, frozen=True, array_like=True):
@@ -124,14 +124,14 @@ class Heads:
 class Bodies:
     """The sum of the updates of ``round``, whose trainings began with ``base``."""
 
-    base: Base
+    base: StartModel
     scale: Scale
     seed: int
     round: int
 
     @staticmethod
     def after_survey(
-        base: Base, survey: Sequence[int], size: int, options: ExchangeOptions, round: int
+        base: StartModel, survey: Sequence[int], size: int, options: ExchangeOptions, round: int
     ) -> Bodies:
         """Return the sum of up to ``size`` members, from the total of their ``survey``."""
         update_bits = options.secure.update_bits if options.secure else 0

@@ -19,7 +19,7 @@ from .notes import Ack, Hello, Message, Note, Part, Release, Sum, to_model
 from .orders import Secure
 from .pooling import Heads, Input, group_of
 from .protocol import Step
-from .updates import Base
+from .updates import StartModel
 
 StepBytes = dict[Step, int]
 """The steps of one sum without a retry -> the bytes that each member sends to each other one."""
@@ -59,8 +59,8 @@ class SumSizes:
         return [] if self.secure.site_metrics else [_steps(size, self._about, self._head_words, 0)]
 
     @cached_property
-    def _base(self) -> Base:
-        return Base(self.model)
+    def _base(self) -> StartModel:
+        return StartModel(self.model)
 
     @cached_property
     def _survey_words(self) -> int:

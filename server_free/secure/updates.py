@@ -78,7 +78,7 @@ class Scale:
 
 
 @dataclass(frozen=True)
-class Base:
+class StartModel:
     """The ``model`` that all members began with."""
 
     model: Model

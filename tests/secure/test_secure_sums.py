@@ -32,7 +32,7 @@ from flwr_gossip.server_free.secure.protocol import (
     Terms,
     Turn,
 )
-from flwr_gossip.server_free.secure.updates import ONE, Base, ring_bits
+from flwr_gossip.server_free.secure.updates import ONE, StartModel, ring_bits
 from flwr_gossip.strategies import serverless
 from secure_sites import fedavg, tls_peers
 from secure_states import Privacy, Progress, RetriesAfterRelease
@@ -442,7 +442,7 @@ def test_a_false_sum_of_heads_gives_metrics_that_flower_can_send():
 
 def mean_of(start, trained, weights, update_bits=0, round=1):
     """Return the mean that members get without masks, and the scale of their sum."""
-    base, members = Base(start), list(zip(trained, weights, strict=True))
+    base, members = StartModel(start), list(zip(trained, weights, strict=True))
     survey = added_up([Vector(base.survey(*member)) for member in members]).head
     scale = base.scale(survey, len(members), update_bits, Roles())
     bodies = [base.body(*member, scale, (0, round, n)) for n, member in enumerate(members)]
@@ -520,14 +520,14 @@ def test_frozen_arrays_keep_their_bits_and_masks_their_infinities():
 def test_a_diverged_model_is_refused_unless_it_has_no_weight(value):
     start, diverged = {"w": np.zeros(2)}, {"w": np.array([1.0, value])}
     with pytest.raises(ModelError, match="'w'"):
-        Base(start).survey(diverged, 1.0)
+        StartModel(start).survey(diverged, 1.0)
     mean, _ = mean_of(start, [diverged, *[{"w": np.ones(2)}] * 3], [0, 1, 1, 1])
     np.testing.assert_allclose(mean["w"], 1.0)
 
 
 @pytest.mark.parametrize("dtype", ["float16", "float32", "complex64", "int64"])
 def test_a_false_survey_puts_no_infinity_into_the_mean(dtype):
-    base = Base({"w": np.full(2, -1, dtype)})
+    base = StartModel({"w": np.full(2, -1, dtype)})
     scale = base.scale([MODULUS - 1], 3, 0, Roles())
     total = np.ones(scale.places(base.model)[0][32], "u4") * 2**30
     with pytest.raises(ModelError, match=f"'w' is too large for {dtype}"):

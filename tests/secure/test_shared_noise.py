@@ -33,7 +33,7 @@ from flwr_gossip.server_free.secure.noise import (
 )
 from flwr_gossip.server_free.secure.orders import SharedNoise
 from flwr_gossip.server_free.secure.protocol import Step
-from flwr_gossip.server_free.secure.updates import Base
+from flwr_gossip.server_free.secure.updates import StartModel
 from flwr_gossip.strategies import serverless
 from secure_sites import tls_peers
 
@@ -139,7 +139,7 @@ def test_the_largest_draws_and_updates_do_not_overflow(monkeypatch, size, multip
     largest = gaussians(zeros, 1)[0]
     assert TAIL - 0.01 < largest < TAIL
     noise = SharedNoise(multiplier=multiplier, clipping_norm=2.0)
-    bodies = NoisyBodies(Base({"w": np.zeros(1)}), noise, size)
+    bodies = NoisyBodies(StartModel({"w": np.zeros(1)}), noise, size)
     own = Vector((), bodies.body({"w": np.full(1, 1e30)}, noise_key()))
     mean = bodies.mean(added_up([own] * size).body)
     assert mean["w"][0] == pytest.approx(2.0 + largest * bodies.share, rel=1e-6)
@@ -150,7 +150,7 @@ def test_no_rounded_update_is_longer_than_the_clipping_norm(scale):
     rng = np.random.default_rng(0)
     base = {"w": np.zeros(70_000), "z": np.zeros(3, complex), "b": np.zeros((), np.float32)}
     trained = {"w": scale * rng.uniform(-1, 1, 70_000), "z": np.full(3, 1j), "b": base["b"] + 1}
-    bodies = NoisyBodies(Base(base), SharedNoise(multiplier=0.0, clipping_norm=0.3), 4000)
+    bodies = NoisyBodies(StartModel(base), SharedNoise(multiplier=0.0, clipping_norm=0.3), 4000)
     (integers,) = bodies.body(trained, noise_key())
     norm = np.linalg.norm(integers.view(np.int32) * bodies.scale.codings["w"].step)
     assert norm == 0 if scale == 1e308 else 0.299 < norm <= 0.3
