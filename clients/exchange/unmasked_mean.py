@@ -26,7 +26,7 @@ from ...server_free.plans import Plan, Source, in_turn
 from ...server_free.secure.masks import Vector, added_up
 from ...server_free.secure.metrics import Reply
 from ...server_free.secure.noise import NoisyBodies, noise_key
-from ...server_free.secure.orders import LEFT_OUT, SUM_SKIPPED, Secure, quorum_of
+from ...server_free.secure.orders import LEFT_OUT, SUM_SKIPPED, Secure
 from ...server_free.secure.pooling import NO_MODEL, Bodies, Heads, Input, group_of
 from ...server_free.secure.protocol import Terms
 from ...server_free.secure.updates import StartModel
@@ -142,8 +142,8 @@ class UnmaskedMean:
                 inputs[source.node] = own
             if isinstance(answer, Missing):
                 lacking.append((source, answer))
-        group, planned = group_of(inputs, self.secure), frozenset(one.node for one in row)
-        terms = Terms(b"", planned, quorum_of(len(planned)))
+        group = group_of(inputs, self.secure)
+        terms = Terms.of_training(frozenset(one.node for one in row))
         members = frozenset(inputs)
         if reason := terms.shortage(members, group.hiding):
             return _Sum(None, _skipped(row, round, dict(lacking), reason), Heard(notes), members)

@@ -13,7 +13,7 @@ from ...server_free.arrays.models import Model, content_digest
 from ...server_free.errors import ModelError
 from ...server_free.plans import VACANT
 from ...server_free.secure.metrics import Reply
-from ...server_free.secure.orders import Secure, SumReport, quorum_of
+from ...server_free.secure.orders import Secure, SumReport
 from ...server_free.secure.pooling import NO_MODEL, Heads, Input
 from ...server_free.secure.protocol import SMALLEST_GROUP, Skipped, Terms
 from ...server_free.secure.updates import StartModel
@@ -81,7 +81,7 @@ class SecureGroup:
 
         key = digest("train", content_digest(start))
         planned = frozenset(active) - {VACANT}
-        sums = self._sums(key, round, records, own, planned, quorum_of(len(planned)))
+        sums = self._sums(key, round, records, own, Terms.of_training(planned))
         if self.secure.noise:
             end, retries, mean = sums.add_noisy_updates(base, trained, self.secure.noise, charge)
         else:
@@ -118,9 +118,8 @@ class SecureGroup:
         run = self.session.run
         given = Input.of_evaluation(Reply(own.metrics, own.records), run.options.weighted_by)
         key = digest("evaluate", content_digest(run.layout.arranged(model)))
-        # No majority is needed: two results of an evaluation do no harm.
-        sums = self._sums(key, round, records, given, frozenset(run.evaluators), SMALLEST_GROUP)
-        end, retries, _ = sums.add_metrics()
+        terms = Terms.of_evaluation(frozenset(run.evaluators))
+        end, retries, _ = self._sums(key, round, records, given, terms).add_metrics()
         if isinstance(end, Skipped):
             report = SumReport(retries=retries, skipped=end.reason, is_refusal=end.is_refusal)
             return EvaluationOutcome(round, own.seconds, secure_sum=report)
@@ -131,13 +130,7 @@ class SecureGroup:
         )
 
     def _sums(
-        self,
-        key: bytes,
-        round: int,
-        records: RecordDict,
-        own: Input,
-        planned: frozenset[int],
-        quorum: int,
+        self, key: bytes, round: int, records: RecordDict, own: Input, common: Terms
     ) -> NodeSums:
         """Return sums that only nodes with the same model, config and order can join.
 
@@ -145,7 +138,9 @@ class SecureGroup:
         """
         order = self.session.run.encoded, self.message_type, round
         label = digest(key, order, plain_contents(records))
-        terms = Terms(label, planned, quorum, self.minimum, self.ledger.members(key))
+        terms = replace(
+            common, label=label, minimum=self.minimum, bound_to=self.ledger.members(key)
+        )
         return NodeSums(self.session, self.secure, round, terms, own, self.ledger, key, self.log)
 
 

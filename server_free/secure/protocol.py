@@ -44,6 +44,7 @@ from . import masks
 from .keys import AttemptKeys, public_key_of
 from .masks import Body, Partition, Vector
 from .notes import Ack, Hello, Message, Part, Release, Sum
+from .orders import quorum_of
 
 ATTEMPTS = 3
 
@@ -80,6 +81,16 @@ class Terms:
     """The least number of members with a real input."""
     bound_to: frozenset[int] | None = None
     """The members with a real input in an earlier, possibly readable sum from the same model."""
+
+    @staticmethod
+    def of_training(planned: frozenset[int]) -> Terms:
+        """Return the terms of a training, without a label and a site's own conditions."""
+        return Terms(b"", planned, quorum_of(len(planned)))
+
+    @staticmethod
+    def of_evaluation(planned: frozenset[int]) -> Terms:
+        """Return those of an evaluation. It needs no majority, since two results do no harm."""
+        return Terms(b"", planned, SMALLEST_GROUP)
 
     def shortage(self, members: frozenset[int], hiding: frozenset[int]) -> str:
         """Return why these members are too few for a sum, or ""."""

@@ -20,7 +20,7 @@ from ...server_free.messages import RECORD, Arrived, Report, SegmentRequest, Wor
 from ...server_free.plans import VACANT
 from ...server_free.secure.masks import Vector, added_up
 from ...server_free.secure.metrics import Reply
-from ...server_free.secure.orders import LEFT_OUT, Secure, SumReport, Unsummed, quorum_of
+from ...server_free.secure.orders import LEFT_OUT, Secure, SumReport, Unsummed
 from ...server_free.secure.pooling import NO_MODEL, Heads, Input, group_of
 from ...server_free.secure.protocol import SMALLEST_GROUP, Terms
 from ...server_free.secure.sizes import SumSizes, pair_bytes
@@ -115,9 +115,8 @@ class UnmaskedSums:
 
 def _terms_of(request: WorkRequest) -> Terms:
     if not isinstance(request, SegmentRequest):
-        return Terms(b"", frozenset(request.run.evaluators), SMALLEST_GROUP)
-    planned = frozenset(request.run.plan.active(request.last)) - {VACANT}
-    return Terms(b"", planned, quorum_of(len(planned)))
+        return Terms.of_evaluation(frozenset(request.run.evaluators))
+    return Terms.of_training(frozenset(request.run.plan.active(request.last)) - {VACANT})
 
 
 def _input_of(reported: Reported, reply: Message, statement: Unsummed) -> Input:
