@@ -84,7 +84,7 @@ class UnmaskedMean:
         return self.publisher.publish(slot, round, h, private, notes, self._encode)
 
     def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
-        """Publish a notice in its place."""
+        """Publish a failure notice instead of a model."""
         self.publisher.publish_failure(slot, round, untrained, notes)
 
     def average(self, slot: int, round: int, company: Company) -> Mixed:

@@ -59,7 +59,7 @@ class SecureGroup:
         training: TrainingOutcome,
         charge: Callable[[], None],
     ) -> Pooled:
-        """Return the group's mean of a training from ``start``, which has got these ``records``.
+        """Return the group's mean of a training from ``start``, which received these ``records``.
 
         A node without a ``trained`` model adds zeros: it counts toward the majority, and does its
         share of the work. ``charge`` counts the privacy that a sum with shared noise costs.

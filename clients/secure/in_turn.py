@@ -63,7 +63,7 @@ class InTurnGroup:
     def pool_evaluation(
         self, round: int, model: Model | None, records: RecordDict, own: EvaluationOutcome | None
     ) -> EvaluationOutcome | None:
-        """Do the same for an evaluation of ``model``."""
+        """Return the node's own evaluation of ``model``, with what the ServerApp needs to know."""
         if self.secure.site_metrics or model is None or own is None or own.fault:
             return own
         run = self.session.run

@@ -1,7 +1,7 @@
-"""Remembers, for each model, the members with whom this node has summed what came from it.
+"""Remembers, for each model, the members of this node's sums of updates or metrics from it.
 
 Two trainings from one model give nearly the same update. Two sums of them, with and without a node,
-would show that node's. So a node joins readable sums from one model with one set of members only.
+would reveal that node's update. So all readable sums from one model must have the same members.
 
 The ledger is in the own peer, like the account of a privacy budget. It outlasts the client and a
 resumed run, and with ``--store`` the peer. Each training has its own, but a site that insists keeps
@@ -55,7 +55,7 @@ class _Stored(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(slots=True)
 class Ledger:
-    """A ledger in the peer to which ``open_link`` connects; ``names`` has that of each node.
+    """A ledger in the peer to which ``open_link`` connects; ``names`` maps nodes to stored ids.
 
     A ``key`` is a digest of a model and of the kind of sum.
     """
@@ -93,7 +93,7 @@ class Ledger:
         return frozenset(nodes.get(name, STRANGER) for name in group)
 
     def note(self, key: bytes, members: frozenset[int] | None) -> None:
-        """Store the members for a model, or with None that none of its sums is readable."""
+        """Store the members for a model; None means that none of its sums is readable."""
         if members == self.members(key):
             return
         groups = self._load()

@@ -1,7 +1,7 @@
 """The checks that a site makes by itself, since it need not trust the ServerApp's.
 
 A site *insists* if its node-config has ``gossip-min-group``. It then takes part only in secure
-sums with at least so many members, and answers no other message that could show its model or its
+sums with at least that many members, and answers no other message that could show its model or its
 metrics. Queries still reach the app's own functions.
 """
 
@@ -30,7 +30,8 @@ def min_group(node_config: Mapping[str, object]) -> int:
     if type(value) is not int or value < SMALLEST_GROUP:
         raise ModError(
             f"{MIN_GROUP_KEY} in node-config is {brief(repr(value))}, allowed is a whole number "
-            f"from {SMALLEST_GROUP}, without quotes. Of two sites, each could subtract its own."
+            f"from {SMALLEST_GROUP}, without quotes. With only two sites, each could work out the "
+            "other's update from their sum."
         )
     return value
 
@@ -68,11 +69,14 @@ def check_peers(run: RunSetup, own: PeerInfo) -> None:
         )
     names = [one for node, one in enumerate(identities(run)) if node not in run.members.removed]
     if len(set(names)) < len(names):
-        raise ModError("two nodes have the same peer, so that one site would count twice in a sum.")
+        raise ModError(
+            "two nodes have the same peer, so one site would count twice in a secure sum. Give "
+            "each SuperNode a peer of its own."
+        )
 
 
 def identities(run: RunSetup) -> tuple[str, ...]:
-    """Return for each node what TLS checks of its peer: its self-made key, or else its address."""
+    """Return for each node the identity that TLS verifies: its peer's own key, or its address."""
     return run.members.certificates or run.addresses
 
 

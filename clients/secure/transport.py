@@ -69,7 +69,7 @@ class Transport:
         self._leave(0, frozenset())
 
     def _leave(self, done: int, planned: frozenset[int]) -> None:
-        """Pass in the rest of this attempt. In later ones, nobody gets beyond the missing hello."""
+        """Publish passes for the rest of this attempt, and for the hellos of later ones."""
         end = -(-done // _STEPS) * _STEPS
         places = [*range(done, end), *range(end, ATTEMPTS * _STEPS, _STEPS)]
         if passes := list(self._passes(places, planned)):

@@ -30,7 +30,7 @@ MOST_NUMBERS = MOST_WORDS // 2 - 8
 
 _SCALAR = -1
 _MOST_TEXT = MOST_ABOUT_BYTES // 4
-"""For the records of a layout. Its entries get twice as much."""
+"""The bytes for the names of a layout's records. Its entries get twice as many."""
 _EXACT = 2**53
 """Larger means stay floats: their last digits are unknown, and Flower's integers have 64 bits."""
 
@@ -53,7 +53,7 @@ class Reply(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """A metric in a ``record``, or with None in ``Reply.metrics``; ``length`` -1 is no list."""
+    """A metric in a ``record`` (None for ``Reply.metrics``); ``length`` is -1 for a scalar."""
 
     record: str | None
     name: str
@@ -71,7 +71,7 @@ class MetricLayout(msgspec.Struct, frozen=True, array_like=True):
     records: tuple[tuple[str, Literal["metrics", "config"]], ...] = ()
     entries: tuple[Entry, ...] = ()
     floats: frozenset[Entry] = frozenset()
-    """The entries that are no integers."""
+    """The entries that are not integers."""
 
     def __post_init__(self) -> None:
         if (size := sum(entry.size for entry in self.entries)) > MOST_NUMBERS:
@@ -123,7 +123,7 @@ class MetricSum:
     layout: MetricLayout = field(default_factory=MetricLayout)
 
     def words(self, reply: Reply | None, weight: float, hides: bool) -> tuple[int, ...]:
-        """Return a member's head. One that ``hides`` has all entries; of another, none count."""
+        """Return a member's head. Its metrics count only if it ``hides``; then it has them all."""
         values = _values(reply) if reply and hides else {}
         words = [_fixed(weight), _fixed(weight) if values else 0, int(reply is not None)]
         for entry in self.layout.entries:

@@ -14,7 +14,7 @@ from .masks import SECRET_BYTES, WORD_BYTES, Body
 
 MOST_MEMBERS = 1 << 12
 MOST_WORDS = 1 << 15
-"""Of a head."""
+"""The largest length of a vector's head."""
 MOST_ABOUT_BYTES = 1 << 16
 
 _MOST_NOTE_BYTES = WORD_BYTES * MOST_WORDS + 1024
@@ -23,7 +23,7 @@ _RINGS = frozenset(map(np.dtype, ("u1", "u2", "u4")))
 
 Node = Annotated[int, msgspec.Meta(ge=0, lt=1 << 20)]
 Secret = Annotated[bytes, msgspec.Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
-BySecret = Annotated[dict[Node, Secret], msgspec.Meta(max_length=MOST_MEMBERS)]
+SecretByNode = Annotated[dict[Node, Secret], msgspec.Meta(max_length=MOST_MEMBERS)]
 
 
 class _Note(msgspec.Struct, frozen=True, array_like=True, tag=True, forbid_unknown_fields=True):
@@ -41,14 +41,14 @@ class Hello(_Note, frozen=True):
 
 
 class Part(_Note, frozen=True):
-    """Goes with a part of the sender's masked body, and has its whole masked head."""
+    """Accompanies one part of the sender's masked body, and contains its whole masked head."""
 
     context: Secret
     head: bytes
 
 
 class Sum(_Note, frozen=True):
-    """Goes with the sum of one part over all members."""
+    """Accompanies the sum of one part over all members."""
 
     context: Secret
 
@@ -61,11 +61,11 @@ class Ack(_Note, frozen=True):
 
 
 class Release(_Note, frozen=True):
-    """Has the tokens of all members, and the opener of each pair that the sender is in."""
+    """Contains the tokens of all members, and the opener of each pair that the sender is in."""
 
     context: Secret
-    tokens: BySecret
-    openers: BySecret
+    tokens: SecretByNode
+    openers: SecretByNode
 
 
 class Pass(_Note, frozen=True):
@@ -100,7 +100,7 @@ def from_model(model: Model) -> Message:
         raise WireError(f"it has the arrays {brief(repr(list(model)[:5]))}, and no valid note")
     for name, array in model.items():
         if array.ndim != 1 or array.dtype not in _RINGS:
-            raise WireError(f"its array {name!r} is no vector of unsigned integers")
+            raise WireError(f"its array {name!r} is not a vector of unsigned integers")
     if model[_NOTE].nbytes > _MOST_NOTE_BYTES:
         raise WireError(f"its note has {model[_NOTE].nbytes} bytes, allowed are {_MOST_NOTE_BYTES}")
     try:

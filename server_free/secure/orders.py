@@ -20,11 +20,16 @@ STANDARD_COUNT = "num-examples"
 """The only metric by which such a site lets its update be weighted."""
 
 MOST_WITHHELD = 20
+"""The largest number of names in ``SumReport.withheld``."""
 
-LEFT_OUT = "was not there for the secure sum"
+LEFT_OUT = "did not take part in the secure sum"
+"""Follows a node in the reason why its model is missing; also its value in ``Arrived.missing``."""
 
 SUM_SKIPPED = "its secure sum was skipped"
-"""Begins the reason why a node that has not failed has no model or no metrics."""
+"""The start of the reason why a healthy node has no model or no metrics.
+
+The ServerApp looks for these words, so that it does not blame that node for a missing model.
+"""
 
 DELTA = 1e-5
 """The delta at which the epsilon of shared noise is reported."""
@@ -60,12 +65,12 @@ class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Unsummed(msgspec.Struct, frozen=True):
-    """A node's statement for a sum that is still to be done; see ``Secure.in_turn``."""
+    """A node's data for a sum that the ServerApp has yet to compute; see ``Secure.in_turn``."""
 
     model: str
-    """The digest of the model that it has got."""
+    """The digest of the model that it received."""
     config: str
-    """That of the other records. Only nodes that agree in both sum together."""
+    """The digest of the other records. Only nodes that agree in both sum together."""
     weight: Annotated[float, msgspec.Meta(ge=0, le=MAX_EXAMPLES)] | None = None
     """None if it has no model."""
     binds: bool = False
@@ -73,7 +78,7 @@ class Unsummed(msgspec.Struct, frozen=True):
 
 
 class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A node's account of the secure sum of one training or evaluation."""
+    """A node's report on the secure sum of one training or evaluation."""
 
     members: Annotated[tuple[Node, ...], msgspec.Meta(max_length=MOST_MEMBERS)] = ()
     """The nodes whose inputs are in it."""
@@ -83,9 +88,9 @@ class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_refusal: bool = False
     """True if that reason is an earlier sum from the same model, with other members."""
     withheld: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
-    """Values of its reply that stay at the node: no numbers, or not reported by all members."""
+    """Names of values that stay at the node: they are not numbers, or some members lack them."""
     unsummed: Unsummed | None = None
-    """Only on its way to the ServerApp of a simulation, which fills in the rest."""
+    """Set only in a simulation without masks, whose ServerApp then fills in the other fields."""
 
 
 def site_objection(is_secure: bool, site_metrics: bool, weighted_by: str) -> str:

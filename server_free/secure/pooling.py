@@ -26,7 +26,7 @@ from .updates import Scale, StartModel
 
 
 class _About(msgspec.Struct, frozen=True, array_like=True):
-    """A member's public statement."""
+    """The public part of a member's input; see ``Group.about``."""
 
     has_model: bool = False
     layout: MetricLayout = MetricLayout()
@@ -52,7 +52,7 @@ class Input(NamedTuple):
 
     @property
     def hides(self) -> bool:
-        """True if others cannot guess them."""
+        """True for a real input, which the other members cannot guess."""
         return self.weight > 0 and self.reply is not None
 
     def about(self, secure: Secure) -> bytes:
@@ -113,7 +113,7 @@ class Heads:
         return MetricSum(self.secure.count_key, MetricLayout.common(layouts))
 
     def _about(self, node: int) -> _About:
-        """Return a member's statement; all members read an invalid one as an empty one."""
+        """Return a member's public part; all members read an invalid one as one without metrics."""
         try:
             return msgspec.msgpack.decode(self.group.about[node], type=_About)
         except (msgspec.MsgspecError, ValueError, RecursionError):

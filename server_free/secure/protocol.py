@@ -39,7 +39,7 @@ from typing import NamedTuple, TypeVar
 import msgspec
 import numpy as np
 
-from ..support.logs import node_list
+from ..support.logs import counted, node_list
 from . import masks
 from .keys import AttemptKeys, public_key_of
 from .masks import Body, Partition, Vector
@@ -97,11 +97,13 @@ class Terms:
         minimum = max(self.minimum, SMALLEST_GROUP)
         if len(members) < self.quorum:
             return (
-                f"only {len(members)} of {len(self.planned)} nodes were there with the same "
+                f"only {len(members)} of {len(self.planned)} nodes took part with the same "
                 f"model and config, and {self.quorum} are needed"
             )
         if len(hiding) < minimum:
-            return f"only {len(hiding)} nodes had something to add, and {minimum} are needed"
+            return (
+                f"only {counted(len(hiding), 'node')} had a result to add, and {minimum} are needed"
+            )
         return ""
 
     def refusal(self) -> Skipped:
@@ -302,7 +304,7 @@ class Member:
         self._add_releases(heard)
         if self._lacks_two():  # no retry: another member may have got more, and can read the sum
             lacking = node_list(self._hellos.keys() - self._releases.keys())
-            return Skipped(f"{lacking} dropped out just before the sum could be opened")
+            return Skipped(f"{lacking} dropped out just before the masks could be removed")
         return self._open()
 
     def _open(self) -> Next:

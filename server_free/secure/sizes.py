@@ -38,10 +38,12 @@ class SumSizes:
 
     def body_bytes(self, size: int, omitted: Collection[str] = ()) -> int:
         """Return the bytes of an update among ``size`` members, without the ``omitted`` arrays."""
-        if self.secure.noise:  # which all arrays get, also frozen and tied ones
-            scale, omitted = NoisyBodies(self._base, self.secure.noise, max(2, size)).scale, ()
+        if self.secure.noise:
+            scale = NoisyBodies(self._base, self.secure.noise, max(2, size)).scale
+            omitted = ()  # frozen and tied arrays get noise too
         else:
-            everything = [1] * self._survey_words  # has changed, and nothing is tied any more
+            # The worst case: every array has changed, and none is tied any more.
+            everything = [1] * self._survey_words
             scale = self._base.scale(everything, size, self.secure.update_bits, self.roles)
         _, slices = scale.places(self.model)
         sent = {name: cut.stop - cut.start for name, cut in slices.items() if name not in omitted}
@@ -55,7 +57,7 @@ class SumSizes:
         return [_steps(size, self._about, self._survey_words, 0), update]
 
     def of_evaluation(self, size: int) -> list[StepBytes]:
-        """Return those of an evaluation."""
+        """Return the sums of an evaluation."""
         return [] if self.secure.site_metrics else [_steps(size, self._about, self._head_words, 0)]
 
     @cached_property

@@ -108,7 +108,7 @@ class StartModel:
             bound = weight * np.max([0.0, *(np.abs(block).max() for _, block in blocks)])
             if not bound < LARGEST:  # also NaN
                 raise ModelError(
-                    f"its training has changed {name!r} by more than a secure sum can take. Lower "
+                    f"its training has changed {name!r} by more than a secure sum can hold. Lower "
                     "the learning rate or clip gradients."
                 )
             words.append(_rounded_up(bound))

@@ -2,7 +2,7 @@
 
 Such a strategy is a wrapper. ``serverless`` runs the strategy inside it, and the nodes clip and add
 the noise in their secure sums; see :mod:`...server_free.secure.noise`. The wrapper's own methods
-never run, so only Flower's very classes are taken.
+never run, so subclasses of Flower's wrappers are refused.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class CentralDp:
             raise PlanError(f"{name} has its own {method}. {NOT_EXTENDED}")
         if "start" in traits.overridden:
             raise PlanError(
-                f"{traits.name} has a start of its own, which {name} would never call: remove it."
+                f"{traits.name} overrides start(), which {name} would never call: remove it."
             )
         if getattr(wrapper, "accountant", None) is not None:
             raise PlanError(
@@ -115,10 +115,10 @@ class CentralDp:
         )
         differences = [
             "All sites have the same weight; Flower weights them by their examples.",
-            f"With {num_sites} sites, the noise in the mean has the deviation "
+            f"With {num_sites} sites, the noise in the mean has the standard deviation "
             f"{in_sum / math.sqrt(num_sites * max(1, num_sites - 1)):.3g}, which allows for one "
-            f"colluding site, and more with fewer sites; Flower's is always {in_sum / sampled:.3g} "
-            f"for num_sampled_clients={sampled}.",
+            "colluding site. It is larger if fewer sites take part; Flower's is always "
+            f"{in_sum / sampled:.3g} for num_sampled_clients={sampled}.",
             "A round goes on without a site that fails; Flower discards it.",
         ]
         if traits.may_change_mean:

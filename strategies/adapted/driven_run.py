@@ -300,8 +300,8 @@ class DrivenRun:
         if optimizer and server_optimizer(self.strategy.traits) != optimizer:
             self.refusals.refuse("changes the settings of its optimizer", round, STEPS_AT_NODES)
         if self.strategy.central_dp and self.strategy.central_dp.has_changed:
-            remedy = "The nodes keep the noise multiplier and the clipping norm for a whole run."
-            self.refusals.refuse("has its differential privacy changed", round, remedy)
+            remedy = "Keep the noise multiplier, the clipping norm and the inner strategy fixed."
+            self.refusals.refuse("changes its differential privacy settings", round, remedy)
         if secure := self._secure.get(False):
             secure.check(round, sent, self._offered)
         return self.rounds.train(round, sent, timeout_s)

@@ -1,4 +1,4 @@
-"""Holds a project's strategy to what the nodes of a secure run have done already.
+"""Makes sure that a project's strategy asks for the mean that the nodes have computed securely.
 
 They have added up their updates before the strategy gets their replies. So it must ask for that
 very mean, and go on from it or from a model that it has made of it.
@@ -31,15 +31,15 @@ from .refusals import Refusals
 from .rounds import Reply, Rounds, Sent
 from .traits import Traits
 
-_SUMMED = "With secure=True, the nodes have added up all their updates by then"
+_SUMMED = "With secure=True, the nodes add up all updates before the strategy gets their replies"
 _KEEP_ALL = f"{_SUMMED}: average all replies, or leave secure out."
 _BY_EXAMPLES = (
-    f"{_SUMMED}, each weighted by its examples. To let all count alike, write weighting='equal'; "
+    f"{_SUMMED}, and weight each by its examples. For equal weights, write weighting='equal'; "
     "for other weights, let the ClientApp report them as its number of examples."
 )
-_ALIKE = f"{_SUMMED}, with equal weights: give the replies no others."
+_ALIKE = f"{_SUMMED}, with equal weights: do not weight the replies."
 _NO_DISCARD = (
-    f"{_SUMMED}, and a second sum from the same model could show one of them. Accept each round: "
+    f"{_SUMMED}, and a second sum from the same model could reveal one update. Accept each round: "
     "use FedAvg with accept_failures=True, or leave secure out."
 )
 
@@ -133,7 +133,7 @@ class SecureRounds:
     def _explained(
         self, sent: Sequence[Sent], replies: list[Reply | None], summed: SecureSum | None
     ) -> list[Reply | None]:
-        """Return the replies with the true reason for nodes that have only lacked the sum."""
+        """Return the replies with the true reason for nodes that trained but got no mean."""
         if summed is None:
             return replies
         roster, explained = self.run.roster, list(replies)
@@ -145,7 +145,7 @@ class SecureRounds:
                 failure = f"{SUM_SKIPPED}: {summed.skipped}"
                 explained[place] = replace(reply, failure=failure)
             elif node in summed.members:
-                failure = "its update is in the secure sum, but only other nodes could open that"
+                failure = "its update is in the secure sum, but it did not get the result itself"
                 explained[place] = replace(reply, failure=failure)
         return explained
 

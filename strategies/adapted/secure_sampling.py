@@ -20,7 +20,7 @@ from .refusals import Refusals
 from .rounds import Sent
 from .traits import Traits
 
-_WHY = "Secure sums over changing sets of nodes can be solved for single nodes."
+_WHY = "Comparing secure sums over changing sets of nodes can reveal single nodes."
 
 
 class SecureSampling:
@@ -74,7 +74,7 @@ class SecureSampling:
         task = "evaluate" if self._evaluating else "train"
         deed = f"selects {len(written & there)} of {len(there)} nodes to {task}"
         remedy = (
-            f"{_WHY} With secure=True, write to all nodes, or leave the choice to FedAvg's "
+            f"{_WHY} With secure=True, select all nodes, or leave the choice to FedAvg's "
             f"{self._fraction}, which then takes fixed batches."
         )
         if self._evaluating:

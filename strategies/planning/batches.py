@@ -27,7 +27,7 @@ def batches_of(plan: Plan, size: int, seed: int) -> Batches:
 
 
 def batches_text(batches: Batches) -> str:
-    """Return "3 fixed batches of 3 or 4 nodes", or what is left of that if there is only one."""
+    """Return "3 fixed batches of 3 or 4 nodes", or the corresponding text for a single batch."""
     sizes = [len(one) for one in batches.batches(1)]
     if len(sizes) == 1:
         return f"one batch of all {sizes[0]} nodes (two need {2 * batches.num_active} nodes)"
@@ -35,10 +35,10 @@ def batches_text(batches: Batches) -> str:
 
 
 def warn_of_waiting(batches: Batches, round: int, nodes: Collection[int]) -> None:
-    """Warn that these nodes, if there are any, are there but get no turns to train."""
+    """Warn that these nodes, if there are any, are online but get no turns to train."""
     if nodes:
         text = (
             "From round %d on, there is no batch for %s to train in. With secure=True, a batch "
-            "needs %d of its members, and nodes that join wait until %d of them form a new one."
+            "needs at least %d live members, and new nodes wait until there are %d for a new batch."
         )
         log(WARNING, text, round, node_list(nodes), SMALLEST_GROUP, batches.num_active)

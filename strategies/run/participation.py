@@ -65,10 +65,10 @@ def _divided(classes: Classes, members: set[int]) -> Classes:
 
 def _warn(nodes: set[int], round: int, is_training: bool) -> None:
     text = (
-        "Changes of the members make %s stand out, since the %s of round %d: fewer than %d nodes "
-        "were in exactly the same secure sums. Whoever compares the means of several rounds can "
-        "estimate such a site's updates and metrics, and work out its number of examples. Tell "
-        "that site; only differential privacy limits what leaks in this way."
+        "The members of the secure sums have changed, which makes %s stand out from the %s of "
+        "round %d on: fewer than %d nodes have been in exactly the same sums. Anyone who compares "
+        "the means of several rounds can estimate such a site's updates and metrics, and work out "
+        "its number of examples. Tell that site; only differential privacy limits this leak."
     )
     step = "training" if is_training else "evaluation"
     log(WARNING, text, node_list(nodes), step, round, SMALLEST_GROUP)

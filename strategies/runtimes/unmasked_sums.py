@@ -28,7 +28,7 @@ from ..nodes.messenger import Answers
 from ..nodes.replies import Reported, read_reply
 
 Result = tuple[Reply | None, SumReport]
-"""A node's reply after its sum, and its account of that."""
+"""A node's reply after its sum, and its report on that sum."""
 
 _Key = tuple[bool, str]
 """Whether a sum is that of a training, and the digest of its model."""
@@ -137,7 +137,7 @@ def _input_of(reported: Reported, reply: Message, statement: Unsummed) -> Input:
 def _roster(
     inputs: Mapping[int, Input], terms: Terms, ledger: Mapping[int, frozenset[int]]
 ) -> frozenset[int]:
-    """Return the nodes that go on together: one in the ``ledger`` does only with the same ones."""
+    """Return the members of a sum. A node in the ``ledger`` joins only its earlier group."""
     members = frozenset(node for node in inputs if ledger.get(node, terms.planned) <= terms.planned)
     bound = {node: ledger[node] for node in members if node in ledger}
     members = members.intersection(*set(bound.values()))
@@ -161,7 +161,7 @@ def _with_results(
     answers: Answers, results: Mapping[int, Result], fetched: Mapping[int, int]
 ) -> Answers:
     replies, reports = dict(answers.replies), dict(answers.reports)
-    # In a deployment, all have those of the mean.
+    # In a deployment, all nodes report the same checksums: those of the mean.
     checksums = next(filter(None, (reports[node].report.checksums for node in results)), {})
     for node, (pooled, account) in results.items():
         request, round = reports[node].request, answers.last

@@ -1,4 +1,4 @@
-"""Recognizes messages of a project's code from which no secure sum would come.
+"""Recognizes messages of a project's strategy that rule out a secure sum.
 
 The sites would skip such a round. The ServerApp can name the cause, and does so before they train.
 """
@@ -13,7 +13,7 @@ from ...server_free.support.logs import counted
 
 
 class Offence(NamedTuple):
-    """A deed of a strategy, as a predicate, with the reason against it and what to do."""
+    """A forbidden action of a strategy, such as "asks a node twice", and the advice for it."""
 
     deed: str
     remedy: str
@@ -24,8 +24,8 @@ def unequal(what: str, evaluating: bool) -> Offence:
     other_way = "set site_metrics=True" if evaluating else "leave secure out"
     return Offence(
         f"sends different {what} to the nodes{' that evaluate' if evaluating else ''}",
-        "With secure=True all get the same, since a difference could single one of them out. Let "
-        f"the ClientApp derive its own values from its node-config, or {other_way}.",
+        "With secure=True, all must get the same, since a difference could single one of them out. "
+        f"Let the ClientApp derive its own values from its node-config, or {other_way}.",
     )
 
 
@@ -39,7 +39,7 @@ def offence_in(
         return Offence("asks a node more than once", remedy)
     if any(told != messages[0][1] for _, told in messages[1:]):
         return unequal("configs", evaluating)
-    # Later it may be for want of nodes, which can come back.
+    # In later rounds, the cause may be absent nodes, which can come back.
     if round == 1 and not evaluating and 0 < len(nodes) < SMALLEST_GROUP:
         remedy = f"With secure=True, let {SMALLEST_GROUP} or more nodes train."
         return Offence(f"asks only {counted(len(nodes), 'node')}", remedy)

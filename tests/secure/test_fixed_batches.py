@@ -111,7 +111,7 @@ def test_a_site_that_stands_out_is_named_once(caplog):
     sums = [(0, 1, 2, 3, 4), (0, 1, 2, 4), (0, 1, 2, 3, 4), (0, 1, 2, 4)]
     after, _ = warned(caplog, sums)
     (line,) = warned(caplog, sums, False, after)[1]
-    assert "node 3 stand out, since the training of round 2" in line
+    assert "node 3 stand out from the training of round 2" in line
 
 
 def test_a_site_stands_out_also_if_no_two_sums_differ_by_it_alone(caplog):
@@ -328,7 +328,7 @@ def test_a_resumed_run_keeps_its_batches_and_knows_the_earlier_sums(hosts, tmp_p
     found = run(make(secure=True, resume=tmp_path / "saved"), hosts, app)
     assert_model(found, fedavg(expected))
     (line,) = lines(caplog, "stand out")
-    assert f"node {LARGE[0]} stand out, since the training of round {failing}" in line
+    assert f"node {LARGE[0]} stand out from the training of round {failing}" in line
 
 
 @pytest.mark.slow
@@ -389,5 +389,5 @@ def test_a_new_node_waits_for_a_batch_and_no_peers_memory_grows(hosts, caplog):
         play(strategy, quadratic_app(calls), 4, 8, grid=grid, grid_type=Joining)
     assert set(by_round(calls.trained)) == {(0, 1, 2)}
     assert len(lines(caplog, "there is no batch for node 3")) == 1
-    assert len(lines(caplog, "node 3 stand out, since the evaluation")) == 1
+    assert len(lines(caplog, "node 3 stand out from the evaluation")) == 1
     assert all(held[node] and min(held[node]) >= 5 for node in range(4)), held

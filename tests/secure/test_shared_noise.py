@@ -437,7 +437,7 @@ def test_a_change_of_the_noise_during_a_run_stops_it():
     def lower(round, arrays):
         strategy.noise_multiplier = 2.0 - round
 
-    with pytest.raises(PlanError, match="differential privacy changed in round 2"):
+    with pytest.raises(PlanError, match="differential privacy settings in round 2"):
         Sites().run(strategy, 3, model={"w": np.zeros(5)}, evaluate_fn=lower)
 
 

@@ -74,7 +74,7 @@ _INSTEAD = (
     "then replace the components in [tool.flwr.app]."
 )
 _TOO_FEW = (
-    "Secure aggregation refuses {} nodes, since each could subtract its own update from the sum. "
+    "Secure aggregation refuses {} nodes, since the sum would reveal each node's update. "
     "Divide the data for three or more."
 )
 _HIDDEN = "The source does not show the argument {0}. Write {0}=... in this call."

@@ -26,8 +26,8 @@ _MOD_NAME = r"([\w.]+[.:])?secagg(plus)?_mod"
 _WORKFLOW_NAME = r"([\w.]+[.:])?SecAgg(Plus)?Workflow"
 _CONDITIONS = (ast.If, ast.IfExp, ast.BoolOp, ast.Match, ast.ExceptHandler)
 
-_SHARES = "a sum survives the loss of a node without them, and needs most of the round's nodes"
-_RANGES = "the range follows the updates, so the sum neither cuts them off nor overflows"
+_SHARES = "the protocol has no secret shares; a sum needs a majority of the round's nodes"
+_RANGES = "the range adapts to the updates, so the sum neither clips them nor overflows"
 _ARGUMENTS = {
     "num_shares": _SHARES,
     "reconstruction_threshold": _SHARES,
@@ -36,7 +36,7 @@ _ARGUMENTS = {
     "quantization_range": _RANGES,
     "modulus_range": _RANGES,
     "timeout": (
-        "a dead node is noticed without it, and a slow one is waited for; "
+        "dead nodes are detected by their heartbeats, and slow ones are waited for; "
         "ServerConfig(round_timeout=...) sets a limit"
     ),
 }
@@ -169,7 +169,9 @@ def _workflow(
     steps = constructions(code, SECAGG_WORKFLOW)
     for call in steps:
         if not is_exactly(code, call.func, SECAGG_WORKFLOW):
-            raise _Uncertain(call, "this may be a subclass of its workflow, which can do anything")
+            raise _Uncertain(
+                call, "this may be a subclass of Flower's workflow, whose steps are unknown"
+            )
     workflows = constructions(code, WORKFLOW)
     if len(steps) != 1 or len(workflows) != 1:
         raise _Uncertain(mentions[0], "it does not make exactly one such workflow")
@@ -207,7 +209,7 @@ def _check_strategy(code: Code, workflow: ast.Call, places: Places) -> None:
     ]
     context = code.module[workflow].argument(runs[0], "context", 1) if runs else None
     if context is None or not is_exactly(code, context, CONTEXT):
-        raise _Uncertain(workflow, "the source does not show with which context this runs")
+        raise _Uncertain(workflow, "the source does not show which context this workflow gets")
     _check_unconditional(code, runs[0])
     for node in code.live:
         match node:
@@ -229,7 +231,7 @@ def _mods(code: Code, mentions: Sequence[ast.AST]) -> dict[ast.List, ast.expr]:
         found[listed] = own[0]
     for node in mentions:
         if node not in found.values():
-            raise _Uncertain(node, "this mod is not simply one of a ClientApp's mods")
+            raise _Uncertain(node, "this mod is used outside a ClientApp's list of mods")
     return found
 
 

@@ -116,7 +116,7 @@ class PlayedSum:
         self._continue(self._steps(), None)
 
     def _steps(self) -> Generator[tuple[frozenset[int], Step, int], frozenset[int], SumEnd]:
-        """Yield the members, the step and its bytes; gets those that were given up in it."""
+        """Yield the members, the step and its bytes; receive the members lost in that step."""
         work, members = self.work, frozenset(self.nodes)
         counted = members
         for number in range(len(self._sums(members))):
