@@ -117,7 +117,7 @@ class Exchange:
         self._ordered = None
         if ordered:
             self._ordered = OrderedExchange(
-                ordered, plan, link, timeouts, fetcher, self._log, options.sharing.speeds
+                ordered, plan, link, timeouts, fetcher, self._log, options
             )
 
         publisher = Publisher(plan, link, self._bases, parts, roles)
@@ -197,6 +197,7 @@ class Exchange:
             examples=self._weight(own.examples),
             frozen=own.frozen,
             start=mixed.notes.start,
+            mean_round=mixed.notes.mean_round,
             missing=tuple(missing),
         )
         return replace(mixed, missing=missing, notes=notes)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 
 from ...server_free.arrays.models import Model
 from ...server_free.compression import Base
@@ -16,7 +16,7 @@ from ...server_free.secure.orders import LEFT_OUT
 from .averaging import Company, Mixed, SentModel
 from .fallback import Fallback, NotArrived, missing_models, report_dead_nodes
 from .fetcher import Fetcher
-from .notes import NOTHING_HEARD, Notes
+from .notes import NOTHING_HEARD, Heard, Notes
 from .publisher import Outgoing, Publisher
 from .validator import Received, heard_in
 
@@ -50,15 +50,34 @@ class GroupMean:
             heard |= heard_in(answer)
             if isinstance(answer, Received):
                 missing = self._left_out(answer.notes, slot, round)
-                model = dict(answer.model)
-                return Mixed(model, round + 1, missing=missing, heard=heard, is_common=True)
+                return Mixed(
+                    dict(answer.model),
+                    round + 1,
+                    missing=missing,
+                    heard=_with_starts_of(heard, {source.slot}),
+                    notes=Notes(mean_round=round),
+                    is_common=True,
+                )
             lacking.append((source, answer))
             report_dead_nodes(self.link, lacking[-1:])
-        return self.fallback.replacement(slot, round, slot, lacking, heard)
+        return self._after_skip(slot, round, lacking, heard)
 
     def counted(self, traffic: Traffic) -> Traffic:
         """Return the traffic as it is."""
         return traffic
+
+    def _after_skip(self, slot: int, round: int, lacking: NotArrived, heard: Heard) -> Mixed:
+        """Return the newest model with which a node has begun a round that has no mean.
+
+        A node that has missed a mean sums with nobody. If it kept its own model, and the others
+        were too few without it, no sum would open again.
+        """
+        latest = max((notes.mean_round for notes in heard.notes.values()), default=0)
+        newest = {one for one, notes in heard.by_slot.items() if notes.mean_round == latest}
+        lacking = sorted(lacking, key=lambda one: one[0].slot not in newest)
+        heard = _with_starts_of(heard, newest)
+        mixed = self.fallback.replacement(slot, round, slot, lacking, heard)
+        return replace(mixed, notes=Notes(mean_round=latest))
 
     def _encode(
         self, slot: int, round: int, h: Model, notes: Notes, bases: Mapping[int, Base]
@@ -79,3 +98,9 @@ class GroupMean:
                 lacking.append((source, Missing(id, "known", reason)))
         used = replaced_by(has_own=False, is_exact=True)
         return missing_models(lacking, self.link.context.node, slot, used)
+
+
+def _with_starts_of(heard: Heard, slots: Collection[int]) -> Heard:
+    """Return the notes with only these slots' votes on the state of a server optimizer."""
+    notes = heard.notes.items()
+    return Heard({id: one if id.slot in slots else replace(one, start=None) for id, one in notes})

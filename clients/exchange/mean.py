@@ -157,7 +157,7 @@ class OrderedExchange:
     timeouts: FetchTimeouts
     fetcher: Fetcher
     log: RateLimitedLog
-    speeds: Mapping[int, float]
+    options: ExchangeOptions
 
     def model(self, round: int, trains: bool, closes: bool, compute: Compute) -> Mixed:
         """Return the model for the work after ``round``; raises ``PeerError`` if it is lost."""
@@ -177,7 +177,8 @@ class OrderedExchange:
         order, node = self.ordered.order, self.link.context.node
         model, at_once = order.model, without_waiting(self.timeouts)
         slot = self.plan.slot(node, last) if last else None
-        others = Holders.of([one for one in model.holders if one != node], self.speeds)
+        speeds = self.options.sharing.speeds
+        others = Holders.of([one for one in model.holders if one != node], speeds)
         holders = [node] * (node in model.holders) + others.asked_by(node if slot is None else slot)
         sources = [(model.stored, holder, at_once) for holder in holders[:MOST_HOLDERS]]
         if node in order.parents:
@@ -229,6 +230,11 @@ class OrderedExchange:
         main = {name: one for name, one in mixed.model.items() if travels_alone(name)}
         beside = {name: one for name, one in mixed.model.items() if name not in main}
         id = ModelId(round, number, self.link.context.node, Kind.ORDERED)
+        if self.options.secure and not (mixed.is_average or self.ordered.upload):
+            # A replacement must not pass for the mean: its readers could sum with no other node.
+            notice = Notes(failure="it has not got the mean itself")
+            self.link.publish(id, notice.attached_to({}, ()), (), keep=True)
+            return
         if beside:  # first, since its readers do not wait for it
             self.link.publish(replace(id, kind=Kind.BESIDE), beside, (), keep=True)
         notes = Notes(start=mixed.notes.start, has_records=bool(beside))

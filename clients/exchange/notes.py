@@ -28,6 +28,7 @@ FAILURES = "failures"
 FROZEN = "frozen"
 INTEGERS = "integers"
 LATE = "late"
+MEAN_ROUND = "mean-round"
 MINORITY = "minority"
 MISSING = "missing"
 NAMES = "names"
@@ -62,6 +63,8 @@ class Notes:
     """The arrays of :func:`.frozen_arrays`. False ones can change only the last bits of a mean."""
     start: str | None = None
     """With a server optimizer, the digest of the model from which the training began."""
+    mean_round: int = 0
+    """In a notice of a secure run: the round of the latest mean that the untrained model has."""
     missing: tuple[MissingModel, ...] = ()
     """The models that were missing in the start of the training.
 
@@ -104,6 +107,8 @@ class Notes:
             texts[FROZEN] = "".join("1" if one.name in self.frozen else "0" for one in signature)
         if self.start is not None:
             texts[START] = self.start
+        if self.mean_round:
+            texts[MEAN_ROUND] = str(self.mean_round)
         if self.missing:
             table = MissingModel.dump(list(self.missing))
             if len(table) <= MAX_NOTE:  # readers would refuse the model for a longer one
@@ -146,6 +151,7 @@ class Notes:
             names=_names(texts[NAMES], signature) if NAMES in texts else (),
             frozen=frozenset(spec.name for spec, mark in marks if mark == "1"),
             start=texts[START][:64] if START in texts else None,
+            mean_round=_whole_number(texts.get(MEAN_ROUND, "")) or 0,
             missing=_missing(texts[MISSING], holder) if MISSING in texts else (),
             tied=_ties(texts[TIED], signature) if TIED in texts else {},
             needs_whole=INTEGERS in texts,

@@ -24,7 +24,6 @@ from ..user.records import join, split
 from .averaging import Mixed
 from .fallback import missing_models
 from .fetcher import Fetcher
-from .notes import Notes
 
 _REACH = 3
 """Rounds to go back if all holders of a round are gone, and the state with them."""
@@ -70,7 +69,7 @@ class ServerStep:
             next_round=round + 1,
             missing=missing,
             findings=findings,
-            notes=Notes(start=content_digest(state[START]) if trains else None),
+            notes=replace(mixed.notes, start=content_digest(state[START]) if trains else None),
         )
 
     def _lost_state(self, slot: int, round: int) -> list[MissingModel]:

@@ -85,6 +85,7 @@ class _Node:
     first: int = 0  # first round of its latest segment; nothing older will be published
     newest: int = 0  # newest round it has published
     gone: FailedClient | None = None
+    failed_reader: FailedClient | None = None  # its latest client, if that had no segment
     waiting: set[int] = field(default_factory=set)  # attachments whose clients wait for models
     paused: set[int] = field(default_factory=set)  # and those that wait for their connections
     last_heard: float = 0.0  # monotonic time of the last call by one of its clients
@@ -208,6 +209,7 @@ class TrainingState:
             held.segment_no = self.segment_no
         for node in self._nodes.values():
             node.gone, node.first, node.newest = None, 0, 0
+            node.failed_reader = None
             node.attachments.clear()
             node.waiting.clear()
             node.paused.clear()
@@ -238,10 +240,11 @@ class TrainingState:
         reads, as in an evaluation, has no segment. Its run waits for it only in a secure sum, and
         other runs have to wait until its SuperNode is free again.
         """
+        state = self._nodes[node]
+        state.failed_reader = None
         if not segment:
             self._only_reading[attachment] = node
             return False
-        state = self._nodes[node]
         state.attachments[attachment] = last
         state.last_heard = time.monotonic()
         state.segment = segment
@@ -268,8 +271,9 @@ class TrainingState:
         not gone if another of its clients is attached: a new client may have started before the end
         of the old one was noticed.
         """
-        self._only_reading.pop(attachment, None)
         state = self._nodes[node]
+        if self._only_reading.pop(attachment, None) is not None and failure is not None:
+            state.failed_reader = FailedClient(state.newest, failure)
         last = state.attachments.pop(attachment, None)
         state.waiting.discard(attachment)
         self.wait(node, attachment, False, for_network=True)
@@ -379,8 +383,13 @@ class TrainingState:
             return NotComing("dropped", "it has freed this message of an average")
         if held is not None and held.freed_in is None:
             return Ready(held.model, state.state(self.missing.reasons(segment)))
-        if id.kind == Kind.MASKED and not segment and id.node in self._only_reading.values():
-            return NotReady(True, state.newest, {})  # it is evaluating
+        # The sum of the last evaluation also waits for the nodes that pass on the final model.
+        if id.kind in (Kind.MASKED, Kind.FINAL) and not segment:
+            is_reading = id.node in self._only_reading.values()
+            if is_reading and id.kind == Kind.MASKED:
+                return NotReady(True, state.newest, {})  # it is evaluating
+            if not is_reading and state.failed_reader and id.round <= state.failed_reader.until:
+                return NotComing("gone", state.failed_reader.reason)
         # Between two segments, nodes mix the last round once more. That may be the round of a
         # resume, and they may have published sums under the next round before they have the mean.
         results = (Kind.MIXED, Kind.MEAN, Kind.ORDERED, Kind.BESIDE)
