@@ -126,7 +126,7 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
     try:
         _check_outermost(placement)
         request = read_request(values)
-        site_rules.check_run(request.run, ctxt.node_config)
+        site_rules.check_order(request, ctxt.node_config)
         is_evaluation = isinstance(request, EvaluationRequest)
         if isinstance(request, EvaluationRequest):
             bookmark = restored(request, ctxt, bookmark)

@@ -34,9 +34,7 @@ from ...server_free.peers.types import (
     PeerInfo,
     RunContext,
 )
-
-STRANGER = -1
-"""Stands for the members of an earlier run's sum that are not in this run."""
+from ...server_free.secure.protocol import STRANGER
 
 _DIGEST_BYTES = 12
 _MOST_MODELS = 1 << 15

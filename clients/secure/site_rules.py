@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from flwr.app import MessageType
 
 from ...server_free.errors import ModError
-from ...server_free.messages import RunSetup
+from ...server_free.messages import RunSetup, SegmentRequest, WorkRequest
 from ...server_free.peers.types import PeerInfo
-from ...server_free.secure.orders import MIN_GROUP_KEY, site_objection
+from ...server_free.secure.orders import MIN_GROUP_KEY, Secure, site_objection
 from ...server_free.secure.protocol import SMALLEST_GROUP
 from ...server_free.support.logs import brief
 from .ledger import OF_THE_SITE
@@ -47,12 +47,11 @@ def check_plain_message(message_type: str, node_config: Mapping[str, object]) ->
     raise ModError(f"{_insists(minimum)}, and answers no plain {brief(kind)!r} message. {advice}")
 
 
-def check_run(run: RunSetup, node_config: Mapping[str, object]) -> None:
-    """Raise ``ModError`` if a run would show what its options or the site want hidden."""
+def check_order(request: WorkRequest, node_config: Mapping[str, object]) -> None:
+    """Raise ``ModError`` if an order would show what its options or the site want hidden."""
+    run = request.run
     minimum, secure = min_group(node_config), run.options.secure
-    # With other shapes, a node would keep its first reply, or get a model that no other one checks.
-    changes_shapes = run.layout.follows_shapes or run.layout.has_stand_ins
-    if secure and (run.plan.algorithm.overlaps or changes_shapes):
+    if secure and _bypasses_sums(request, secure):
         raise ModError("the order asks for secure sums, and for steps that would bypass them.")
     if minimum and (objection := _objection(run)):
         raise ModError(f"{_insists(minimum)}, but {objection}")
@@ -78,6 +77,16 @@ def check_peers(run: RunSetup, own: PeerInfo) -> None:
 def identities(run: RunSetup) -> tuple[str, ...]:
     """Return for each node the identity that TLS verifies: its peer's own key, or its address."""
     return run.members.certificates or run.addresses
+
+
+def _bypasses_sums(request: WorkRequest, secure: Secure) -> bool:
+    run = request.run
+    # With other shapes, a node would keep its first reply, or get a model that no other one checks.
+    if run.plan.algorithm.overlaps or run.layout.follows_shapes or run.layout.has_stand_ins:
+        return True
+    if secure.site_metrics or not isinstance(request, SegmentRequest):
+        return False
+    return bool(request.evaluate_after or request.evaluate_idle)  # these have no sum
 
 
 def _objection(run: RunSetup) -> str:

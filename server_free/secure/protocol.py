@@ -51,6 +51,9 @@ ATTEMPTS = 3
 SMALLEST_GROUP = 3
 """Of two members, each could subtract its own input."""
 
+STRANGER = -1
+"""In ``Terms.bound_to``: the members of an earlier run's sum that are not in this run."""
+
 N = TypeVar("N", Part, Sum, Ack, Release)
 
 Heard = Mapping[int, Message]
@@ -108,10 +111,12 @@ class Terms:
 
     def refusal(self) -> Skipped:
         """Return the result at a node that joins no sum with other members than ``bound_to``."""
+        bound_to = self.bound_to or frozenset()
+        strangers = " and sites that are not in this run" if STRANGER in bound_to else ""
         reason = (
             "this node has been in a sum from the same model with "
-            f"{node_list(self.bound_to or ())}; a sum with other members would reveal a single "
-            "node's contribution"
+            f"{node_list(bound_to - {STRANGER})}{strangers}; a sum with other members would reveal "
+            "a single node's contribution"
         )
         return Skipped(reason, is_refusal=True)
 

@@ -23,7 +23,6 @@ from ..records.provenance import Provenance
 from ..results import METRICS
 from ..run.order import Policy, SegmentOrder, UserRecords
 from ..run.outcome import Outcome, SegmentEnd
-from ..secure.sums import why_untrained
 from .adoption import Adoption
 from .contract import SegmentStrategy
 from .evaluating import (
@@ -272,7 +271,7 @@ class SegmentLoop:
     def _check_summed(self) -> None:
         """Raise ``NoNodesLeft`` if all secure sums were skipped, before any site saves a model."""
         run = self.run
-        if reason := why_untrained(run.state.result):
+        if reason := run.accounting.sums.why_untrained(run.state.result):
             run.apply(Outcome(verdict=Verdict(is_untrained=True, is_secure=True)))
             if run.checkpoint:
                 run.checkpoint.abandon_order()

@@ -48,6 +48,18 @@ def check_members(settings: Settings, members: Members) -> None:
         )
 
 
+def check_rehearsal(settings: Settings, roster: Roster, schedule: Schedule) -> None:
+    """Raise ``PlanError`` if sites would refuse a run with this schedule after its rehearsal."""
+    members = dict(enumerate(roster.members))
+    insisting = [node for node, one in members.items() if one.join_reply.min_group]
+    if settings.secure and insisting and schedule.num_slots < schedule.num_nodes:
+        raise PlanError(
+            f"{MIN_GROUP_KEY} is set at {_named(insisting, members)}. After a rehearsal with all "
+            "nodes, such a site would join no smaller batch from the same initial arrays: leave "
+            "rehearsal out, or rehearse without sampling and from other arrays."
+        )
+
+
 def log_start(spec: RunSpec) -> None:
     """Say what the nodes report in a secure run. One with shared noise has said so already."""
     settings = spec.settings

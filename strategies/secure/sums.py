@@ -27,6 +27,8 @@ from ..run.outcome import Outcome
 MOST_SKIPPED = 10
 MOST_REFUSED = 2
 
+_IF_REFUSED = " Bring those nodes back, or start a new run from other initial arrays."
+
 Reported = Mapping[int, Mapping[int, SumReport]]
 """Round -> node -> its report on the sum."""
 
@@ -85,13 +87,24 @@ class SumWatch:
             return ""
         reason = sums[streak[0]].skipped
         if len(streak) >= MOST_REFUSED and self._refused.issuperset(streak[:MOST_REFUSED]):
-            return (
-                f"the sites refuse all further rounds: {reason}. Bring those nodes back, or start "
-                "a new run."
-            )
+            return f"the sites refuse all further rounds: {reason}.{_IF_REFUSED}"
         if len(streak) >= MOST_SKIPPED:
             return f"the last {len(streak)} secure sums were skipped, the latest because {reason}."
         return ""
+
+    def why_untrained(self, result: GossipResult) -> str:
+        """Return the error of a run that has had only skipped sums; else ""."""
+        sums = result.secure_sums
+        if not sums or not all(one.skipped for one in sums.values()):
+            return ""
+        first = min(sums)
+        hint = _IF_REFUSED if first in self._refused else ""
+        if result.unreachable:
+            hint = " Some peers cannot connect to each other; the log names them."
+        return (
+            f"no secure sum has opened in {counted(len(sums), 'round')}, so there is no trained "
+            f"model. That of round {first} was skipped because {sums[first].skipped}.{hint}"
+        )
 
     def _log(
         self, subject: str, kind: str, one: SecureSum, reports: Mapping[int, SumReport]
@@ -109,21 +122,6 @@ class SumWatch:
                 "all of them report. With site_metrics=True, each node reports all its own values."
             )
             warn_once(self.warned, f"withheld {kind}", text, kind, listed([*map(repr, withheld)]))
-
-
-def why_untrained(result: GossipResult) -> str:
-    """Return the error of a run that has had only skipped sums; else ""."""
-    sums = result.secure_sums
-    if not sums or not all(one.skipped for one in sums.values()):
-        return ""
-    first = min(sums)
-    hint = ""
-    if result.unreachable:
-        hint = " Some peers cannot connect to each other; the log names them."
-    return (
-        f"no secure sum has opened in {counted(len(sums), 'round')}, so there is no trained model. "
-        f"That of round {first} was skipped because {sums[first].skipped}.{hint}"
-    )
 
 
 def _combined(reports: Mapping[int, SumReport]) -> SecureSum:

@@ -82,6 +82,7 @@ from ..results import GossipResult
 from ..run.order import Policy, Task
 from ..run.outcome import Outcome
 from ..runtimes.simulated_time import lease_times
+from ..secure.admission import check_rehearsal
 from . import late_forecast
 from .alone import Alone
 from .traffic_forecast import TrafficForecast
@@ -110,6 +111,7 @@ def rehearse(
     """Train a few rounds on all nodes, and return their result with the forecast for ``plan``."""
     if plan.num_rounds == 0:
         raise PlanError("num_rounds is 0, which leaves nothing to rehearse; allowed is 1..")
+    check_rehearsal(strategy.settings, roster, strategy._secure_schedule(plan))
     short = replace(arguments, evaluate_every=None, should_stop=None, on_round=None)
     whole = strategy.rehearsal_plan(plan.num_nodes, MOST_ROUNDS + 1)
     usual = default_policy(strategy, short)

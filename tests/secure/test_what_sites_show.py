@@ -17,6 +17,7 @@ from flwr_gossip.clients.secure import site_rules
 from flwr_gossip.clients.secure.ledger import Ledger
 from flwr_gossip.server_free.errors import GossipError, ModError
 from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.messages import SegmentRequest
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
@@ -25,7 +26,7 @@ from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
 from flwr_gossip.server_free.peers.types import Kind, RunContext
 from flwr_gossip.server_free.secure.protocol import Step
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, serverless
+from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.loop.carrier import MessageCarrier
 from secure_sites import fedavg, tls_peers
 from tapped_relay import running
@@ -191,6 +192,33 @@ def test_a_site_that_insists_checks_each_order_itself(hosts, objection):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("field", ["evaluate_after", "evaluate_idle"])
+def test_no_order_gets_an_evaluation_that_is_not_summed(hosts, field):
+    write, calls = MessageCarrier._message, Calls()
+
+    def ask_within_the_segment(carrier, request, records, spec):
+        if isinstance(request, SegmentRequest):
+            request = replace(request, **{field: [request.first - 1]})
+        return write(carrier, request, records, spec)
+
+    with (
+        patch.object(MessageCarrier, "_message", ask_within_the_segment),
+        by_flower(),
+        pytest.raises(GossipError, match="steps that would bypass them"),
+    ):
+        play(Gossip(secure=True), quadratic_app(calls), 4, 1, grid=insisting(hosts, 3))
+    assert not calls.evaluated
+
+
+@pytest.mark.slow
+def test_a_rehearsal_must_not_bind_a_site_to_a_group_that_the_run_never_has(tmp_path):
+    calls, strategy = Calls(), Teleportation(3, secure=True, rehearsal=True)
+    with tls_peers(6, tmp_path) as hosts, pytest.raises(GossipError, match="leave rehearsal out"):
+        play(strategy, quadratic_app(calls), 6, 2, grid=insisting(hosts, 3))
+    assert not calls.trained
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("difference", ["config", "setup"])
 def test_a_site_with_an_order_of_its_own_is_in_no_sum_with_the_others(hosts, difference):
     write = MessageCarrier._message
@@ -236,7 +264,8 @@ def test_a_site_that_insists_remembers_its_groups_across_runs(tmp_path):
     with tls_peers(5, tmp_path, **options) as hosts:
         train(hosts[:4], 1)
     with tls_peers(5, tmp_path, **options) as hosts:
-        with pytest.raises(GossipError, match="in a sum from the same model"):
+        text = r"with nodes 0 to 2 and sites that are not in this run;.* other initial arrays"
+        with pytest.raises(GossipError, match=text):
             train(hosts[:3], 1)
         with_newcomer = train(hosts, 2)
     expected = fedavg([range(4), range(5)])
