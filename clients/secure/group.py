@@ -152,7 +152,10 @@ def secure_group(session: Session, code: UserCode) -> SecureGroup | None:
     site_rules.check_peers(session.run, session.link.info)
     minimum = site_rules.min_group(code.ctxt.node_config)
     if minimum and not session.run.local:
-        ledger = Ledger.of_site(session.peer, session.link.info, site_rules.identities(session.run))
+        # With other weights, the same sites are another group: two such sums would show one's size.
+        weighting = session.run.options.weighted_by
+        names = [f"{one} {weighting}" for one in site_rules.identities(session.run)]
+        ledger = Ledger.of_site(session.peer, session.link.info, names)
     else:
         ledger = Ledger.of_training(session.link, session.plan.num_nodes)
     kind = code.metadata.message_type

@@ -52,7 +52,7 @@ SMALLEST_GROUP = 3
 """Of two members, each could subtract its own input."""
 
 STRANGER = -1
-"""In ``Terms.bound_to``: the members of an earlier run's sum that are not in this run."""
+"""In ``Terms.bound_to``: the members of an earlier run's sum that this run lacks or reweights."""
 
 N = TypeVar("N", Part, Sum, Ack, Release)
 
@@ -112,11 +112,12 @@ class Terms:
     def refusal(self) -> Skipped:
         """Return the result at a node that joins no sum with other members than ``bound_to``."""
         bound_to = self.bound_to or frozenset()
-        strangers = " and sites that are not in this run" if STRANGER in bound_to else ""
+        members = node_list(bound_to)
+        if STRANGER in bound_to:
+            members = "other sites or weights, in an earlier run"
         reason = (
-            "this node has been in a sum from the same model with "
-            f"{node_list(bound_to - {STRANGER})}{strangers}; a sum with other members would reveal "
-            "a single node's contribution"
+            f"this node has been in a sum from the same model with {members}; a sum that differs "
+            "from it would reveal a single node's contribution"
         )
         return Skipped(reason, is_refusal=True)
 

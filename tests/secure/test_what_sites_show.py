@@ -253,10 +253,10 @@ def test_a_site_stays_out_of_a_group_below_its_minimum(tmp_path):
 
 @pytest.mark.slow
 def test_a_site_that_insists_remembers_its_groups_across_runs(tmp_path):
-    def train(peers, num_rounds):
+    def train(peers, num_rounds, **options):
         config = over_grpc(peers)["node_config"]
         grid = over_grpc(peers) | {"node_config": lambda n: config(n) | {"gossip-min-group": 3}}
-        strategy = serverless(FedAvg(fraction_evaluate=0.0), secure=True)
+        strategy = serverless(FedAvg(fraction_evaluate=0.0), secure=True, **options)
         app = quadratic_app()
         return play(strategy, app, len(peers), num_rounds, initial("float64"), grid=grid)
 
@@ -264,9 +264,11 @@ def test_a_site_that_insists_remembers_its_groups_across_runs(tmp_path):
     with tls_peers(5, tmp_path, **options) as hosts:
         train(hosts[:4], 1)
     with tls_peers(5, tmp_path, **options) as hosts:
-        text = r"with nodes 0 to 2 and sites that are not in this run;.* other initial arrays"
+        text = r"with other sites or weights, in an earlier run;.* other initial arrays"
         with pytest.raises(GossipError, match=text):
             train(hosts[:3], 1)
+        with pytest.raises(GossipError, match=text):
+            train(hosts[:4], 1, weighting="equal")
         with_newcomer = train(hosts, 2)
     expected = fedavg([range(4), range(5)])
     np.testing.assert_allclose(to_vector(with_newcomer.arrays), expected, atol=1e-8)
