@@ -156,6 +156,13 @@ class Leases:
         with self._lock:
             return node_id in self._leases
 
+    def is_serving(self, node_id: int) -> bool:
+        """Return whether the node's ClientApp runs, and would take a message at once."""
+        with self._lock:
+            lease = self._leases.get(node_id)
+            is_free = lease is not None and not (lease.is_expired or lease.running)
+            return is_free and self._leases[node_id].phase is Phase.LIVE
+
     @property
     def left_s(self) -> float:
         """Seconds until the leases are due."""

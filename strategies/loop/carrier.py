@@ -42,6 +42,9 @@ from ..runtimes.runtime import Runtime
 _LOOK_BACK = 70
 """Rounds of the plan before a segment that a client gets, to find its own last model."""
 
+_PEER_TIMEOUTS_TO_START = 2
+"""The time in which a client that is running already must have begun a secure order."""
+
 
 @dataclass(frozen=True, slots=True)
 class Briefing:
@@ -180,6 +183,11 @@ class MessageCarrier:
         spec, settings = briefing.spec, briefing.spec.settings
         peers = self.runtime.peer_setup(spec)
         secure = spec.secure(in_turn=self.runtime.sequential)
+        start_s = peers.start_s
+        # A secure sum waits for each of its members in every order. If a site is restarted, its
+        # peer is soon back, but its order is lost.
+        if secure and self._started.issuperset(nodes) and self.runtime.start_at_once(nodes):
+            start_s = min(start_s, _PEER_TIMEOUTS_TO_START * settings.peer_timeout)
         options = ExchangeOptions(
             codec=NONE if secure else briefing.codec,  # a secure sum has its own compression
             max_staleness=peers.max_staleness,
@@ -193,7 +201,7 @@ class MessageCarrier:
             mean_in_parts=self.runtime.deployed and not spec.whole_models,
             secure=secure,
             silence_s=settings.peer_timeout,
-            start_s=peers.start_s,
+            start_s=start_s,
             ceiling_s=spec.timeout_s / 4,
         )
         self._num_setups += 1  # peers take only a list of members with a higher version

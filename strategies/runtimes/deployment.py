@@ -83,6 +83,11 @@ class Deployment(Runtime):
         node_id = self._roster.members[node].node_id
         return self.leases is not None and self.leases.has_lease(node_id)
 
+    def start_at_once(self, nodes: Collection[int]) -> bool:
+        """Return whether the ClientApps of these nodes run already, and wait for an order."""
+        leases, members = self.leases, self._roster.members
+        return leases is not None and all(leases.is_serving(members[n].node_id) for n in nodes)
+
     def unreached(self) -> set[int]:
         """Return the live nodes that the ServerApp has lost; their next message will fail."""
         if self.leases is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -92,6 +92,10 @@ class Runtime(ABC):
 
     def has_lease(self, node: int) -> bool:
         """Return whether a node has a lease now, which may still be starting."""
+        return False
+
+    def start_at_once(self, nodes: Collection[int]) -> bool:
+        """Return whether the ClientApps of these nodes run already, and wait for an order."""
         return False
 
     def unreached(self) -> set[int]:

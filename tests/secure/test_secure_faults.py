@@ -1,10 +1,16 @@
 """Deaths and lost calls give no wrong sum; benchmarks/secure_faults.py has all steps."""
 
-import pytest
+from unittest.mock import patch
 
+import pytest
+from flwr.serverapp.strategy import FedAvg
+
+from common.apps import over_grpc, play, quadratic_app
 from common.secure_stage import Death, dying, losing_calls, members_by_round, own_peers
 from flwr_gossip.clients.secure.transport import Purpose
 from flwr_gossip.server_free.secure.protocol import Step
+from flwr_gossip.strategies import serverless
+from flwr_gossip.strategies.loop.carrier import MessageCarrier
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patient_probes")]
 
@@ -22,6 +28,20 @@ def test_one_death_never_costs_the_round(step, has_sent, members):
     assert not pending
     assert rounds[:2] == [ALL, members]
     assert rounds[2] in (ALL, SURVIVORS)
+
+
+def test_only_clients_that_have_yet_to_start_get_the_long_time_for_that():
+    setup, seconds = MessageCarrier._setup, []
+
+    def note(*arguments):
+        run = setup(*arguments)
+        seconds.append(run.options.start_s)
+        return run
+
+    strategy = serverless(FedAvg(), secure=True, peer_timeout=50)
+    with own_peers(3) as hosts, patch.object(MessageCarrier, "_setup", note):
+        play(strategy, quadratic_app(), 3, 3, grid=over_grpc(hosts))
+    assert (seconds[0], seconds[-1]) == (120, 100)
 
 
 def test_lost_calls_are_repeated():
