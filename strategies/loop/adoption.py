@@ -70,7 +70,7 @@ class Adoption:
         live = plan.live_in(order.first) or tuple(range(plan.num_nodes))
         work, self.work = self.work, None
         if work and saved and work.order.contents != contents:
-            self._go_back(saved, "this run orders other nodes, another config or another model")
+            self._go_back(saved, _difference(work.order, order))
             work = None
         if work:
             self._adopt(work)
@@ -139,3 +139,14 @@ class Adoption:
                 "layers begin anew. A peer keeps them over a restart only with --store DIR."
             )
             log(WARNING, text, node_list(lost))
+
+
+def _difference(earlier: SegmentOrder, order: SegmentOrder) -> str:
+    """Return how an order differs from the unfinished one, whose other contents are not stored."""
+    if lacking := earlier.tasks.keys() - order.tasks.keys():
+        return f"they were begun with {node_list(lacking)}, which this run does not ask to train"
+    if added := order.tasks.keys() - earlier.tasks.keys():
+        return f"they were begun without {node_list(added)}, which this run asks to train"
+    if earlier.last != order.last:
+        return f"they were ordered up to round {earlier.last}, and now up to round {order.last}"
+    return "this run orders another config, another model or other evaluations"

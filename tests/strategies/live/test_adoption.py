@@ -146,6 +146,24 @@ def test_another_config_is_trained_from_the_state_before(name: str, tmp_path: Pa
     assert earliest_again(sites) == 1
 
 
+def test_the_log_names_the_node_whose_absence_repeats_a_round(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    class WithoutLast(FedAvg):
+        def configure_train(self, *arguments: Any) -> Any:
+            messages = super().configure_train(*arguments)
+            return sorted(messages, key=lambda one: one.metadata.dst_node_id)[:count]
+
+    caplog.set_level("INFO", "flwr")
+    with deployed_sites(NODES) as sites:
+        count = NODES
+        with mortal(lambda step: step == "after training 1"), pytest.raises(Killed):
+            sites.start(serverless(WithoutLast(), checkpoint=tmp_path), 1)
+        count = NODES - 1
+        sites.start(serverless(WithoutLast(), resume=tmp_path), 1)
+    assert "trained again, since they were begun with node 3, which this run" in caplog.text
+
+
 def test_failed_trainings_are_not_adopted_once_the_app_is_corrected(tmp_path: Path) -> None:
     with deployed_sites(NODES, before_train=lambda node, round: 1 / 0) as sites:
         with pytest.raises(NoNodesLeft):
