@@ -129,7 +129,10 @@ class SegmentStrategy(Strategy):
     def summary(self) -> None:
         """Log the active nodes, the topology and the options that differ from their defaults."""
         defaults = Settings().plain()
-        changed = [f"; {k}={v!r}" for k, v in self.settings.plain().items() if v != defaults[k]]
+        options = self.settings.plain()
+        if self._noise:  # all sites then have the same weight, whatever the option says
+            del options["weighting"]
+        changed = [f"; {k}={v!r}" for k, v in options.items() if v != defaults[k]]
         log(INFO, "%s: %s%s", type(self).__name__, self.describe(), "".join(changed))
 
     def initialize_parameters(self, client_manager: object) -> None:

@@ -379,6 +379,7 @@ def test_the_log_and_the_report_name_the_relations_and_the_differences(caplog, t
     both = f"2.94 ({ADD_OR_REMOVE}), 6.57 ({REPLACE})"
     for text in (both, "same weight", "0.289", "0.1 for num_sampled_clients=10", "FedAdam gets"):
         assert text in caplog.text
+    assert "weighting='examples'" not in caplog.text
     assert both in str(result)
     assert f"2.94 ({ADD_OR_REMOVE})" in page(read_all([tmp_path]))
 
