@@ -12,7 +12,7 @@ from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.client.interface import Publication
 from ...server_free.peers.types import FAILED, Missing, ModelId, Traffic
 from ...server_free.plans import VACANT, Plan, in_turn
-from ...server_free.secure.orders import LEFT_OUT
+from ...server_free.secure.orders import LEFT_OUT, NOT_TRAINED
 from .averaging import Company, Mixed, SentModel
 from .fallback import Fallback, NotArrived, missing_models, report_dead_nodes
 from .fetcher import Fetcher
@@ -87,12 +87,12 @@ class GroupMean:
         return Outgoing([Publication(ModelId(round, slot, node), h, readers)], notes, h, {})
 
     def _left_out(self, notes: Notes, slot: int, round: int) -> list[MissingModel]:
-        """Return the models that a mean lacks, according to its ``notes``."""
+        """Return the models that a mean lacks, by its ``notes``; the ServerApp adds the causes."""
         lacking: NotArrived = []
         for source in self.plan.row(slot, round):
             id = ModelId(round, source.slot, source.node)
             if source.slot in notes.failed_slots:
-                lacking.append((source, Missing(id, FAILED, f"node {id.node} has not trained")))
+                lacking.append((source, Missing(id, FAILED, f"node {id.node} {NOT_TRAINED}")))
             elif source.slot in (notes.missing_slots or ()):
                 reason = f"node {id.node} {LEFT_OUT}"
                 lacking.append((source, Missing(id, "known", reason)))

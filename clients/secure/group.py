@@ -87,6 +87,7 @@ class SecureGroup:
         else:
             end, retries, mean = sums.add_updates(base, trained, survey)
         if isinstance(end, Skipped):
+            self._log_skip(f"round {round}", end)
             return Pooled(None, _without_result(training, end, retries))
 
         heads = Heads(self.secure, end.group)
@@ -121,6 +122,7 @@ class SecureGroup:
         terms = Terms.of_evaluation(frozenset(run.evaluators))
         end, retries, _ = self._sums(key, round, records, given, terms).add_metrics()
         if isinstance(end, Skipped):
+            self._log_skip(f"the evaluation after round {round}", end)
             report = SumReport(retries=retries, skipped=end.reason, is_refusal=end.is_refusal)
             return EvaluationOutcome(round, own.seconds, secure_sum=report)
         pooled, report = Heads(self.secure, end.group).result(given, end.total.head, retries)
@@ -128,6 +130,10 @@ class SecureGroup:
         return EvaluationOutcome(
             round, own.seconds, means.metrics, means.records, secure_sum=report
         )
+
+    def _log_skip(self, subject: str, end: Skipped) -> None:
+        reason = brief(end.reason, 500)
+        self.log.warning(f"gossip: this node has skipped the secure sum of {subject}: {reason}.")
 
     def _sums(
         self, key: bytes, round: int, records: RecordDict, own: Input, common: Terms

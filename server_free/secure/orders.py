@@ -25,6 +25,9 @@ MOST_WITHHELD = 20
 LEFT_OUT = "did not take part in the secure sum"
 """Follows a node in the reason why its model is missing; also its value in ``Arrived.missing``."""
 
+NOT_TRAINED = "has not trained"
+"""Follows a node in that reason if it took part, but without a model."""
+
 SUM_SKIPPED = "its secure sum was skipped"
 """The start of the reason why a healthy node has no model or no metrics.
 

@@ -44,7 +44,7 @@ from . import masks
 from .keys import AttemptKeys, public_key_of
 from .masks import Body, Partition, Vector
 from .notes import Ack, Hello, Message, Part, Release, Sum
-from .orders import quorum_of
+from .orders import MIN_GROUP_KEY, quorum_of
 
 ATTEMPTS = 3
 
@@ -104,9 +104,10 @@ class Terms:
                 f"model and config, and {self.quorum} are needed"
             )
         if len(hiding) < minimum:
-            return (
-                f"only {counted(len(hiding), 'node')} had a result to add, and {minimum} are needed"
-            )
+            rule = f"{minimum} are needed"
+            if minimum > SMALLEST_GROUP:
+                rule = f"{MIN_GROUP_KEY} is {minimum} at this node"
+            return f"only {counted(len(hiding), 'node')} had a result to add, and {rule}"
         return ""
 
     def refusal(self) -> Skipped:

@@ -24,7 +24,6 @@ from ...server_free.flower_internals import metrics_of
 from ...server_free.messages import OLD_RESULT
 from ...server_free.secure.orders import SUM_SKIPPED
 from ..loop.training_run import TrainingRun
-from ..results import SecureSum
 from ..secure.conduct import offence_in
 from .arrays.sealed import TrainedModels, Weights
 from .refusals import Refusals
@@ -68,7 +67,7 @@ class SecureRounds:
         self._check(sent, round, evaluating=False)
         self._close_models()
         replies = self.inner.train(round, sent, timeout_s)
-        replies = self._explained(sent, replies, self.run.state.result.secure_sums.get(round))
+        replies = self._explained(round, sent, replies)
         return self._with_own_models(replies)
 
     def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
@@ -131,9 +130,10 @@ class SecureRounds:
             trained.close()
 
     def _explained(
-        self, sent: Sequence[Sent], replies: list[Reply | None], summed: SecureSum | None
+        self, round: int, sent: Sequence[Sent], replies: list[Reply | None]
     ) -> list[Reply | None]:
         """Return the replies with the true reason for nodes that trained but got no mean."""
+        summed = self.run.state.result.secure_sums.get(round)
         if summed is None:
             return replies
         roster, explained = self.run.roster, list(replies)
@@ -147,6 +147,8 @@ class SecureRounds:
             elif node in summed.members:
                 failure = "its update is in the secure sum, but it did not get the result itself"
                 explained[place] = replace(reply, failure=failure)
+            elif reason := self.run.accounting.causes.why_skipped(round, node):
+                explained[place] = replace(reply, failure=f"{SUM_SKIPPED}: {reason}")
         return explained
 
     def _with_own_models(self, replies: list[Reply | None]) -> list[Reply | None]:

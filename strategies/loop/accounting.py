@@ -23,6 +23,7 @@ from ..run.participation import add_sums
 from ..run.spec import RunSpec
 from ..run.state import RunState
 from ..runtimes.runtime import Runtime
+from ..secure.causes import Causes
 from ..secure.sums import SumWatch, sums_in
 from .observed_arrays import ObservedArrays
 
@@ -39,6 +40,7 @@ class Accounting:
     entered: set[MissingModel]
     """The missing models in the outcomes so far, as :func:`without_reason` returns them."""
     sums: SumWatch
+    causes: Causes = field(default_factory=Causes)
     _disks: DiskLog = field(default_factory=DiskLog)
 
     def outcome(self, spec: RunSpec, state: RunState, order: Order, answers: Answers) -> Outcome:
@@ -57,9 +59,13 @@ class Accounting:
             state.participation, reports.values(), trains, state.plan.num_nodes
         )
         if trains:
+            self.causes.add(reports)
             summed = self.sums.trainings(state.result, sums_in(reports))
         else:
             summed = self.sums.evaluations(sums_in(reports))
+        missing = [self.causes.explained(one) for one in answers.missing]
+        if spec.orders_models:
+            missing += self.causes.unread(state.plan, summed.secure_sums)
         return Outcome(
             last=answers.last if trains else None,
             traffic=traffic,
@@ -73,7 +79,7 @@ class Accounting:
             participation=None if participation == state.participation else participation,
             names=self._new_names(spec, state, reports),
             unreachable=self.roster.connections.unreachable(self.roster.live),
-            missing_models=self._new_missing(answers.missing),
+            missing_models=self._new_missing(missing),
             stale_models=tuple(one for report in reports.values() for one in report.stale_models),
             clipped=_clipped(state.plan, state.result.clipped, reports),
             relayed=tuple(

@@ -18,6 +18,7 @@ from ...server_free.errors import NoNodesLeft
 from ...server_free.messages import MissingModel
 from ...server_free.peers.types import FAILED
 from ...server_free.reachability import Probed
+from ...server_free.secure.orders import LEFT_OUT
 from ...server_free.support.logs import brief, log, node_list
 from .connections import Connections
 from .joining import Member
@@ -226,9 +227,13 @@ class Roster:
             log(WARNING, "the same on %s: %s", node_list(nodes), reason)
             self._named[kind] |= nodes
         self._unnamed.clear()
-        # A node whose training has failed says so itself.
+        # A node whose training has failed says so itself, as does one that stays out of a sum.
         current = (one for one in self.missing if one.round >= self._first_read)
-        missing = {one.holder: one for one in current if one.kind != FAILED}
+        missing = {
+            one.holder: one
+            for one in current
+            if one.kind != FAILED and not one.reason.endswith(LEFT_OUT)
+        }
         for holder in sorted(missing.keys() - self._logged_absent - self._unserved.keys()):
             log(WARNING, "models of node %d are missing: %s", holder, missing[holder].reason)
         self._logged_absent |= missing.keys()

@@ -19,8 +19,8 @@ from logging import WARNING
 
 from ...server_free.messages import MAX_TEXT, Report
 from ...server_free.runs.events import Event
-from ...server_free.secure.orders import SumReport
-from ...server_free.support.logs import brief, counted, listed, log, warn_once
+from ...server_free.secure.orders import MOST_WITHHELD, SumReport
+from ...server_free.support.logs import brief, counted, listed, log, node_list
 from ..results import GossipResult, SecureSum
 from ..run.outcome import Outcome
 
@@ -109,19 +109,34 @@ class SumWatch:
     def _log(
         self, subject: str, kind: str, one: SecureSum, reports: Mapping[int, SumReport]
     ) -> None:
+        outsiders: dict[str, list[int]] = {}
+        for node, report in reports.items():
+            if report.skipped and node not in one.members:
+                outsiders.setdefault(report.skipped, []).append(node)
         # As warnings, these go through the log's filter of repeats, which thins out a streak.
         if one.skipped:
             effect = "The model stays as it was" if kind == "training" else "There are no metrics"
             log(WARNING, "The secure sum of %s was skipped: %s. %s.", subject, one.skipped, effect)
+        elif outsiders:  # a node that leaves also makes the others repeat the sum
+            for reason, nodes in outsiders.items():
+                text = "The secure sum of %s was opened without %s: %s."
+                log(WARNING, text, subject, node_list(nodes), _about(min(nodes), reason))
         elif one.retries:
             text = "The secure sum of %s was repeated %s, since a member's messages were missing."
             log(WARNING, text, subject, _times(one.retries))
-        if withheld := sorted({name for report in reports.values() for name in report.withheld}):
+        self._warn_of_withheld(subject, kind, reports)
+
+    def _warn_of_withheld(self, subject: str, kind: str, reports: Mapping[int, SumReport]) -> None:
+        """Name each value that is left out of a sum of this ``kind`` for the first time."""
+        topics = {f"withheld {kind} {n}": n for one in reports.values() for n in one.withheld}
+        if new := sorted(repr(topics[topic]) for topic in topics.keys() - self.warned):
+            self.warned.update(topics)
             text = (
-                "The %s returns %s, which stays at the nodes: a secure sum takes only numbers that "
-                "all of them report. With site_metrics=True, each node reports all its own values."
+                "The %s returns %s, which stays at the nodes in the secure sum of %s: a sum takes "
+                "only numbers that all of them report, and lists of the same length. With "
+                "site_metrics=True, each node reports all its own values."
             )
-            warn_once(self.warned, f"withheld {kind}", text, kind, listed([*map(repr, withheld)]))
+            log(WARNING, text, kind, listed(new, MOST_WITHHELD), subject)
 
 
 def _combined(reports: Mapping[int, SumReport]) -> SecureSum:
@@ -133,7 +148,12 @@ def _combined(reports: Mapping[int, SumReport]) -> SecureSum:
     reasons = Counter(one.skipped for one in reports.values())
     reason = max(reasons, key=lambda one: (one in refusals, reasons[one]))
     node = min(node for node, one in reports.items() if one.skipped == reason)
-    return SecureSum((), retries, brief(reason.replace("this node", f"node {node}"), MAX_TEXT))
+    return SecureSum((), retries, _about(node, reason))
+
+
+def _about(node: int, reason: str) -> str:
+    """Return a node's own reason in the ServerApp's words."""
+    return brief(reason.replace("this node", f"node {node}"), MAX_TEXT)
 
 
 def _times(count: int) -> str:

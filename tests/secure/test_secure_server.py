@@ -41,6 +41,7 @@ from flwr_gossip.server_free.messages import RECORD, Report, read
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import TlsFiles
+from flwr_gossip.server_free.report.faults import failures
 from flwr_gossip.server_free.report.page import page
 from flwr_gossip.server_free.report.reading import read_all
 from flwr_gossip.server_free.runs import read_run
@@ -205,6 +206,49 @@ def test_a_skipped_round_is_told_once_and_is_no_failure(hosts, kind, tmp_path, c
         assert "added the nodes&#39; updates in secure sums" in report
         assert "The secure sum of the training was skipped" in report
         assert "nodes 0 and 1 failed" in report.lower()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["planned", "ordered"])
+def test_the_report_has_the_failures_of_a_run_without_sums(hosts, kind, tmp_path):
+    def fail(node, round):
+        if (node, round) == (1, 2) or (node < 2 and round in (4, 5)):
+            raise RuntimeError("no data")
+
+    def reported(name, hosts, **options):
+        inner = {"planned": FedAvg, "ordered": Own}[kind](fraction_evaluate=0)
+        strategy = serverless(inner, folder=tmp_path / name, **options)
+        run(strategy, hosts, quadratic_app(before_train=fail), rounds=6)
+        (reading,) = read_all([tmp_path / name])
+        return [(one.node, one.cause, one.rounds, one.blame) for one in failures(reading)]
+
+    expected = reported("plain", SIMULATED)
+    assert [one[2] for one in expected] == [[2, 4, 5], [4, 5]]
+    assert all("no data" in one[1] for one in expected)
+    assert reported("masked", hosts, secure=True) == expected
+    assert reported("in turn", SIMULATED, secure=True) == expected
+
+
+def test_each_withheld_metric_is_named_once(caplog):
+    def with_odd_metrics(message, context, call_next):
+        reply = call_next(message, context)
+        round = message.content["config"]["server-round"]
+        is_odd = context.node_config["partition-id"] == 1
+        metrics = reply.content["metrics"]
+        metrics["recall"] = [0.5] * (3 if is_odd and round >= 3 else 2)
+        if is_odd:
+            metrics["extra"] = 1.0
+        if is_odd and round == 2:
+            del metrics["loss"]
+        return reply
+
+    app = quadratic_app(train_mods=[with_odd_metrics])
+    run(secure(FedAvg(fraction_evaluate=0)), SIMULATED, app, rounds=4)
+    named = [line.partition(": ")[0] for line in logged(caplog, "stays at the nodes")]
+    assert named == [
+        f"The training returns {name!r}, which stays at the nodes in the secure sum of round {t}"
+        for t, name in enumerate(["extra", "loss", "recall"], 1)
+    ]
 
 
 @pytest.mark.slow

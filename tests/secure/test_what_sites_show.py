@@ -24,6 +24,8 @@ from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
 from flwr_gossip.server_free.peers.types import Kind, RunContext
+from flwr_gossip.server_free.report.faults import failures
+from flwr_gossip.server_free.report.reading import read_all
 from flwr_gossip.server_free.secure.protocol import Step
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
@@ -238,15 +240,26 @@ def test_a_site_with_an_order_of_its_own_is_in_no_sum_with_the_others(hosts, dif
 
 
 @pytest.mark.slow
-def test_a_site_stays_out_of_a_group_below_its_minimum(tmp_path):
+def test_a_site_stays_out_of_a_group_below_its_minimum(tmp_path, caplog):
+    caplog.set_level("INFO", "flwr")
+
     def fail(node, round):
         if (node, round) == (4, 2):
             raise RuntimeError("no data")
 
     with tls_peers(5, tmp_path) as hosts:
-        strategy = serverless(FedAvg(fraction_evaluate=0.0), secure=True)
+        strategy = serverless(FedAvg(fraction_evaluate=0.0), secure=True, folder=tmp_path / "run")
         app, grid = quadratic_app(before_train=fail), insisting(hosts, 5)
-        result = play(strategy, app, 5, 3, initial("float64"), grid=grid)
+        start = {"evaluate_fn": lambda round, arrays: None}
+        result = play(strategy, app, 5, 3, initial("float64"), grid=grid, **start)
+    reason = "only 4 nodes had a result to add, and gossip-min-group is 5 at"
+    assert f"has skipped the secure sum of round 2: {reason} this node" in caplog.text
+    assert f"The secure sum of round 2 was opened without node 0: {reason} node 0" in caplog.text
+    assert not re.search("were missing|are missing|is back|the log says why", caplog.text)
+    (reading,) = read_all([tmp_path / "run"])
+    (own,) = (one for one in failures(reading) if one.node == 0)
+    assert own.blame != "link"
+    assert reason in own.cause
     expected = fedavg([range(5), [1, 2, 3], range(5)])
     np.testing.assert_allclose(to_vector(result.arrays), expected, atol=1e-8)
 
