@@ -186,7 +186,11 @@ class ModelStore:
             if reported.model and not reported.report.failure:
                 self._arrived[ref] = reported.model
         keepers = order.keepers & answers.reports.keys() & self.run.roster.live
-        self._at_nodes[ref] = kept(self._at_nodes[ref], keepers, answers.last)
+        model = self._at_nodes[ref]
+        if not (keepers or model.holders) and answers.last > model.round:
+            # They store it before they train, so their peers may have it although they have died.
+            keepers = order.keepers
+        self._at_nodes[ref] = kept(model, keepers, answers.last)
         if keepers:
             self._newest = self._at_nodes[ref]
 
@@ -228,6 +232,16 @@ class ModelStore:
             return False
         can_compute = self.last.can_compute(model)
         return model.number == INITIAL_NUMBER or can_compute or bool(self._holders(model))
+
+    def absent_holders(self) -> set[int]:
+        """Return the absent nodes whose peers have a model that nobody else can deliver."""
+        return {
+            node
+            for ref, model in self._at_nodes.items()
+            if model.stored >= self.last.before
+            and not (ref in self.records or self.is_at_nodes(ref))
+            for node in model.holders
+        }
 
     def _settle(self, ref: ModelRef, collect: bool) -> None:
         """Have a model stored under the last round, and perhaps sent to the ServerApp."""

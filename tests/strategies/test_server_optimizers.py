@@ -2,6 +2,7 @@
 
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -142,11 +143,17 @@ def test_a_node_that_crashes_returns_to_the_current_moments(project, fraction):
 
 
 @PLACES
-def test_the_state_outlives_the_only_node_of_a_round(project):
-    (node,) = Teleportation(1).plan(5, 8).active(4)
-    project.crashes = frozenset({(node, 4)})
+@pytest.mark.parametrize(
+    "turns", [[3, 3, 1, 0, 2, 1], [3, 3, 0, 0, 2, 1], [3, 3, 0, 0]], ids=["new", "holder", "last"]
+)
+def test_the_state_outlives_the_only_node_of_a_round(project, turns):
+    drawn = iter(turns)
+    project.rounds, project.crashes = len(turns), frozenset({(0, 4)})
     strategy = make(fraction_train=0.2, min_train_nodes=1)
-    assert_like_flower(project, project.start(serverless(strategy, rounds_per_message=3)))
+    with patch("random.sample", lambda ids, count: [sorted(ids)[next(drawn)]]):
+        result = project.start(serverless(strategy))
+    assert sorted(round for _, round in project.given) == [1, 2, 3, 5, 6][: len(turns) - 1]
+    assert_like_flower(project, result)
 
 
 @PLACES

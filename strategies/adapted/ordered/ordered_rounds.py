@@ -196,6 +196,8 @@ class OrderedRounds:
 
     def finish(self) -> None:
         """Fetch the final model, and let the nodes save it."""
+        run = self._run
+        run.planner.arrivals.wait_for(self._store.absent_holders(), run.spec.settings.join_timeout)
         ref = self._ref_of(self._held.model, self._run.state.last)
         self._steps.finish(ref, type(self._strategy).__name__)
 
@@ -231,11 +233,14 @@ class OrderedRounds:
         """Update the members if messages are for a node that has just come, or that was absent.
 
         With Flower, a ClientApp that crashes costs one reply, since each message starts a new one.
+        The same goes for one whose peer has the only copy of a model.
         """
         run = self._run
         nodes = {run.roster.node_of(one.node_id) for one in sent}
         wait_s = min(timeout_s, run.spec.settings.join_timeout)
-        has_returned = run.planner.arrivals.wait_for(nodes - {-1}, wait_s)
+        has_returned = run.planner.arrivals.wait_for(
+            (nodes - {-1}) | self._store.absent_holders(), wait_s
+        )
         if trains and (has_returned or -1 in nodes):
             readmit(run)
             run.apply(Outcome(plan=run.planner.next_plan(run.spec, run.state)))
