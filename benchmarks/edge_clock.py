@@ -14,11 +14,13 @@ is ``--topology ring --active 3 --parameters 1000000 --rate 6 --server-rate 8 --
     one-peer-exponential   2        6 MB         7 of 3 s    16, 12                10.6 s
     one-peer-exponential   2        4 MB         10 of 2 s   10, 20                9.9 s
     one-peer-exponential   2        4 MB, bf16   7 of 4 s    6, 16                 15.7 s
+    complete                        6 MB         7 of 3 s    16, 12                7.4 s
+    complete                        100 kB       60 of 0.2 s 1, 12                 6.9 s
 
-Gossip and Teleportation were measured and simulated with a Flower message for each segment. The
-order is right in all rows but the last, where the clock has a tie. An empty round probably
-overstates a message: Flower looks for replies only every 3 s, and all nodes start their processes
-at once.
+The first four rows have a Flower message for each segment of Gossip and Teleportation, and links
+with a burst of 256 kB. Their order is right except with bf16, where the clock has a tie. With that
+burst, the clock is 23 % too slow in the last row. An empty round probably overstates a message:
+Flower looks for replies only every 3 s, and all nodes start their processes at once.
 
     sudo python benchmarks/edge_clock.py [--nodes 8] [--parameters 5000000] [--codec bf16]
 """
