@@ -6,9 +6,20 @@ from unittest.mock import patch
 
 import numpy as np
 import pytest
+from flwr.app import Array, ArrayRecord
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-from common.apps import Calls, Crash, by_flower, initial, over_grpc, play, quadratic_app, to_vector
+from common.apps import (
+    Calls,
+    Crash,
+    by_flower,
+    initial,
+    over_grpc,
+    play,
+    quadratic_app,
+    shifting_app,
+    to_vector,
+)
 from flwr_gossip.clients import evaluation
 from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.clients.secure.transport import Purpose, Transport
@@ -77,6 +88,19 @@ def test_gossip_gives_all_nodes_the_same_bits(hosts):
     found = run(Gossip(secure=True), hosts, quadratic_app(calls))
     np.testing.assert_allclose(to_vector(found.arrays), fedavg(ALL, lambda node: 1), atol=1e-8)
     assert len({calls.given[node, ROUNDS].tobytes() for node in range(NODES)}) == 1
+
+
+@pytest.mark.slow
+def test_narrow_updates_save_bytes(hosts):
+    def sent(codec):
+        model = ArrayRecord({"w": Array(np.linspace(-1, 1, 200_000, dtype=np.float32))})
+        strategy = Gossip(secure=True, codec=codec, fraction_evaluate=0.0)
+        result = play(strategy, shifting_app(), NODES, 2, model, grid=over_grpc(hosts))
+        return result.traffic.bytes_between_clients
+
+    whole = sent("none")
+    assert sent("update:int8") / whole == pytest.approx(1 / 2, abs=0.02)
+    assert sent("update:int4") / whole == pytest.approx(1 / 4, abs=0.02)
 
 
 @pytest.mark.slow
