@@ -11,7 +11,7 @@ out. All later steps, which save, publish and report, never see the node's own.
 - :mod:`.site_rules` refuses orders that would show the node's update.
 """
 
-from .group import SecureGroup, secure_group
+from .group import SecureGroup
 from .in_turn import InTurnGroup, node_group
 
-__all__ = ["InTurnGroup", "SecureGroup", "node_group", "secure_group"]
+__all__ = ["InTurnGroup", "SecureGroup", "node_group"]

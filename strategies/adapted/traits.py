@@ -129,10 +129,7 @@ class Traits:
     @property
     def steers_training(self) -> bool:
         """True if code of the project runs in each round."""
-        # A subclass without a method of its own may still have a property.
-        is_flowers = type(self.strategy) is self.base and self.extends_fedavg
-        has_own = self.overridden or self.setting.has_own_server or not is_flowers
-        return bool(has_own) or self._has_any(_TRAIN_CALLBACKS)
+        return self.may_average or self._has_any(_TRAIN_CALLBACKS)
 
     @property
     def steers_evaluation(self) -> bool:
@@ -144,6 +141,7 @@ class Traits:
     @property
     def may_average(self) -> bool:
         """True if code of the project may give the replies their weights."""
+        # A subclass without a method of its own may still have a property.
         is_flowers = type(self.strategy) is self.base and self.extends_fedavg
         return bool(self.overridden) or self.setting.has_own_server or not is_flowers
 

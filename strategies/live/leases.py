@@ -160,8 +160,9 @@ class Leases:
         """Return whether the node's ClientApp runs, and would take a message at once."""
         with self._lock:
             lease = self._leases.get(node_id)
-            is_free = lease is not None and not (lease.is_expired or lease.running)
-            return is_free and self._leases[node_id].phase is Phase.LIVE
+            if lease is None or lease.is_expired or lease.running:
+                return False
+            return lease.phase is Phase.LIVE
 
     @property
     def left_s(self) -> float:

@@ -89,17 +89,20 @@ class Evaluators:
 
     def sample_of(self, candidates: Iterable[int], round: int) -> list[int]:
         """Return ``fraction_evaluate`` of the candidates that can evaluate, at least one."""
-        nodes = sorted(set(candidates) & self.roster.live & self.roster.evaluating)
+        nodes = self._able(candidates)
         count = self._num_sampled(len(nodes)) if nodes else 0
         chosen = sample(self.settings.seed, round, len(nodes), count, purpose="evaluation")
         return [nodes[place] for place in sorted(chosen)]
 
     def _batch_of(self, plan: Plan, candidates: Iterable[int], round: int) -> list[int]:
         """Return the candidates in the batch whose turn it is to evaluate."""
-        nodes = sorted(set(candidates) & self.roster.live & self.roster.evaluating)
+        nodes = self._able(candidates)
         count = num_first_nodes(plan)
         batches = batches_of(plan, batch_size(self._num_sampled(count), count), self.settings.seed)
         return [node for node in batches.active(round, nodes) if node != VACANT]
+
+    def _able(self, candidates: Iterable[int]) -> list[int]:
+        return sorted(set(candidates) & self.roster.live & self.roster.evaluating)
 
     def _num_sampled(self, num_nodes: int) -> int:
         return max(1, int(self.settings.fraction_evaluate * num_nodes + 0.5))

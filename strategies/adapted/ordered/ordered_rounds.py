@@ -233,7 +233,8 @@ class OrderedRounds:
         """Update the members if messages are for a node that has just come, or that was absent.
 
         With Flower, a ClientApp that crashes costs one reply, since each message starts a new one.
-        The same goes for one whose peer has the only copy of a model.
+        So the order waits for the absent nodes that it is for. It also waits for an absent node
+        whose peer has the only copy of a model, since the others can fetch it only from there.
         """
         run = self._run
         nodes = {run.roster.node_of(one.node_id) for one in sent}
