@@ -4,7 +4,33 @@ Flower's ``LocalDpMod`` draws from numpy's global generator, which train functio
 also changes arrays in place, which misses scalars, integers and imaginary parts. So its result is
 computed again here, with the same parameters and a generator that nobody else can seed.
 
-Opacus draws its noise inside the train function, so a seed is only detected.
+- The noise comes from a generator of its own. ``np.random.seed(...)`` does not affect it, and it is
+  never reproducible.
+- Scalars of shape ``()`` are clipped and get noise like other floats.
+- Integers, such as BatchNorm's counter, and masks with ``-inf`` cannot take noise. They leave the
+  node as they came, and the log names those that training has changed. Flower's mod itself fails on
+  bool arrays, and on integer arrays with dimensions once it clips.
+- A record in ``travelling`` is refused, because the mod takes only the model.
+
+Opacus samples at ``1 / len(loader)``. With ``drop_last=True`` that is more than batch size /
+examples. So any other rate gets a warning, and is rounded up to one over a whole number: 64 / 250
+counts as 1 / 3.
+
+Opacus draws its noise inside the train function, so a seed is only detected. These make epsilon
+infinite:
+
+- A seed below 2^32, for the CPU or for CUDA, in the train function, or anywhere in a deployed
+  ClientApp or a client's script. In a simulation of a ClientApp, a seed that was set before the run
+  is replaced after the first training.
+- A ``noise_generator`` with such a seed or with PyTorch's default one, or one that repeats the
+  noise of an earlier training in the same process.
+
+With ``max_epsilon``, the node publishes no such model and fails with the reason. If all nodes do,
+the run raises ``NoNodesLeft``.
+
+Other large seeds cannot be told from random ones. Nor is a seeded ``generator`` of the data loader
+detected, or a ``noise_generator`` in a thread of your own or in the call that first imports
+PyTorch.
 """
 
 from __future__ import annotations

@@ -8,6 +8,18 @@ The shared noise of a secure sum is counted only when that sum may become readab
 The count is stored in the node's own peer. There it survives a client that is killed in the middle
 of a segment and a run that is resumed, and the ServerApp cannot reset it during a training. A copy
 in the node's Flower context replaces it if the peer is restarted without a store.
+
+The noise of ``LocalDpMod`` has the standard deviation
+
+    sensitivity * sqrt(2 * ln(1.25 / delta)) / epsilon
+
+Its noise multiplier is this number divided by ``2 * clipping_norm``, the largest change of an
+update if all data of the node are replaced. Flower's ``RdpAccountant`` computes the epsilon from
+it, without amplification by sampling. After T rounds, with ``mu = sqrt(T) / noise_multiplier``, the
+exact value is the epsilon_T that solves (Dong, Roth and Su 2019, arXiv:1905.02383, Corollaries 2.13
+and 3.3)
+
+    delta = Phi(mu / 2 - epsilon_T / mu) - exp(epsilon_T) * Phi(-mu / 2 - epsilon_T / mu)
 """
 
 from __future__ import annotations

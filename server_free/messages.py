@@ -615,7 +615,7 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
 
 
 Mechanism = Literal["LocalDpMod", "Opacus", "adding or removing a site", "replacing a site's data"]
-"""A source of noise: Flower's mod for the model of a round, or Opacus for the gradients."""
+"""What an epsilon counts: the noise of Flower's mod, that of Opacus, or shared noise."""
 
 LOCAL_DP: Final = "LocalDpMod"
 OPACUS: Final = "Opacus"

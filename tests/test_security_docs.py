@@ -12,6 +12,7 @@ from flwr.clientapp.mod import LocalDpMod
 from scipy.optimize import brentq
 from scipy.stats import norm
 
+from flwr_gossip.clients import privacy
 from flwr_gossip.clients.privacy import local_noise, total_epsilon
 from flwr_gossip.server_free.peers import auth as tokens
 from flwr_gossip.server_free.peers import wire
@@ -63,7 +64,7 @@ def test_what_holds_against_each_attacker_has_a_test() -> None:
 
 
 def test_the_limits_are_those_of_the_code() -> None:
-    stated = dict(rows(MODEL, "limit"))
+    stated = dict(rows(CLAIMS, "limit"))
     assert stated["connections"].startswith(f"{limits.MAX_CONNECTIONS}, and at most half")
     assert stated["handshake, also of TLS"] == f"{limits.HANDSHAKE_MS // 1000} s"
     idle, ping = limits.IDLE_MS, wire.KEEPALIVE_MS + wire.KEEPALIVE_TIMEOUT_MS
@@ -86,9 +87,9 @@ def test_the_limits_are_those_of_the_code() -> None:
         == f"cut off after {network_service.WRITE_TIMEOUT_S:.0f} s"
     )
     assert (stated["log"], logs.PER_S) == (f"{logs.LINES} lines a minute", 60.0)
-    assert f"at most {mailbox.DEFAULT_MAX_BYTES >> 30} GiB" in MODEL
-    assert f"or {stream.MAX_WAITING} reports" in MODEL
-    assert f"after every {tokens.REMEMBERED_NONCES:,} nonces" in MODEL
+    assert f"at most {mailbox.DEFAULT_MAX_BYTES >> 30} GiB" in CLAIMS
+    assert f"or {stream.MAX_WAITING} reports" in CLAIMS
+    assert f"after every {tokens.REMEMBERED_NONCES:,} nonces" in CLAIMS
 
 
 @pytest.mark.parametrize("row", rows(PRIVACY, "epsilon of a round"), ids=" ".join)
@@ -110,12 +111,12 @@ def test_the_epsilon_of_many_rounds(row: list[str]) -> None:
 
 
 def test_the_noise_is_that_of_the_formula() -> None:
-    """The page states the standard deviation of Flower's mod."""
+    """The docstring states the standard deviation of Flower's mod."""
     import inspect
 
     source = "".join(inspect.getsource(LocalDpMod).split())
     assert "self.sensitivity*np.sqrt(2*np.log(1.25/self.delta))/self.epsilon" in source
-    assert "sensitivity * sqrt(2 * ln(1.25 / delta)) / epsilon" in PRIVACY
+    assert "sensitivity * sqrt(2 * ln(1.25 / delta)) / epsilon" in privacy.__doc__
 
 
 def test_the_readme_links_it() -> None:

@@ -2,6 +2,33 @@
 
 Each node counts for itself (``clients/privacy.py``), and only the rounds with noise. The ServerApp
 knows which rounds a node has trained, so it can tell whether a count covers all of them.
+
+A run ends when fewer than 75 % of the nodes have a budget left. So one small site cannot end the
+training for all, and no node gets more than 4/3 of an equal share of the final model. Of four
+nodes, one or two with larger budgets stop with the others. If one stops early, the other three go
+on; its share fades, and a warning names it.
+
+The rule counts nodes, not examples: with ``weighting="examples"``, the others gain more if a large
+site stops. To keep every share, end the run with the first budget: set ``rounds_per_message=1``,
+and pass ``should_stop=lambda round, result: bool(result.without_budget)`` to ``start``.
+
+These situations have no ordinary count:
+
+- The node has published a round without noise, such as a warm-up without the ``dp-*`` metrics.
+  Epsilon: ``inf``; with ``max_epsilon`` the node refuses such a round.
+- The node was asked to train, and has not reported since. Epsilon: ``inf``, or else
+  ``max_epsilon``, until it reports again.
+- With Opacus and without ``max_epsilon``: a report was lost before the node had reported a count
+  since the start or resume. Epsilon: ``inf``, since those rounds may have had no noise.
+- Its peer has lost the count, or the run is resumed from a checkpoint without one. Epsilon:
+  ``inf``.
+- Opacus draws from a generator with a fixed seed. Epsilon: ``inf``; with ``max_epsilon`` the node
+  refuses such a round.
+- ``compare="cross-site"`` hands out a second model of each node. Epsilon: ``result.epsilon`` and
+  delta are the sums of both trainings; the run folder and the checkpoint have ``inf``.
+- A search trains several times. Epsilon: none in the result, ``inf`` in the run folder.
+
+With ``compare="alone"``, the second model stays at its node, and no sketch of it is sent.
 """
 
 from __future__ import annotations

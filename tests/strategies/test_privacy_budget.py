@@ -73,7 +73,7 @@ def noisy(*mods: Mod, calls: Calls | None = None) -> ClientApp:
 
 
 def exact_delta(epsilon: float, rounds: int) -> float:
-    """Return the delta of so many rounds for a total epsilon, by the formula in docs/privacy.md."""
+    """Return the delta of so many rounds for a total epsilon, as in clients/privacy.py."""
     mu = sqrt(rounds / (2 * log(1.25 / DELTA)))
     tail = exp(epsilon) * float(norm.cdf(-mu / 2 - epsilon / mu))
     return float(norm.cdf(mu / 2 - epsilon / mu)) - tail

@@ -1,7 +1,7 @@
 """Protection of the network server: limits for connections and requests, and error handling.
 
 Anyone who can reach the port can send anything. The limits bound what that costs a peer;
-docs/security-model.md lists them.
+tests/security_claims.md lists them.
 """
 
 from __future__ import annotations
