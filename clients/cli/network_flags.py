@@ -6,13 +6,16 @@ from dataclasses import dataclass, replace
 from logging import INFO
 from math import inf
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from ...server_free.errors import PlanError
 from ...server_free.support.logs import BYTES_PER_MBIT, log
-from ...server_free.support.validation import check_number
+from ...server_free.support.validation import check_int, check_number
+
+if TYPE_CHECKING:
+    from ...server_free.simulation import Network
 
 _PRESETS = ("lan", "sites", "home", "mobile")
 _TRAINING = {"train_seconds": "call", "example_seconds": "example", "slowdown": "measured"}
@@ -58,62 +61,95 @@ class NetworkFlags:
     loss_probability: Annotated[
         float | None, _option("P", "Probability that a transfer is lost; by default 0.")
     ] = None
+    network_seed: Annotated[
+        int | None, _option("N", "Seed of the devices' speeds, outages and losses; by default 0.")
+    ] = None
+
+    def build(self) -> Network:
+        """Return the network; raise ``PlanError`` if a flag is invalid or --network is missing."""
+        self._check()
+        factor, per = self._training()
+        devices = self._devices()
+        return replace(
+            devices,
+            compute_s=devices.compute_s * factor,
+            compute_per=per,
+            message_s=self.message_seconds or 0.0,
+            server_bytes_per_s=(self.server_mbits or _SERVER_MBITS) * BYTES_PER_MBIT,
+            loss_probability=self.loss_probability or 0.0,
+            seed=self.network_seed or 0,
+        )
+
+    def assumptions(self) -> str:
+        """Return one sentence with the assumptions of :meth:`build`. No file is read."""
+        self._check()
+        factor, per = self._training()
+        unit = "times as long as measured" if per == "measured" else f"s per {per}"
+        if self.network not in _PRESETS:
+            unit += " x compute_s"
+        if self.availability:
+            online = f"online as in {self.availability}"
+        elif self.network in _PRESETS and self._devices().availability:
+            online = "offline at random times"
+        else:
+            online = "always online"
+        return (
+            f"Simulated network {self.network}: training takes {factor:g} {unit}, "
+            f"a Flower message {self.message_seconds or 0:g} s, "
+            f"the server has {self.server_mbits or _SERVER_MBITS:g} Mbit/s, "
+            f"{100 * (self.loss_probability or 0):g} % of the transfers are lost, "
+            f"and nodes are {online} and reach each other directly."
+        )
 
     def grid_options(self) -> dict[str, Any]:
         """Return the arguments for a grid, and log the assumptions; raise ``PlanError``."""
-        given = {name: getattr(self, name) for name in self.__dataclass_fields__}
-        given = {name: value for name, value in given.items() if value is not None}
-        if self.network is None:
-            if given:
-                raise PlanError(
-                    f"{_flag(next(iter(given)))} needs --network, such as --network lan."
-                )
+        if not self._given():
             return {}
+        network = self.build()
+        log(INFO, "%s", self.assumptions())
+        return {"network": network, "max_seconds": self.max_seconds}
+
+    def _given(self) -> dict[str, Any]:
+        values = {name: getattr(self, name) for name in self.__dataclass_fields__}
+        return {name: value for name, value in values.items() if value is not None}
+
+    def _check(self) -> None:
+        given = self._given()
+        if self.network is None:
+            needing = _flag(next(iter(given))) if given else "a simulated clock"
+            raise PlanError(f"{needing} needs --network, such as --network lan.")
         for name, value in given.items():
             if name in ("max_seconds", "server_mbits"):
                 check_number(_flag(name), value, above=0.0, infinite=True)
+            elif name == "network_seed":
+                check_int(_flag(name), value, least=0)
             elif isinstance(value, float):
                 check_number(_flag(name), value, most=1.0 if name == "loss_probability" else inf)
+
+    def _training(self) -> tuple[float, str]:
+        """Return the factor on the devices' ``compute_s``, and the value of ``compute_per``."""
+        given = self._given()
         ways = [name for name in _TRAINING if name in given] or ["train_seconds"]
         if len(ways) > 1:
             raise PlanError(
                 f"{' and '.join(map(_flag, ways))} each set the training time; give one."
             )
-        factor, per = given.get(ways[0], 1.0), _TRAINING[ways[0]]
-        mbits = self.server_mbits or _SERVER_MBITS
-        devices = _devices(self.network, self.availability)
-        network = replace(
-            devices,
-            compute_s=devices.compute_s * factor,
-            compute_per=per,
-            message_s=self.message_seconds or 0.0,
-            server_bytes_per_s=mbits * BYTES_PER_MBIT,
-            loss_probability=self.loss_probability or 0.0,
-        )
-        unit = "times as long as measured" if per == "measured" else f"s per {per}"
-        outages = "offline at random times" if network.availability else "always online"
-        log(
-            INFO,
-            "Simulated network %s: training takes %g %s%s, a Flower message %g s, the server has "
-            "%g Mbit/s, %g %% of the transfers are lost, and nodes are %s.",
-            *(self.network, factor, unit, "" if self.network in _PRESETS else " x compute_s"),
-            *(network.message_s, mbits, 100 * network.loss_probability),
-            f"online as in {self.availability}" if self.availability else outages,
-        )
-        return {"network": network, "max_seconds": self.max_seconds}
+        return given.get(ways[0], 1.0), _TRAINING[ways[0]]
+
+    def _devices(self) -> Any:
+        """Return the ``Network`` of the preset or the file."""
+        from ...server_free.simulation import Network, read_availability, read_network
+
+        name = str(self.network)
+        settings: dict[str, Any] = {}
+        if self.availability:
+            settings["availability"] = read_availability(self.availability.expanduser())
+        if name in _PRESETS:
+            return getattr(Network, name)(**settings)
+        if not (file := Path(name).expanduser()).is_file():
+            raise PlanError(f"--network is {name!r}, allowed are {', '.join(_PRESETS)} or a file.")
+        return read_network(file, **settings)
 
 
 def _flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"
-
-
-def _devices(name: str, availability: Path | None) -> Any:
-    """Return the ``Network`` of a preset or a file."""
-    from ...server_free.simulation import Network, read_availability, read_network
-
-    trace = {"availability": read_availability(availability.expanduser())} if availability else {}
-    if name in _PRESETS:
-        return getattr(Network, name)(**trace)
-    if not (file := Path(name).expanduser()).is_file():
-        raise PlanError(f"--network is {name!r}, allowed are {', '.join(_PRESETS)} or a file.")
-    return read_network(file, **trace)

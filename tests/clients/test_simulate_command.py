@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 import signal
 import subprocess
 import sys
@@ -10,6 +11,7 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 from typer.testing import CliRunner
 
@@ -17,6 +19,7 @@ from flwr_gossip.clients.cli import run_commands as simulate_command
 from flwr_gossip.clients.cli.app import app
 from flwr_gossip.clients.cli.network_flags import NetworkFlags
 from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.server_free.simulation import Network
 
 ROOT = Path(__file__).parent.parent.parent
 QUICKSTART = str(ROOT / "examples" / "quickstart")
@@ -46,6 +49,7 @@ app()
         ([QUICKSTART, "--nodes", "4", "--max-seconds", "9"], "--max-seconds needs --network"),
         ([QUICKSTART, "--nodes", "4", "--network", "moon"], "allowed are lan, sites, home, mobile"),
         ([*ON_A_LAN, "--slowdown", "2", "--train-seconds", "1"], "each set the training time"),
+        ([*ON_A_LAN, "--network-seed", "-1"], "--network-seed is -1, allowed is a whole number"),
         ([*ON_A_LAN, "--server-mbits", "0"], "--server-mbits is 0.0, allowed is a number above 0"),
         ([QUICKSTART, "--nodes", "4"], "4 of the grid's 4 node(s) are ready and no more can come"),
     ],
@@ -181,3 +185,12 @@ def test_the_flags_describe_the_network(tmp_path: Path) -> None:
     assert (network.compute_s.tolist(), network.compute_per) == ([0.5, 1.5], "example")
     assert (network.message_s, network.server_bytes_per_s, options["max_seconds"]) == (2, 125e6, 60)
     assert network.availability.nodes == (0, 1)
+
+
+def test_the_seed_draws_other_devices_also_in_another_process() -> None:
+    flags = NetworkFlags("mobile", network_seed=3)
+    network = pickle.loads(pickle.dumps(flags.build()))  # noqa: S301
+    nodes = np.arange(4)
+    assert network.rates(nodes)[0].tolist() == Network.mobile(seed=3).rates(nodes)[0].tolist()
+    assert network.rates(nodes)[0].tolist() != Network.mobile().rates(nodes)[0].tolist()
+    assert "offline at random times and reach each other directly" in flags.assumptions()
