@@ -1,0 +1,1 @@
+"""An MLP that reads the digits of utility meters."""
