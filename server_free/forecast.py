@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from .plans import VACANT, Plan
 from .reachability import Unreachable, relayed_text
-from .support.logs import brief, counted, duration_text, size_text
+from .support.logs import brief, counted, size_text, time_text
 
 Pair = tuple[int, int]
 """(reader, holder)"""
@@ -259,7 +259,7 @@ class Forecast:
     def __str__(self) -> str:
         """Return one line for each result, the most important first, and a table of the sites."""
         lines = [
-            f"The run will take about {duration_text(self.seconds)}: "
+            f"The run will take about {time_text(self.seconds)}: "
             f"{counted(self.num_rounds, 'round')}, in "
             f"{counted(self.num_messages, 'Flower message')} to each node."
         ]
@@ -281,14 +281,14 @@ class Forecast:
             node, times = self.slowest_site
             lines.append(
                 f"Slowest site: node {node} ({self.sites[node].name}) needs "
-                f"{duration_text(self.sites[node].round_s)} to train a round, {times:.1f} times "
+                f"{time_text(self.sites[node].round_s)} to train a round, {times:.1f} times "
                 "the median."
             )
         if self.slowest_link:
             (reader, holder), times = self.slowest_link
             lines.append(
                 f"Slowest link: a model from node {holder} to node {reader} takes "
-                f"{duration_text(self.links[reader, holder])}, {times:.1f} times the median."
+                f"{time_text(self.links[reader, holder])}, {times:.1f} times the median."
             )
         for option, share in sorted(self.savings.items(), key=lambda item: -item[1]):
             lines.append(self._advice(option, share))

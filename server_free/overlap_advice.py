@@ -32,7 +32,7 @@ from .forecast import WORTHWHILE
 from .options import Chosen, Place, refuse
 from .plans import Plan
 from .schedules import AllActive
-from .support.logs import counted, duration_text
+from .support.logs import counted, time_text
 
 MORE_ROUNDS = Fraction(7, 5)
 """Rounds with overlap that count as much as one without, at most; see docs/accuracy.md."""
@@ -76,15 +76,15 @@ def compare(plan: Plan, now_s: float, switched_s: Callable[[int], float]) -> Adv
     saving = 1 - then_s / now_s if now_s else 0.0
     if is_on and then_s < _FEWEST_ROUNDS * now_s:
         text = (
-            f"overlap=True does not pay here: the run takes {duration_text(now_s)} with it. "
-            f"Without it, the same {counted(rounds, 'round')} would take {duration_text(then_s)}, "
+            f"overlap=True does not pay here: the run takes {time_text(now_s)} with it. "
+            f"Without it, the same {counted(rounds, 'round')} would take {time_text(then_s)}, "
             "and usually learn more."
         )
     elif not is_on and saving >= WORTHWHILE:
         text = (
             f"overlap=True would save about {saving:.0%} of the time: {counted(rounds, 'round')} "
-            f"with it would take {duration_text(then_s)}, and learn about as much as these "
-            f"{plan.num_rounds} in {duration_text(now_s)}."
+            f"with it would take {time_text(then_s)}, and learn about as much as these "
+            f"{plan.num_rounds} in {time_text(now_s)}."
         )
     else:
         return None

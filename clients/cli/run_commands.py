@@ -27,7 +27,7 @@ import typer
 
 from ...server_free.arrays.models import short
 from ...server_free.errors import RunError
-from ...server_free.runs.display import Show, clock_text, line_printer, run_display
+from ...server_free.runs.display import Show, line_printer, run_display
 from ...server_free.runs.pending import read_pending
 from ...server_free.runs.reader import (
     ALONE,
@@ -42,7 +42,7 @@ from ...server_free.runs.reader import (
 from ...server_free.runs.rows import EndRow
 from ...server_free.runs.saved_models import list_models, sites_folder
 from ...server_free.runs.writer import RUNS_VARIABLE, is_held
-from ...server_free.support.logs import brief, listed, printable
+from ...server_free.support.logs import brief, listed, printable, time_text
 from ...server_free.support.validation import CONFIG_PAIR
 from .network_flags import NetworkFlags
 
@@ -289,12 +289,9 @@ def _await_run() -> Path:
 
 
 def _age(start: str) -> str:
-    """Return the time since ``start``, which is in ISO 8601, such as "5 minutes"."""
+    """Return the time since ``start``, which is in ISO 8601, such as "5 min 3 s"."""
     seconds = (datetime.now(UTC) - datetime.fromisoformat(start)).total_seconds()
-    for size, unit in ((86400, "days"), (3600, "hours"), (60, "minutes")):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{max(0.0, seconds):.0f} seconds"
+    return time_text(max(0, round(seconds)))
 
 
 def _written(config: Path) -> float:
@@ -333,7 +330,7 @@ def _follow(folder: Path, show: Show, prints_notes: bool) -> EndRow | RunConfig:
                 _say(note)
         if not has_warned and time.monotonic() - last_change > SILENCE_S:
             has_warned = True
-            print(f"Nothing new for {SILENCE_S / 60:.0f} minutes; still watching.", flush=True)
+            print(f"Nothing new for {time_text(SILENCE_S)}; still watching.", flush=True)
         time.sleep(POLL_S)
 
 
@@ -365,7 +362,7 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
     when = "the rounds in progress, usually within a minute or two"
     if pending := read_pending(folder):
         left_s = pending.seconds_left(time.time())
-        expected = f"in about {clock_text(left_s)}" if left_s > 0 else "which is overdue"
+        expected = f"in about {time_text(left_s)}" if left_s > 0 else "which is overdue"
         when = f"round {pending.last}, {expected}"
     if config.runtime == "deployment":
         when = (

@@ -22,7 +22,7 @@ from ...server_free.algorithms import ALGORITHMS
 from ...server_free.errors import PlanError
 from ...server_free.files import read_saved_text
 from ...server_free.support import tables
-from ...server_free.support.logs import counted, duration_text, size_text
+from ...server_free.support.logs import counted, size_text, time_text
 from ...server_free.theory.advice import Recommendation
 from ...server_free.theory.candidates import Candidate
 from ...server_free.theory.neighbors import effective_neighbors
@@ -320,7 +320,7 @@ def _cells(one: Candidate) -> list[str]:
         "never" if one.rounds is None else f"{one.rounds:,}",
     ]
     if one.round_s is not None:
-        head.append("never" if one.seconds is None else duration_text(one.seconds))
+        head.append("never" if one.seconds is None else time_text(one.seconds))
     if one.bytes_received is None or one.bytes_per_round is None:
         total = "-" if one.total_models is None else f"{one.total_models:,.0f}"
         return [*head, f"{one.models_received:,}", total]

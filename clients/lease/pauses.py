@@ -14,7 +14,7 @@ from ...server_free.messages import RECORD, Report, RunSetup
 from ...server_free.peers.client.connect import Pausing
 from ...server_free.peers.types import LeftBehind
 from ...server_free.quorum import PauseState
-from ...server_free.support.logs import duration_text, log, node_list
+from ...server_free.support.logs import log, node_list, time_text
 from .serving import expect_call, has_lease, is_dismissed, is_hung_up, send_interim, told
 
 REMINDER_S = 300.0
@@ -69,7 +69,7 @@ class _PauseReporter:
         if self._began_at is None:
             self._began_at = now
         if pause is None:
-            log(INFO, "gossip: going on after a pause of %s.", duration_text(now - self._began_at))
+            log(INFO, "gossip: going on after a pause of %s.", time_text(now - self._began_at))
             self._began_at = None
             self._logged_at = -math.inf
         elif now >= self._logged_at + REMINDER_S:

@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple, get_args
 
 from ..runs.events import Event, OfSum
-from ..support.logs import counted, duration_text, listed, node_list, rounds_text
+from ..support.logs import counted, listed, node_list, rounds_text, time_text
 from .faults import Failure, failures, link_ends, link_text
 from .reading import Reading, plain
 from .wall_clock import WallClock, events_of
@@ -91,7 +91,7 @@ class Episode:
     @property
     def duration(self) -> str:
         """Its duration as text, or "" for a moment."""
-        return duration_text(self.ended - self.began) if self.ended > self.began else ""
+        return time_text(self.ended - self.began) if self.ended > self.began else ""
 
 
 class Shape(NamedTuple):
@@ -132,7 +132,7 @@ class Story:
         for kind in ("outage", "resume", "pause"):
             if found := by_kind[kind]:
                 seconds = sum(one.ended - one.began for one in found)
-                lost = f" ({duration_text(seconds)})" if seconds else ""
+                lost = f" ({time_text(seconds)})" if seconds else ""
                 counts.append(f"{counted(f'{len(found):,}', kind)}{lost}")
         texts = [f"The run had {listed(counts)}."] if counts else []
         clauses = [_clause(kind, by_kind[kind]) for kind in ("absence", *_MEMBERS) if by_kind[kind]]

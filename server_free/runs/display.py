@@ -17,10 +17,10 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from datetime import timedelta
 from typing import TYPE_CHECKING, TextIO
 
 from ..support.logs import printable, size_text
+from ..support.logs import time_text as time_text
 from .reader import RunConfig
 from .rows import EndRow, EvaluationRow, Metrics, RoundRow, Row, SegmentRow, SimulatedRow
 
@@ -170,13 +170,13 @@ class RunProgress:
 
     def _time(self) -> str:
         left = self.seconds_left()
-        spent = clock_text(self.seconds)
+        spent = time_text(self.seconds)
         if left is None:
             return spent
         rounds = self.round - self.config.resumed_after
         speed = rounds * self.active / self.seconds
         shown = f"{speed:,.0f}" if speed >= 10 else f"{speed:.2g}"
-        return f"{spent}, about {clock_text(left)} left, {shown} local updates/s"
+        return f"{spent}, about {time_text(left)} left, {shown} local updates/s"
 
 
 def _find_metric(metrics: Metrics, wanted: str) -> tuple[str, float] | None:
@@ -205,18 +205,6 @@ def outlier_text(node: int, clipped: int, sent: int) -> str:
 def epsilon_text(epsilon: Mapping[str, Mapping[int, float]]) -> str:
     """Return the largest epsilon of a node for each mechanism, such as ``"4.98 (LocalDpMod)"``."""
     return ", ".join(f"{max(own.values()):.3g} ({name})" for name, own in epsilon.items() if own)
-
-
-def clock_text(seconds: float) -> str:
-    """Return a duration to the second, such as "45 s" or "1:02:30"; "?" if it is not finite."""
-    if not math.isfinite(seconds):
-        return "?"
-    return f"{seconds:.0f} s" if seconds < 59.5 else str(timedelta(seconds=round(seconds)))
-
-
-def time_text(seconds: float) -> str:
-    """Return a duration as :func:`clock_text` does, but a short one with decimals."""
-    return f"{round(seconds, 4):.2g} s" if seconds < 9.95 else clock_text(seconds)
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from ..files import write_whole
-from .display import clock_text
+from ..support.logs import time_text
 
 PENDING = "pending.json"
 
@@ -34,10 +34,10 @@ class PendingSegment(msgspec.Struct, frozen=True):
         left_s = self.seconds_left(now)
         rounds = f"rounds {self.first} to {self.last} are in progress"
         if not left_s > 0:
-            return f"{rounds}, and take {clock_text(-left_s)} longer than expected so far"
+            return f"{rounds}, and take {time_text(-left_s)} longer than expected so far"
         share = (now - self.began) / self.seconds if now > self.began else 0.0
         round = self.first + int(share * (self.last - self.first + 1))
-        return f"{rounds}: about round {round}, next report in about {clock_text(left_s)}"
+        return f"{rounds}: about round {round}, next report in about {time_text(left_s)}"
 
 
 def write_pending(folder: Path, segment: PendingSegment | None) -> None:

@@ -6,6 +6,7 @@ The logger is looked up by name: Flower's handlers and levels apply, but Flower 
 from __future__ import annotations
 
 import logging
+import math
 import re
 import threading
 import time
@@ -86,13 +87,28 @@ def counted(count: int | str, noun: str) -> str:
     return f"{count} {noun}{'' if str(count) == '1' else 's'}"
 
 
-def duration_text(seconds: float) -> str:
-    """Return a duration in a suitable unit: "12 s", "35 minutes", "41 hours"."""
-    for size, unit in ((1.0, "s"), (60.0, "minutes")):
-        if seconds < 99.5 * size:
-            return f"{seconds / size:.2g} {unit}"
-    hours = seconds / 3600.0
-    return f"{hours:.3g} hours" if hours < 100.0 else f"{hours:,.0f} hours"
+def time_text(seconds: float) -> str:
+    """Return a duration as every log, command and report writes it; "?" if it is not finite.
+
+    Examples are "0.25 s", "6.8 s", "23 s", "5 min 49 s", "5 min", "2 h 10 min" and "3 d 4 h".
+    """
+    if not math.isfinite(seconds):
+        return "?"
+    if seconds < 9.95:
+        return f"{round(seconds, 4):.2g} s"
+    # Each step rounds before it compares, or 3599.7 s would become "59 min 60 s".
+    if round(seconds) < 60:
+        return f"{round(seconds)} s"
+    if round(seconds) < 3600:
+        return _two_units(round(seconds), 60, "min", "s")
+    if round(seconds / 60) < 48 * 60:
+        return _two_units(round(seconds / 60), 60, "h", "min")
+    return _two_units(round(seconds / 3600), 24, "d", "h")
+
+
+def _two_units(count: int, per_large: int, large: str, small: str) -> str:
+    whole, rest = divmod(count, per_large)
+    return f"{whole:,} {large} {rest} {small}" if rest else f"{whole:,} {large}"
 
 
 def size_text(count: float) -> str:
@@ -128,7 +144,7 @@ class WaitLog:
         waited = time.monotonic() - self._began
         if waited >= self._next_s:
             self._next_s = 2 * waited
-            log(logging.INFO, "%s after %.0f s", what, waited)
+            log(logging.INFO, "%s after %s", what, time_text(waited))
 
 
 class RateLimitedLog:

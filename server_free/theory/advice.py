@@ -16,7 +16,7 @@ from math import inf
 
 from ..algorithms import ExactDiffusion
 from ..errors import PlanError
-from ..support.logs import counted, duration_text
+from ..support.logs import counted, time_text
 from ..support.validation import check_int, check_size
 from ..topologies import from_spec
 from .calibration import fit_gamma
@@ -280,7 +280,7 @@ def _why_best(ranked: Sequence[Candidate], heterogeneity: float, usual_degree: i
     if rival is not None and rival.rounds is not None:
         active = f" with {rival.num_active} active" if gossips else ""
         text += f"; the best {rival.strategy}, over {rival.spec}{active}, about {rival.rounds:,}"
-        text += "" if rival.seconds is None else f" in {duration_text(rival.seconds)}"
+        text += "" if rival.seconds is None else f" in {time_text(rival.seconds)}"
     if gossips and best.num_active == 1:
         return f"{text}. A single node has no other nodes to exchange models with."
     if rival is not None and rival.cost <= best.cost:
@@ -350,7 +350,7 @@ def _prediction_notes(
 
 
 def _rounds(one: Candidate) -> str:
-    time = "" if one.seconds is None else f" in {duration_text(one.seconds)}"
+    time = "" if one.seconds is None else f" in {time_text(one.seconds)}"
     return counted(f"{one.rounds:,}", "round") + time
 
 

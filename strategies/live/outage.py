@@ -13,7 +13,7 @@ from logging import INFO, WARNING
 from ...server_free import outages
 from ...server_free.errors import NoNodesLeft
 from ...server_free.runs.events import Event
-from ...server_free.support.logs import duration_text, listed, log
+from ...server_free.support.logs import listed, log, time_text
 
 RECOVERY_S = 180.0
 """The longest wait for the other nodes once half are back. A SuperNode keeps its old connection,
@@ -113,17 +113,17 @@ class Outage:
         if has_recovered or (is_too_long and num_heard):
             self.ended = now
             without = f", without {names}" if unheard else ""
-            log(INFO, "The outage is over after %s%s.", duration_text(seconds), without)
+            log(INFO, "The outage is over after %s%s.", time_text(seconds), without)
             return True
         if is_too_long:
             raise NoNodesLeft(
-                f"the ServerApp has not heard {names} for {duration_text(seconds)}. Check its "
+                f"the ServerApp has not heard {names} for {time_text(seconds)}. Check its "
                 "network, the relay and these sites."
             )
         if seconds >= self._remind_after_s:
             self._remind_after_s = 2 * seconds
             text = "Outage: still waiting for %s after %s, at most until %s."
-            log(INFO, text, names, duration_text(seconds), self._until)
+            log(INFO, text, names, time_text(seconds), self._until)
         return False
 
 

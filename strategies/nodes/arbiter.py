@@ -17,7 +17,7 @@ from ...server_free.files import to_json
 from ...server_free.messages import SegmentRequest, WorkRequest
 from ...server_free.quorum import Nodes, PauseState, Standstill, side_to_go_on
 from ...server_free.runs.events import Event
-from ...server_free.support.logs import duration_text, log, node_list
+from ...server_free.support.logs import log, node_list, time_text
 from .messenger import Underway
 from .roster import Roster
 
@@ -68,7 +68,7 @@ class Arbiter:
             apart = {node for node, pause in pauses.items() if side.isdisjoint(pause.heard)}
             self._leave_out(((voters & live) | apart) - side, side)
         for node in self._not_resuming(pauses.keys() & (side or ())):
-            waited = duration_text(RESUME_S)
+            waited = time_text(RESUME_S)
             self._dismiss(node, f"it still pauses {waited} after it was told to go on")
         # One that is awaited becomes absent by the error that takes the place of its reply.
         for node in sorted((self._left_out.keys() & roster.live) - underway.awaited):
@@ -95,7 +95,7 @@ class Arbiter:
             text = "Pausing until the connections are back: node %d gets no model from %s, and %s."
             log(WARNING, text, node, node_list(pause.awaited), pause.cause)
         elif self._events and not pauses:
-            log(INFO, "The pause has ended after %s.", duration_text(now - self._paused_at))
+            log(INFO, "The pause has ended after %s.", time_text(now - self._paused_at))
         events = [self._events.pop(node).over() for node in self._events.keys() - pauses.keys()]
         first = request.first if isinstance(request, SegmentRequest) else request.last
         for node in sorted(pauses.keys() - self._events.keys()):

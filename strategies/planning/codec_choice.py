@@ -34,7 +34,7 @@ from ...server_free.compression.codec import AUTO, CHOICE, EXACT_CHOICE, NONE
 from ...server_free.flower_internals import from_record
 from ...server_free.messages import Measured, Report
 from ...server_free.plans import Plan
-from ...server_free.support.logs import duration_text, log
+from ...server_free.support.logs import log, time_text
 from ..run.initial import InitialModel
 from ..run.spec import RunSpec
 from ..settings import Settings
@@ -103,7 +103,7 @@ class CodecChoice:
             self._is_open = False
             outcome = f'codec="auto" would choose {codec}'
         text = "The slowest node trains for %s, and a transfer takes %s: %s."
-        log(INFO, text, duration_text(training_s), duration_text(transfer_s), outcome)
+        log(INFO, text, time_text(training_s), time_text(transfer_s), outcome)
         return {first: codec} if self._is_auto else {}
 
 

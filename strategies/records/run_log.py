@@ -22,9 +22,9 @@ import numpy as np
 from ...server_free.arrays.models import Signature, short, signature_bytes
 from ...server_free.plans import Plan
 from ...server_free.reachability import relayed_text
-from ...server_free.runs.display import clock_text, epsilon_text, time_text
+from ...server_free.runs.display import epsilon_text
 from ...server_free.runs.lateness import lateness_text
-from ...server_free.support.logs import brief, log, size_text
+from ...server_free.support.logs import brief, log, size_text, time_text
 from ..results import GossipResult, SearchResult, lateness, storable
 from ..run.outcome import Outcome
 from ..run.state import RunState
@@ -114,7 +114,7 @@ class RunLog:
 
     def add_candidate(self, round: int, num_active: int, metrics: Mapping[str, Any]) -> None:
         """Add the evaluation of a candidate of a search."""
-        time_cell = {"time": clock_text(self.seconds())}
+        time_cell = {"time": time_text(self.seconds())}
         self._add_row(
             round, {"active": str(num_active)} | _evaluation_cells(metrics, {}) | time_cell
         )
@@ -125,7 +125,7 @@ class RunLog:
             for line in str(result.forecast).splitlines():
                 log(INFO, "%s", line)
             return
-        text = f"Finished in {clock_text(self.seconds())}"
+        text = f"Finished in {time_text(self.seconds())}"
         text += " since the resume" if self._resumed else ""
         evaluations = result.evaluate_metrics_clientapp or result.evaluate_metrics_serverapp
         last = storable(evaluations[max(evaluations)]) if evaluations else {}
@@ -203,7 +203,7 @@ class RunLog:
         rounds, seconds, traffic = zip(self._before, now, strict=True)
         return {
             "exchanged": size_text(float(np.interp(round, rounds, traffic))),
-            "time": clock_text(float(np.interp(round, rounds, seconds))),
+            "time": time_text(float(np.interp(round, rounds, seconds))),
         }
 
     def _add_row(self, round: int, cells: Cells, is_evaluation: bool = True) -> None:
@@ -213,7 +213,7 @@ class RunLog:
         is_new = not self._widths or (is_evaluation and not cells.keys() <= self._widths.keys())
         if is_new:
             self._widths = {name: max(len(name), len(text), 6) for name, text in cells.items()}
-            self._widths["time"] = len("0:00:00")
+            self._widths["time"] = len("59 min 59 s")
         if is_new or self._num_rows % _ROWS_PER_HEADER == 0:
             log(INFO, "%s", "  ".join(f"{name:>{width}}" for name, width in self._widths.items()))
         row = (f"{cells.get(name, ''):>{width}}" for name, width in self._widths.items())

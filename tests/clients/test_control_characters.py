@@ -40,7 +40,7 @@ def test_watch(tmp_path: Path) -> None:
     lines = CliRunner().invoke(app, ["watch", str(folder)]).stdout.split("\n")
     assert all(map(str.isprintable, lines)) and "Finished." not in lines
     assert "".join(lines).count(SHOWN) == 5
-    assert "simulated time: 0:01:15, real time: 1 s" in lines[1]
+    assert "simulated time: 1 min 15 s, real time: 1 s" in lines[1]
 
 
 def test_the_live_display() -> None:

@@ -20,7 +20,7 @@ from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
 
 def test_the_round_is_estimated_from_the_time() -> None:
     segment = PendingSegment(101, 300, began=1000.0, seconds=200.0)
-    assert segment.describe(1050.0).endswith("about round 151, next report in about 0:02:30")
+    assert segment.describe(1050.0).endswith("about round 151, next report in about 2 min 30 s")
     assert "about round 101" in segment.describe(900.0)  # the clock was set back
     assert segment.describe(1230.0).endswith("take 30 s longer than expected so far")
 

@@ -217,7 +217,7 @@ def test_a_server_app_that_outlives_its_run_is_not_waited_for_forever(
         patch.setattr(supervisor, "time", clock)
         result = link.command([None, hang])
     assert (result.exit_code, result.stderr.count("Still waiting for the ServerApp")) == (1, 3)
-    assert "Giving up: the ServerApp of run 1 is still there 6 hours after" in result.stderr
+    assert "Giving up: the ServerApp of run 1 is still there 6 h after" in result.stderr
     link.server_app("training")
     assert link.command([None, None, COMPLETED]).exit_code == 0
     assert link.trainings == 2 * link.trainings[:1]

@@ -20,7 +20,6 @@ from flwr_gossip.server_free.forecast import (
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.reachability import Unreachable
 from flwr_gossip.server_free.schedules import AllActive, Teleport
-from flwr_gossip.server_free.support.logs import duration_text
 from flwr_gossip.server_free.topologies import from_spec
 
 SITE = SiteForecast("partition-id 0", 10.0, 3_000_000, 4_000_000, 0, 80_000_000)
@@ -121,7 +120,7 @@ def test_the_text_begins_with_what_may_stop_the_run() -> None:
     assert forecast.slowest_site == (2, 4.5)
     assert forecast.slowest_link == ((2, 0), 4.5)
     beginnings = [
-        "The run will take about 40 hours: 2000 rounds",
+        "The run will take about 40 h: 2000 rounds",
         "Node 2 (partition-id 0) failed: the disk is full",
         "No connection: node 1 cannot reach node 2 at 10.0.0.3:9400",
         "The certificate of node 1 (partition-id 0) expires on 20",
@@ -142,19 +141,6 @@ def test_sites_and_links_that_are_alike_are_not_named() -> None:
     assert not forecast.expiring and "lowest" not in str(forecast)
     fast = replace(forecast, links={(0, 1): 0.1, (1, 0): 0.1, (1, 2): 0.5})
     assert fast.slowest_link is None  # nine times half a second in two minutes
-
-
-def test_durations_are_written_in_a_suitable_unit() -> None:
-    assert [duration_text(s) for s in (0.25, 12.4, 99.6, 5900, 5990, 7200, 144_000, 3.6e7)] == [
-        "0.25 s",
-        "12 s",
-        "1.7 minutes",
-        "98 minutes",
-        "1.66 hours",
-        "2 hours",
-        "40 hours",
-        "10,000 hours",
-    ]
 
 
 def test_the_table_has_the_sites_with_the_most_traffic() -> None:

@@ -139,7 +139,11 @@ def test_the_advised_time_is_close_on_an_uneven_network(overlap: bool, advised: 
     run(Gossip(overlap=overlap), network, 8, 14 if overlap else 40)
     (advice,) = advised()
     rounds = int(advice.split(" rounds")[0].split()[-1])
-    seconds = float(advice.split("would take ")[1].split(" s,")[0])
+    words = advice.split("would take ")[1].split(",")[0].split()  # such as 1 min 21 s
+    seconds = sum(
+        float(n) * {"s": 1, "min": 60}[unit]
+        for n, unit in zip(words[::2], words[1::2], strict=True)
+    )
     switched = run(Gossip(overlap=not overlap), network, 8, rounds)
     assert seconds == pytest.approx(switched.simulated_seconds, rel=0.05)
 
@@ -218,10 +222,10 @@ def test_a_rehearsal_advises_by_the_same_rule(
     for quiet in (paying, rehearsed(288, 36), rehearsed(36, 36, algorithm="exact-diffusion")):
         assert "overlap" not in str(quiet)
     assert advised() == [
-        "overlap=True would save about 30% of the time: 1400 rounds with it would take 14 hours, "
-        "and learn about as much as these 1000 in 20 hours.",
-        "overlap=True does not pay here: the run takes 160 hours with it. Without it, the same "
-        "1000 rounds would take 170 hours, and usually learn more.",
+        "overlap=True would save about 30% of the time: 1400 rounds with it would take 14 h, "
+        "and learn about as much as these 1000 in 19 h 59 min.",
+        "overlap=True does not pay here: the run takes 6 d 16 h with it. Without it, the same "
+        "1000 rounds would take 7 d 2 h, and usually learn more.",
     ]
 
 

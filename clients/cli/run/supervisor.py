@@ -13,7 +13,7 @@ from ....server_free import outages
 from ....server_free.files import delete_folder
 from ....server_free.runs.reader import STOP
 from ....server_free.runs.supervised import PROGRESS, trainings_folder
-from ....server_free.support.logs import duration_text
+from ....server_free.support.logs import time_text
 from .attempts import RunEnd, ending_of, look
 from .flwr_cli import FlowerRun, Flwr, FlwrError, LogStream, Unavailable
 from .submission import SubmissionFile
@@ -193,14 +193,14 @@ class Supervisor:
             waited_s = time.monotonic() - began
             if waited_s >= outages.OUTAGE_S:
                 raise GaveUp(
-                    f"the ServerApp of run {self.run_id} is still there {duration_text(waited_s)} "
+                    f"the ServerApp of run {self.run_id} is still there {time_text(waited_s)} "
                     f"after Flower has ended the run. End its process. {AGAIN}"
                 )
             if waited_s >= remind_after_s:
                 remind_after_s = 2 * waited_s
                 self._terminal.say(
-                    f"Still waiting for the ServerApp after {duration_text(waited_s)}, at most for "
-                    f"{duration_text(outages.OUTAGE_S)}."
+                    f"Still waiting for the ServerApp after {time_text(waited_s)}, at most for "
+                    f"{time_text(outages.OUTAGE_S)}."
                 )
             self._pass_on_interrupts()
             time.sleep(_LOOK_S)
@@ -261,11 +261,11 @@ class Supervisor:
                     raise  # a mistake in the connection's name or options
                 waited_s = time.monotonic() - began
                 if waited_s >= outages.OUTAGE_S:
-                    text = f"the SuperLink has been away for {duration_text(waited_s)}. Start it."
+                    text = f"the SuperLink has been away for {time_text(waited_s)}. Start it."
                     raise GaveUp(f"{text} {AGAIN}") from None
                 if waited_s >= said_at:
                     said_at = max(_REMINDER_S, 2 * waited_s)
-                    since = f" since {duration_text(waited_s)}" if self._has_waited else ""
+                    since = f" since {time_text(waited_s)}" if self._has_waited else ""
                     self._terminal.say(f"Waiting for the SuperLink{since}: {error}")
                 self._has_waited = True
             self._pause(min(10 * _RETRY_S, _RETRY_S + waited_s / 20))

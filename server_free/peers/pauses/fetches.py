@@ -18,7 +18,7 @@ from ...arrays.models import Model
 from ...errors import PeerError
 from ...quorum import Headcount, PauseState, is_cut_off, is_left_behind, may_go_on
 from ...reachability import Unreachable
-from ...support.logs import duration_text, node_list
+from ...support.logs import node_list, time_text
 from ..client.fetch import FetchState, Wanted
 from ..client.interface import Pausing
 from ..client.node_peers import NodePeers, is_silence
@@ -195,7 +195,7 @@ class PausingFetches:
         if not self._stalled:
             self._paused_at = now
         if now - self._paused_at > outages.OUTAGE_S:
-            waited = duration_text(now - self._paused_at)
+            waited = time_text(now - self._paused_at)
             raise PeerError(
                 f"it has reached no majority of the nodes for {waited}: {reason}. Restore "
                 "the network or the relay. If the run has ended by then, continue it with resume=."

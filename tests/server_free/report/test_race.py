@@ -82,7 +82,7 @@ def test_a_run_that_waited_for_absent_devices(tmp_path: Path) -> None:
     readings = read_all([fedavg, write_on_network(tmp_path / "gossip", "Gossip")])
     found = race_of(readings)
     assert found and found.answer.startswith("Faster without a server")
-    assert found.remarks[0].startswith("FedAvg began only after about 0:01:20.")
+    assert found.remarks[0].startswith("FedAvg began only after about 1 min 20 s.")
     assert [failure.node for failure in failures(readings[0])] == [3]
 
 

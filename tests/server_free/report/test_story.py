@@ -30,7 +30,7 @@ def test_the_first_screen_mentions_the_events_and_the_list_has_their_times(event
     tree = parsed(page([eventful]))
     (verdict,) = (one for one in tree.all("div") if "verdict" in one.attributes.get("class", ""))
     assert (
-        "The run had 1 outage (5 minutes), 1 resume (1.7 minutes) and 1 pause (60 s). Node 2 was "
+        "The run had 1 outage (5 min), 1 resume (1 min 40 s) and 1 pause (1 min). Node 2 was "
         "absent in rounds 70 to 79; node 4 joined in round 51; node 3 was removed in round 91."
     ) in verdict.words()
     tables = {

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from flwr_gossip.server_free.support import logs
-from flwr_gossip.server_free.support.logs import RateLimitedLog, brief, node_list
+from flwr_gossip.server_free.support.logs import RateLimitedLog, brief, node_list, time_text
 
 
 def test_lines_above_the_rate_limit_are_dropped_and_counted(
@@ -60,3 +60,28 @@ def test_text_from_others_becomes_one_short_line(text: str, expected: str) -> No
 )
 def test_node_lists_are_short(nodes: Iterable[int], expected: str) -> None:
     assert node_list(nodes) == expected
+
+
+@pytest.mark.parametrize(
+    ("seconds", "text"),
+    [
+        (0, "0 s"),
+        (1e-9, "0 s"),
+        (0.254, "0.25 s"),
+        (6.83, "6.8 s"),
+        (9.96, "10 s"),
+        (23.4, "23 s"),
+        (59.6, "1 min"),
+        (349, "5 min 49 s"),
+        (3599.7, "1 h"),
+        (7810, "2 h 10 min"),
+        (7190, "2 h"),
+        (144_000, "40 h"),
+        (172_790, "2 d"),
+        (273_600, "3 d 4 h"),
+        (float("inf"), "?"),
+        (float("nan"), "?"),
+    ],
+)
+def test_a_duration_has_at_most_two_units(seconds: float, text: str) -> None:
+    assert time_text(seconds) == text

@@ -177,13 +177,13 @@ def test_the_run_goes_on_with_a_minority_in_the_end(run: Run, leased, is_stopped
 def test_the_log_repeats_itself_ever_less_often_until_the_run_gives_up(run: Run, caplog) -> None:
     caplog.set_level("INFO", "flwr")
     run.cut = dict.fromkeys(NODES, 10.0)
-    with pytest.raises(NoNodesLeft, match=r"has not heard node 0, .* for 6 hours\. Check its"):
+    with pytest.raises(NoNodesLeft, match=r"has not heard node 0, .* for 6 h\. Check its"):
         run.until(1e5, step_s=10.0)
     first, *later = caplog.messages
     assert first.startswith("Outage: the ServerApp hears 0 of 4 nodes. ")
     assert " and node 3 until " in first
     after = [line.partition(" after ")[2].partition(",")[0] for line in later]
-    assert after[:4] == ["60 s", "2 minutes", "4 minutes", "8 minutes"]
+    assert after[:4] == ["1 min", "2 min", "4 min", "8 min"]
     assert len(later) == 9
 
 
