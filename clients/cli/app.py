@@ -27,7 +27,8 @@ from .new import new_app
 from .peer import run_peer, run_supernode
 from .relay import run_relay
 from .run.command import run_app
-from .run_commands import make_report, remove_node, show_models, simulate_app, stop_run, watch_run
+from .run_commands import make_report, remove_node, show_models, stop_run, watch_run
+from .simulate import simulate_app
 
 MISUSE = 2
 

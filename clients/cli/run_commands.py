@@ -1,4 +1,4 @@
-"""``flwr-gossip simulate``, ``watch``, ``stop``, ``remove``, ``report`` and ``models``.
+"""``flwr-gossip watch``, ``stop``, ``remove``, ``report`` and ``models``.
 
 The public functions with Typer's annotations are the commands; see :mod:`.app`.
 """
@@ -6,22 +6,15 @@ The public functions with Typer's annotations are the commands; see :mod:`.app`.
 from __future__ import annotations
 
 import json
-import logging
 import os
-import re
 import shlex
 import sys
 import time
-import tomllib
 import webbrowser
-from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from datetime import UTC, datetime
-from functools import partial
-from importlib.metadata import distribution
 from pathlib import Path
-from typing import Annotated, Any
-from urllib.parse import urlparse
+from typing import Annotated
 
 import typer
 
@@ -43,8 +36,6 @@ from ...server_free.runs.rows import EndRow
 from ...server_free.runs.saved_models import list_models, sites_folder
 from ...server_free.runs.writer import RUNS_VARIABLE, is_held
 from ...server_free.support.logs import brief, listed, printable, time_text
-from ...server_free.support.validation import CONFIG_PAIR
-from .network_flags import NetworkFlags
 
 POLL_S = 0.5
 
@@ -56,153 +47,6 @@ _KILLED = (
     "The run stopped unexpectedly: its process was killed, or its machine went down. The folder "
     "has the results up to then."
 )
-
-
-def simulate_app(
-    app_dir: Annotated[Path, typer.Argument(metavar="APP_DIR")],
-    nodes: Annotated[int, typer.Option(metavar="N", help="Number of simulated nodes.")],
-    run_config: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="KEY=VALUE ...",
-            help="Override values of the app's run config, as in flwr run: 'rounds=100 lr=0.1', or "
-            "a TOML file. May be repeated.",
-        ),
-    ] = None,
-    node_config: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="KEY=VALUE ...",
-            help="Add values to the node config, as on a SuperNode. Give it once for each node, or "
-            "once for all, as in 'site={partition-id+1}'.",
-        ),
-    ] = None,
-    workers: Annotated[
-        int, typer.Option(metavar="W", help="Number of clients that run in parallel, in threads.")
-    ] = 1,
-    ray: Annotated[
-        bool,
-        typer.Option(
-            "--ray", help="Use all cores, or with RAY_ADDRESS all machines of a Ray cluster."
-        ),
-    ] = False,
-    shards: Annotated[
-        int | None,
-        typer.Option(metavar="S", help="With --ray: number of processes. By default one per core."),
-    ] = None,
-    gpus_per_shard: Annotated[
-        float,
-        typer.Option(metavar="G", help="With --ray: GPUs of each process, such as 1 or 0.25."),
-    ] = 0.0,
-    quiet: Annotated[bool, typer.Option("--quiet", help="Show only warnings.")] = False,
-    *,
-    network_flags: NetworkFlags,
-) -> None:
-    """Simulate a Flower app with up to thousands of nodes.
-
-    APP_DIR is the folder with the app's pyproject.toml. The app needs no changes. It runs in this
-    process, or with --ray in one process for each core. As in Flower's own simulation, the
-    node-config of node i has partition-id=i and num-partitions=N.
-
-    With --network, every strategy runs on a simulated clock, with or without a server. If the
-    network is a file, its column compute_s is a factor on the training time.
-
-    With Gossip and Teleportation, Ctrl-C ends the training after the rounds in progress and saves
-    the common model. A second Ctrl-C aborts it at once.
-    """
-    if (workers > 1 and ray) or (not ray and (shards or gpus_per_shard)):
-        raise ValueError(
-            "--shards and --gpus-per-shard need --ray, and --workers does not go with it"
-        )
-    from ...server_free.simulation.app_folder import app_table, make_importable, run_flower_app
-
-    if quiet:
-        logging.getLogger("flwr").setLevel(logging.WARNING)
-    app_table(app_dir)  # raises an error if this is no app
-    if source := missing_source(app_dir / "pyproject.toml"):
-        print(f"{source}\n", flush=True)
-    progress = False if quiet else None
-    options = network_flags.grid_options()
-    if node_config:
-        options["node_config"] = node_configs(node_config, nodes).__getitem__
-    run = partial(run_flower_app, app_dir, nodes, run_config or [], progress=progress)
-    if ray:
-        from ...server_free.simulation.sharded import ShardedGrid, start_ray
-
-        make_importable(app_dir)  # the shards inherit the path
-        start_ray(app_dir)
-        run(ShardedGrid, shards=shards, gpus_per_shard=gpus_per_shard, **options)
-    else:
-        run(max_workers=workers, **options)
-
-
-def node_configs(texts: Sequence[str], num_nodes: int) -> list[dict[str, Any]]:
-    """Return each node's entries for the values of --node-config; raise ``ValueError`` if wrong."""
-    from ...server_free.flower_internals import parse_config_args
-
-    if len(texts) not in (1, num_nodes):
-        raise ValueError(
-            f"--node-config is given {len(texts)} times for {num_nodes} nodes; give it once for "
-            "all, or once for each."
-        )
-    configs = []
-    for node in range(num_nodes):
-        text = texts[node % len(texts)].replace("{num-partitions}", str(num_nodes))
-        for placeholder, offset in re.findall(r"(\{partition-id(?:\+(\d+))?\})", text):
-            text = text.replace(placeholder, str(node + int(offset or 0)))
-        advice = "write key=value, without spaces around the = and with text in quotes."
-        if not text.strip() or CONFIG_PAIR.sub("", text).strip():  # Flower would skip the rest
-            raise ValueError(f"--node-config is {text!r}; {advice}")
-        try:
-            configs.append(dict(parse_config_args([text])))
-        except ValueError as error:
-            raise ValueError(f"--node-config is {text!r}; {advice}") from error
-    return configs
-
-
-def missing_source(file: Path) -> str:
-    """Return advice on how to make ``flwr run`` find this package; "" if none is needed."""
-    project = tomllib.loads(file.read_text("utf-8-sig"))
-    if not (source := package_source(project)):
-        return ""
-    table = "[tool.uv.sources]"
-    has_table = "sources" in project.get("tool", {}).get("uv", {})
-    where, head = (f"{table} in {file}", "") if has_table else (str(file), f"{table}\n")
-    return f"`flwr run` needs to know where flwr-gossip is. Add this to {where}:\n\n{head}{source}"
-
-
-def package_source(project: Mapping[str, Any]) -> str:
-    """Return the line that the app's ``[tool.uv.sources]`` lacks; "" if none is needed.
-
-    Flower's SuperLink installs the app's dependencies from a package index. If this package was
-    installed from elsewhere, the index may not have it, and ``flwr run`` ends with exit code 608.
-    """
-    origin = json.loads(distribution("flwr-gossip").read_text("direct_url.json") or "{}")
-    requirement = gossip_requirement(project)
-    if (
-        not origin
-        or not requirement
-        or "@" in requirement
-        or "flwr-gossip" in project.get("tool", {}).get("uv", {}).get("sources", {})
-        or os.environ.get("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION") == "1"
-    ):
-        return ""
-    if "vcs_info" in origin:
-        source = f'git = "{origin["url"]}", rev = "{origin["vcs_info"]["commit_id"]}"'
-    elif origin["url"].startswith("file:"):
-        from urllib.request import url2pathname
-
-        source = f'path = "{url2pathname(urlparse(origin["url"]).path)}"'
-    else:
-        source = f'url = "{origin["url"]}"'
-    return f"flwr-gossip = {{ {source} }}"
-
-
-def gossip_requirement(project: Mapping[str, Any]) -> str:
-    """Return this package's entry in the dependencies of a pyproject.toml; "" if it has none."""
-    dependencies = project.get("project", {}).get("dependencies", [])
-    found = (text for text in dependencies if re.match(r"(?i)flwr[-_.]gossip(?![-\w.])", text))
-    return next(found, "")
 
 
 def watch_run(

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from flwr_gossip.clients.cli.app import app
 from flwr_gossip.clients.cli.convert.packaging import dependency
 from flwr_gossip.clients.cli.convert.planning import plan_conversion
-from flwr_gossip.clients.cli.run_commands import node_configs
+from flwr_gossip.clients.cli.node_configs import node_configs
 from script_projects import write
 
 PROJECT = """

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from flwr_gossip.clients.cli import run_commands as simulate_command
+from flwr_gossip.clients.cli import simulate as simulate_command
 from flwr_gossip.clients.cli.app import app
 from flwr_gossip.clients.cli.network_flags import NetworkFlags
 from flwr_gossip.server_free.runs import read_run

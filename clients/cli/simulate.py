@@ -1,0 +1,143 @@
+"""``flwr-gossip simulate``: runs an unchanged Flower app on simulated nodes."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import re
+import tomllib
+from collections.abc import Mapping
+from functools import partial
+from importlib.metadata import distribution
+from pathlib import Path
+from typing import Annotated, Any
+from urllib.parse import urlparse
+
+import typer
+
+from .network_flags import NetworkFlags
+from .node_configs import node_configs
+
+
+def simulate_app(
+    app_dir: Annotated[Path, typer.Argument(metavar="APP_DIR")],
+    nodes: Annotated[int, typer.Option(metavar="N", help="Number of simulated nodes.")],
+    run_config: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KEY=VALUE ...",
+            help="Override values of the app's run config, as in flwr run: 'rounds=100 lr=0.1', or "
+            "a TOML file. May be repeated.",
+        ),
+    ] = None,
+    node_config: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KEY=VALUE ...",
+            help="Add values to the node config, as on a SuperNode. Give it once for each node, or "
+            "once for all, as in 'site={partition-id+1}'.",
+        ),
+    ] = None,
+    workers: Annotated[
+        int, typer.Option(metavar="W", help="Number of clients that run in parallel, in threads.")
+    ] = 1,
+    ray: Annotated[
+        bool,
+        typer.Option(
+            "--ray", help="Use all cores, or with RAY_ADDRESS all machines of a Ray cluster."
+        ),
+    ] = False,
+    shards: Annotated[
+        int | None,
+        typer.Option(metavar="S", help="With --ray: number of processes. By default one per core."),
+    ] = None,
+    gpus_per_shard: Annotated[
+        float,
+        typer.Option(metavar="G", help="With --ray: GPUs of each process, such as 1 or 0.25."),
+    ] = 0.0,
+    quiet: Annotated[bool, typer.Option("--quiet", help="Show only warnings.")] = False,
+    *,
+    network_flags: NetworkFlags,
+) -> None:
+    """Simulate a Flower app with up to thousands of nodes.
+
+    APP_DIR is the folder with the app's pyproject.toml. The app needs no changes. It runs in this
+    process, or with --ray in one process for each core. As in Flower's own simulation, the
+    node-config of node i has partition-id=i and num-partitions=N.
+
+    With --network, every strategy runs on a simulated clock, with or without a server. If the
+    network is a file, its column compute_s is a factor on the training time.
+
+    With Gossip and Teleportation, Ctrl-C ends the training after the rounds in progress and saves
+    the common model. A second Ctrl-C aborts it at once.
+    """
+    if (workers > 1 and ray) or (not ray and (shards or gpus_per_shard)):
+        raise ValueError(
+            "--shards and --gpus-per-shard need --ray, and --workers does not go with it"
+        )
+    from ...server_free.simulation.app_folder import app_table, make_importable, run_flower_app
+
+    if quiet:
+        logging.getLogger("flwr").setLevel(logging.WARNING)
+    app_table(app_dir)  # raises an error if this is no app
+    if source := missing_source(app_dir / "pyproject.toml"):
+        print(f"{source}\n", flush=True)
+    progress = False if quiet else None
+    options = network_flags.grid_options()
+    if node_config:
+        options["node_config"] = node_configs(node_config, nodes).__getitem__
+    run = partial(run_flower_app, app_dir, nodes, run_config or [], progress=progress)
+    if ray:
+        from ...server_free.simulation.sharded import ShardedGrid, start_ray
+
+        make_importable(app_dir)  # the shards inherit the path
+        start_ray(app_dir)
+        run(ShardedGrid, shards=shards, gpus_per_shard=gpus_per_shard, **options)
+    else:
+        run(max_workers=workers, **options)
+
+
+def missing_source(file: Path) -> str:
+    """Return advice on how to make ``flwr run`` find this package; "" if none is needed."""
+    project = tomllib.loads(file.read_text("utf-8-sig"))
+    if not (source := package_source(project)):
+        return ""
+    table = "[tool.uv.sources]"
+    has_table = "sources" in project.get("tool", {}).get("uv", {})
+    where, head = (f"{table} in {file}", "") if has_table else (str(file), f"{table}\n")
+    return f"`flwr run` needs to know where flwr-gossip is. Add this to {where}:\n\n{head}{source}"
+
+
+def package_source(project: Mapping[str, Any]) -> str:
+    """Return the line that the app's ``[tool.uv.sources]`` lacks; "" if none is needed.
+
+    Flower's SuperLink installs the app's dependencies from a package index. If this package was
+    installed from elsewhere, the index may not have it, and ``flwr run`` ends with exit code 608.
+    """
+    origin = json.loads(distribution("flwr-gossip").read_text("direct_url.json") or "{}")
+    requirement = gossip_requirement(project)
+    if (
+        not origin
+        or not requirement
+        or "@" in requirement
+        or "flwr-gossip" in project.get("tool", {}).get("uv", {}).get("sources", {})
+        or os.environ.get("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION") == "1"
+    ):
+        return ""
+    if "vcs_info" in origin:
+        source = f'git = "{origin["url"]}", rev = "{origin["vcs_info"]["commit_id"]}"'
+    elif origin["url"].startswith("file:"):
+        from urllib.request import url2pathname
+
+        source = f'path = "{url2pathname(urlparse(origin["url"]).path)}"'
+    else:
+        source = f'url = "{origin["url"]}"'
+    return f"flwr-gossip = {{ {source} }}"
+
+
+def gossip_requirement(project: Mapping[str, Any]) -> str:
+    """Return this package's entry in the dependencies of a pyproject.toml; "" if it has none."""
+    dependencies = project.get("project", {}).get("dependencies", [])
+    found = (text for text in dependencies if re.match(r"(?i)flwr[-_.]gossip(?![-\w.])", text))
+    return next(found, "")
