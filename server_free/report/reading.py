@@ -32,6 +32,7 @@ from ..runs.single_file import read_single_file
 from ..runs.verdict import MissingTally, Verdict
 from ..schedules import Batches, Teleport
 from ..topologies.live import num_parts
+from .delivery import Delivery
 from .wall_clock import WallClock
 
 MAX_SETTINGS = 100
@@ -54,7 +55,8 @@ class Evaluation:
     """An evaluation, and what the run had cost by then; NaN if unknown.
 
     ``updates`` are trainings of one node in one round. ``seconds`` are those since the start, on
-    the simulated clock if the run had one.
+    the simulated clock if the run had one. There, they last until somebody held the model, which
+    took ``collection_s`` after the round; see :mod:`.delivery`.
     """
 
     round: int
@@ -63,6 +65,7 @@ class Evaluation:
     seconds: float
     metrics: dict[str, Spread]
     nodes: Mapping[int, Mapping[str, Any]]
+    collection_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,9 +121,7 @@ class Reading:
     @property
     def is_simulated(self) -> bool:
         """True if it ran on a simulated network, so that its times are simulated."""
-        return self.run.config.network is not None or any(
-            "seconds" in r for r in self.run.simulated
-        )
+        return _is_simulated(self.run)
 
     @property
     def is_timed(self) -> bool:
@@ -134,7 +135,8 @@ class Reading:
         """The duration of the run so far, simulated if it had a network; NaN if it is unknown."""
         run = self.run
         if self.is_simulated and run.simulated:
-            return run.simulated[-1].get("seconds", math.nan)
+            times = [record.get("seconds", math.nan) for record in run.simulated[-1:]]
+            return max(times + [evaluation.seconds for evaluation in self.evaluations[-1:]])
         times = [_seconds(run, row) for row in (*run.rounds, *run.segments, run.end) if row]
         before_s = _seconds_before(run)
         times = [before_s + seconds for seconds in times]
@@ -295,14 +297,20 @@ def _reading(run: Run, weighted: bool) -> Reading:
             rows.append((int(record["round"]), record.get("seconds", math.nan), own, {}, suffix))
     rounds, *totals = _costs(run, max((row[0] for row in rows), default=0))
     evaluations: dict[int, Evaluation] = {}
+    delivery = Delivery.of(run, plan) if _is_simulated(run) else None
     for round, seconds, values, nodes, suffix in sorted(rows, key=itemgetter(0)):
+        held_s, collection_s = delivery.held(round, seconds) if delivery else (seconds, 0.0)
         updates, between, through = (float(np.interp(round, rounds, total)) for total in totals)
-        new = Evaluation(round, updates, between + through, float(seconds), {}, nodes)
+        new = Evaluation(round, updates, between + through, float(held_s), {}, nodes, collection_s)
         evaluations.setdefault(round, new).metrics.update(_spreads(values, nodes, suffix, weighted))
     found = tuple(evaluation for evaluation in evaluations.values() if evaluation.metrics)
     updates, between, through = (float(total[-1]) for total in totals)
     settings, distance = _settings(config, plan), _distance(run)
     return Reading(run, plan, "", settings, found, updates, between, through, distance, weighted)
+
+
+def _is_simulated(run: Run) -> bool:
+    return run.config.network is not None or any("seconds" in one for one in run.simulated)
 
 
 def _seconds(run: Run, row: Any) -> float:

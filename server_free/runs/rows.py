@@ -119,7 +119,10 @@ class EvaluationRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="
 class ServerEvaluationRow(
     msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="server-evaluation"
 ):
-    """The metrics of the mean model after a round, from ``evaluate_fn``."""
+    """The metrics of the mean model after a round, from ``evaluate_fn``.
+
+    ``simulated_seconds`` is the time at which the server had this mean.
+    """
 
     round: int
     seconds: Seconds
@@ -199,7 +202,8 @@ class EndRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="end"):
 
     ``missing_left_out`` counts the missing models that have no row, because there were too many.
     ``verdict`` is None if the run was not judged, as with FedAvg. ``planned_rounds`` is the number
-    of rounds that the run began with, if it has finished early.
+    of rounds that the run began with, if it has finished early. ``collection_s`` is the simulated
+    time that collecting the mean model would add to a vectorized run, which does not collect it.
     """
 
     round: int
@@ -210,6 +214,7 @@ class EndRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="end"):
     verdict: Verdict | None = None
     simulated_seconds: float | None = None
     planned_rounds: int | None = None
+    collection_s: float | None = None
 
 
 Row = (

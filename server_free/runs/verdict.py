@@ -41,6 +41,9 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         True if nodes were to exchange models, and none arrived. Such a run raises an error.
     is_untrained : bool
         True if the run had rounds, but its final model is the initial one.
+    lone_node : int or None
+        On a simulated network: the node whose training alone is in the final model, if the run has
+        others. They may all have been offline.
     older_round : int
         The round of the final model if that of the last round could not be fetched, else 0.
     left_out : tuple of int
@@ -88,6 +91,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     rounds_apart: int = 0
     is_secure: bool = False
     skipped_rounds: tuple[int, ...] = ()
+    lone_node: int | None = None
 
     @property
     def has_gaps(self) -> bool:
@@ -101,6 +105,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.is_untrained:
             return "The final model is the untrained one."
         texts = [self._gaps_text()] if self.has_gaps else []
+        if self.lone_node is not None:
+            texts.insert(0, f"Node {self.lone_node} has trained the final model alone.")
         if self.skipped_rounds:
             texts.append(self._skipped_text())
         if self.rounds_apart > FEW_ROUNDS:

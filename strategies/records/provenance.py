@@ -134,9 +134,11 @@ class Provenance:
             has_missing = any(one.holder != one.reader for one in result.missing_models)
             lacking = {node for node, one in final.reports.items() if one.report.lacks_mean}
             lacking.update(state.without_final_model)
+            is_lone = bool(self._runtime.network) and len(reached) == 1 < state.plan.num_nodes
             verdict = Verdict(
                 no_exchange=self._runtime.time.has_no_arrivals() and has_missing,
                 is_untrained=not reached or result.digest == initial,
+                lone_node=min(reached) if is_lone else None,
                 older_round=result.served_round if result.served_round < state.last else 0,
                 left_out=tuple(sorted(_left_out(state, reached))),
                 without_final_model=tuple(sorted(lacking)),

@@ -255,7 +255,10 @@ class RunRecorder:
         return [(t, round(end_s, 3), storable(metrics)) for (t, metrics), end_s in entries]
 
     def _emit(self, rows: list[Row]) -> None:
-        rows = self._simulated.timed(rows)
+        totals = self._totals
+        # The last mean reaches the server after its round, at the very end of the run.
+        final = {totals.last: totals.result.simulated_seconds or 0.0} if totals.is_over else {}
+        rows = self._simulated.timed(rows, final)
         if self._writer:
             self._writer.write(rows)
         for sink in self._sinks:
@@ -326,8 +329,11 @@ class _SimulatedTimes:
     def add(self, rounds: Mapping[int, SimulatedRound]) -> None:
         self._rounds.update(rounds)
 
-    def timed(self, rows: list[Row]) -> list[Row]:
-        """Return those of the rows so far whose simulated times are known, with these times."""
+    def timed(self, rows: list[Row], served: Mapping[int, float]) -> list[Row]:
+        """Return those of the rows so far whose simulated times are known, with these times.
+
+        ``served`` is round -> the time at which the server had its mean, if that was later.
+        """
         if not self._rounds:  # the run has no simulated network
             return rows
         self._held += rows
@@ -340,7 +346,10 @@ class _SimulatedTimes:
             elif isinstance(row, RoundRow | EvaluationRow | ServerEvaluationRow):
                 if row.round not in self._rounds:
                     break
-                done.append(replace(row, simulated_seconds=self._rounds[row.round].seconds))
+                seconds = self._rounds[row.round].seconds
+                if isinstance(row, ServerEvaluationRow):
+                    seconds = max(seconds, served.get(row.round, 0.0))
+                done.append(replace(row, simulated_seconds=seconds))
             else:
                 done.append(row)
         del self._held[: len(done)]

@@ -8,7 +8,8 @@ import secrets
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,8 +19,7 @@ from torch import Tensor, nn
 from torch.nn.utils import vector_to_parameters
 
 from ...errors import PlanError
-from ...plans import Plan
-from ...runs.devices import DeviceStates
+from ...plans import VACANT, Plan
 from ...runs.display import Show, run_display
 from ...runs.life_cycle import Ending, FinalModel, end_row, recorded_run
 from ...runs.reader import RunConfig
@@ -28,7 +28,9 @@ from ...runs.verdict import Verdict
 from ...runs.writer import RunWriter, now
 from ...schedules import Teleport
 from ...support.versions import plugin_version
+from ..network.app_timeline import AppTimeline, Cost, Costs, Segment
 from ..network.description import described
+from ..network.networks import Network
 from ..network.timeline import NodeUsage, Timeline
 from .batched import Layout
 from .evaluator import mean_model
@@ -60,24 +62,42 @@ class RunRecord:
         self._result = result
 
     def end(
-        self, error: BaseException | str | None, plan: Plan, states: DeviceStates | None
+        self, error: BaseException | str | None, plan: Plan, timeline: Timeline | None
     ) -> Ending:
         """Display the end of the run, and return the last entries of its folder."""
         last = int(self._last["round"])
-        model = verdict = None
+        model = verdict = collection_s = None
         if result := self._result:
             plan = result.plan
             verdict = result.verdict
             slots = ",".join(map(str, range(plan.num_slots)))
             model = FinalModel(result.mean_arrays, last, about={"slots": slots})
+            if self.writer and timeline and last:
+                collection_s = _collection_s(timeline.network, plan, last, result.layout.num_bytes)
             if result.diverged_at is not None:
                 error = f"it diverged in round {result.diverged_at}"
         seconds = round(time.monotonic() - self._began, 3)
         simulated_s = self._last.get("seconds")
-        row = end_row(last, seconds, error, verdict=verdict, simulated_seconds=simulated_s)
+        times = {"simulated_seconds": simulated_s, "collection_s": collection_s}
+        row = end_row(last, seconds, error, verdict=verdict, **times)
         self._show([row])
+        states = timeline.states if timeline else None
         devices = [states.row(simulated_s)] if self.writer and states and simulated_s else []
         return Ending(row, devices, model, plan.to_json())
+
+
+def _collection_s(network: Network, plan: Plan, round: int, size: int) -> float:
+    """Return the time in which an app would bring the mean of a round to an unlimited server."""
+    timeline = AppTimeline(
+        replace(network, server_bytes_per_s=inf),
+        plan,
+        Costs(plan.num_nodes, Cost(0.0, size, 0.0, size)),
+        lambda _first, _seconds: Segment(round),
+        initial_bytes=size,
+        mean_bytes=size,
+    )
+    holders = [node for node in plan.active(round) if node != VACANT]
+    return timeline.way_back(holders, round, size)[0]
 
 
 @contextmanager
@@ -114,7 +134,7 @@ def run_record(
     wanted = Path(folder).expanduser().absolute() if folder else None
 
     def ending(error: BaseException | None) -> Ending:
-        return run.end(error, plan, timeline.states if timeline else None)
+        return run.end(error, plan, timeline)
 
     with (
         run_display(config, progress) as show,

@@ -355,9 +355,11 @@ def _verdict(training: Trainer, history: Sequence[Record]) -> Verdict:
     # Of idle nodes it is not known whether they would have had a turn.
     asked = range(plan.num_nodes) if usage and not plan.has_idle_nodes else ()
     is_missing = any(record.get("missing") for record in history)
+    trained = [node for node, one in usage.items() if one.rounds]
     verdict = Verdict(
         no_exchange=is_missing and not any(one.received for one in usage.values()),
         is_untrained=bool(history) and not training.has_learned,
+        lone_node=trained[0] if len(trained) == 1 < plan.num_nodes else None,
         left_out=tuple(node for node in asked if node not in usage or not usage[node].rounds),
         num_compared=plan.num_slots,
     )
