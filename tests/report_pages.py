@@ -16,6 +16,7 @@ from flwr_gossip.server_free.messages import MissingModel
 from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.runs.devices import DeviceStates
 from flwr_gossip.server_free.runs.events import Event
+from flwr_gossip.server_free.runs.reader import RunConfig
 from flwr_gossip.server_free.runs.rows import (
     EarlierRow,
     EndRow,
@@ -114,11 +115,12 @@ def write_on_network(
     values: Sequence[float] = (0.5, 0.7, 0.8, 0.9),
     every: int = 1,
     metric: str = "accuracy",
+    config: RunConfig | None = None,
     **changes: Any,
 ) -> Path:
     """Write a run on a simulated network that sends 1 kB a round, and takes no real time."""
-    network, rounds = Network.home(**changes), every * len(values)
-    config = sample_config(rounds=rounds, active=None)
+    network, rounds = Network.home(**{"server_bytes_per_s": 1e9} | changes), every * len(values)
+    config = config or sample_config(rounds=rounds, active=None)
     plan = "" if name == "FedAvg" else config.plan_json
     strategy = {"name": name, "settings": {"min_available_nodes": None}}
     config = replace(config, strategy=strategy, plan_json=plan, network=described(network))
@@ -128,7 +130,8 @@ def write_on_network(
     for round, value in zip(range(every, rounds + 1, every), values, strict=True):
         at: dict[str, Any] = {"seconds": 0.0, "simulated_seconds": round * round_s}
         rows.append(EvaluationRow(round, metrics={metric: value}, **at))
-        rows.append(SegmentRow(round, round, live=8, bytes_through_server=1000 * round, **at))
+        sent = {"bytes_between_clients" if plan else "bytes_through_server": 1000 * round}
+        rows.append(SegmentRow(round, round, live=8, **sent, **at))
     end = EndRow(rounds, status="finished", **at)
     return write_sample(folder, config, [*rows, states.row(round_s * rounds), end])
 

@@ -284,7 +284,7 @@ def make_report(
         typer.Option(
             metavar="[METRIC=]VALUE",
             help="For runs on a simulated network: the value to reach, such as 90% or loss=0.3. "
-            "By default one that all runs reach.",
+            "By default close to the best of the run with a server.",
         ),
     ] = None,
 ) -> None:
@@ -310,7 +310,7 @@ def make_report(
     readings = read_all(runs)
     write_report(readings, page, target)
     if race := race_of(readings, target):
-        for line in (race.answer, *race.warnings):
+        for line in (race.answer, *race.warnings, *race.remarks):
             _say(line)
     _say(f"report: {page.resolve()}")
     if png is not None:

@@ -10,11 +10,23 @@ from ..errors import RunError
 from ..files import FOR_ALL, write_whole
 from ..runs.display import epsilon_text, time_text
 from ..runs.lateness import Lateness
+from ..runs.rows import DevicesRow
 from ..runs.verdict import share_text
 from ..support.logs import counted, size_text
 from ..support.pictures import save_picture
 from . import simulated_network, verdicts
-from .charts import MAX_RUNS, NARROW, WIDE, as_svg, draw, points
+from .charts import (
+    MAX_RUNS,
+    NARROW,
+    WIDE,
+    as_svg,
+    colors,
+    draw,
+    has_bands,
+    points,
+    time_ticks,
+    window,
+)
 from .faults import link_text
 from .race import Race, race_of
 from .reading import Reading, common_metrics, is_finite, is_loss, plain
@@ -24,10 +36,16 @@ from .story import MAX_LISTED, Episode, Story, story_of
 MAX_NODES = 50  # in the table of a run
 
 
-def write_report(readings: Sequence[Reading], path: Path, target: str | None = None) -> None:
-    """Write the page atomically; raises ``RunError`` if it cannot be written."""
+def write_report(
+    readings: Sequence[Reading],
+    path: Path,
+    target: str | None = None,
+    *,
+    answer: Sequence[str] = (),
+) -> None:
+    """Write the :func:`page` atomically; raises ``RunError`` if it cannot be written."""
     try:
-        write_whole(path, [page(readings, target).encode()], mode=FOR_ALL)
+        write_whole(path, [page(readings, target, answer=answer).encode()], mode=FOR_ALL)
     except OSError as error:
         raise RunError(f"{path} cannot be written: {error.strerror}.") from error
 
@@ -40,33 +58,41 @@ def write_pngs(readings: Sequence[Reading], folder: Path, target: str | None = N
         raise RunError(f"{folder} cannot be created: {error.strerror}.") from error
     written = []
     race = race_of(readings, target)
-    metrics, axes, shown = _charted(readings, race)
+    metrics, axes, shown = _charted(_typical(readings, race), race)
     marked = _marked([story_of(reading) for reading in shown])
     for place, metric in enumerate(metrics):
         for axis in axes:
             written.append(folder / f"metric{place}-{axis}.png")
-            figure = draw(shown, metric, axis, 8.0, _line(race, metric), marked)
+            figure = draw(shown, metric, axis, 8.0, race, marked)
             save_picture(figure, written[-1])
     return written
 
 
-def page(readings: Sequence[Reading], target: str | None = None) -> str:
+def page(
+    readings: Sequence[Reading], target: str | None = None, *, answer: Sequence[str] = ()
+) -> str:
     """Return the report as an HTML page without scripts and references to other files.
 
     ``target`` is the value that runs on a simulated network have to reach, such as "90%" or
-    "loss=0.3". Raises ``RunError`` if it is invalid.
+    "loss=0.3". Raises ``RunError`` if it is invalid. Of such runs, those of the same name are draws
+    of one contestant, and the details are those of its median draw.
+
+    An ``answer`` replaces that of the race. Its first line is the headline, and each other line a
+    paragraph of plain text, or code if it starts with four spaces.
     """
     from jinja2 import ChainableUndefined, Environment
     from markupsafe import Markup
 
     race = race_of(readings, target)
+    num_runs, readings = len(readings), _typical(readings, race)
     metrics, axes, charted = _charted(readings, race)
+    palette = dict(zip(map(id, charted), colors(charted), strict=True))
     timelines = [story_of(reading) for reading in charted]
     marked = _marked(timelines)
 
     def chart(metric: str, axis: str, width: float) -> Markup:
         # matplotlib has escaped the names of runs and metrics.
-        figure = draw(charted, metric, axis, width, _line(race, metric), marked)
+        figure = draw(charted, metric, axis, width, race, marked)
         return Markup(as_svg(figure, f"{metric} {axis} {width}"))
 
     # What a run does not have is undefined, and shown as a dash.
@@ -78,12 +104,16 @@ def page(readings: Sequence[Reading], target: str | None = None) -> str:
     template = environment.from_string(Path(__file__).with_name("page.html").read_text("utf-8"))
     return template.render(
         about=_about,
+        answer=answer,
         axes=axes,
         baseline=baseline,
         chart=chart,
         charted=charted,
+        color=lambda reading: palette.get(id(reading)),
+        device_runs=_device_runs(charted, race),
         devices=simulated_network,
         epsilon_text=epsilon_text,
+        has_bands=has_bands,
         late_nodes=_late_nodes,
         link_text=link_text,
         marked=any(marked),
@@ -91,6 +121,7 @@ def page(readings: Sequence[Reading], target: str | None = None) -> str:
         metric=metrics[0] if metrics else "",
         metrics=metrics,
         nodes=_nodes,
+        num_runs=num_runs,
         overall=overall,
         points=points,
         race=race,
@@ -98,10 +129,19 @@ def page(readings: Sequence[Reading], target: str | None = None) -> str:
         settings=_settings(readings),
         shares=_shares,
         sites=sites,
+        span=_span(_device_runs(charted, race)),
+        time_ticks=time_ticks,
         timelines=[one for one in timelines if one],
         verdicts=verdicts,
         widths=(WIDE, NARROW),
     )
+
+
+def _typical(readings: Sequence[Reading], race: Race | None) -> list[Reading]:
+    """Return the runs, but of each contestant only the median draw."""
+    contestants = race.contestants if race else []
+    others = {id(one.reading) for c in contestants for one in c.arrivals if one is not c.typical}
+    return [reading for reading in readings if id(reading) not in others]
 
 
 def _charted(
@@ -111,21 +151,39 @@ def _charted(
     metrics = common_metrics(readings)
     if race:
         metrics = [*dict.fromkeys([race.metric, *metrics])][: len(metrics)]
-    best = verdicts.ranked(readings, metrics[0] if metrics else "")[:MAX_RUNS]
-    return metrics, verdicts.axes_of(best), [reading for reading in readings if reading in best]
+    order = [*_racing(race), *verdicts.ranked(readings, metrics[0] if metrics else "")]
+    best = [*dict.fromkeys(map(id, order))][:MAX_RUNS]
+    charted = [reading for reading in readings if id(reading) in best]
+    return metrics, verdicts.axes_of(charted), charted
 
 
-def _line(race: Race | None, metric: str) -> float | None:
-    return race.target if race and race.metric == metric else None
+def _racing(race: Race | None) -> list[Reading]:
+    """Return a run of each contestant: those of the answer, and then the fastest."""
+    contestants = dict.fromkeys([*race.finalists, *race.contestants]) if race else {}
+    return [one.typical.reading for one in contestants]
+
+
+def _device_runs(charted: Sequence[Reading], race: Race | None) -> list[tuple[Reading, DevicesRow]]:
+    """Return the runs that have the states of their devices, in the order of the race."""
+    places = {id(reading): place for place, reading in enumerate(_racing(race))}
+    ordered = sorted(charted, key=lambda reading: places.get(id(reading), len(places)))
+    rows = ((reading, reading.run.devices) for reading in ordered)
+    return [(one, row) for one, row in rows if row and row.shares and row.simulated_seconds > 0]
+
+
+def _span(runs: Sequence[tuple[Reading, DevicesRow]]) -> float:
+    """Return the seconds that all timelines of devices show; a far longer run is cut."""
+    durations = [row.simulated_seconds for _, row in runs] or [1.0]
+    return min(max(durations), max(window(durations[0], durations), 2 * durations[0]))
 
 
 def _marked(timelines: Sequence[Story | None]) -> list[list[Episode]]:
     return [one.told if one else [] for one in timelines]
 
 
-def _about(readings: Sequence[Reading], name: str = "") -> str:
+def _about(readings: Sequence[Reading], name: str = "", num_runs: int = 1) -> str:
     """Return in a line what the runs have in common, without what their name says already."""
-    texts = [f"{len(readings)} runs"] if len(readings) > 1 else []
+    texts = [f"{num_runs} runs"] if num_runs > 1 else []
     for key in ("strategy", "topology", "nodes", "active nodes", "rounds"):
         # Without a plan, a topology is just a value of the app's run config.
         values = {r.settings.get(key) if r.plan or key != "topology" else None for r in readings}

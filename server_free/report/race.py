@@ -1,72 +1,99 @@
 """Compare runs on a simulated network by the time and the traffic that they need for a target.
 
-The answer compares the fastest run with a server and the fastest without one, by the simulated time
-of the first evaluation that reaches the target. A metric whose name suggests a loss has to fall to
-it, and any other has to rise. The default target is 95 % of the way from the first to the best
-value of the weakest run, rounded. If the first run to get there stays over 5 % short of another's
-best value, the answer says that too. Runs without a simulated network are left out, with a warning.
+The answer compares the fastest contestant with a server and the fastest without one, by the time
+at which somebody first held a model that reaches the target (:mod:`.delivery`). A metric whose name
+suggests a loss has to fall to it, and any other has to rise. The default target comes from the best
+contestant with a server, or else from the best of all (:mod:`.race_rules`). Contestants that cannot
+be compared with that one, or whose devices trained alone, count only if their side has no other.
+Runs without a simulated network are left out, with a warning.
 
-- "Faster": the other run needs over 5 % longer, even if it got there in the round after its
-  previous evaluation.
-- "As fast": the times differ by at most 5 %.
+- "Faster": first in each draw of the network that both have, and by over 5 % in the median, even
+  if the other got there in the round after its previous evaluation. If less than half as many
+  devices took part as in the other, the headline says so.
+- "No clear difference": neither is faster, with several draws.
+- "As fast": the times of a single draw differ by at most 5 %.
 - "Too close to call": the evaluations are too far apart. Lower ``evaluate_every``.
 - "Not clear yet": one run has not reached the target, but it ended before the other did.
-- "These runs cannot tell": the networks or the numbers of devices differ.
+- "These runs cannot tell": see :mod:`.contestants`.
 
-The traffic to the target is that between clients and through the server together.
+If another contestant got over 5 % further in the time that the first one ran, the answer says that
+too. The traffic to the target is that between clients and through the server together.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from statistics import median
+from typing import NamedTuple
 
 from ..errors import RunError
 from ..runs.display import time_text
-from ..support.logs import listed
-from .reading import SERVED, Evaluation, Reading, common_metrics, is_loss
-from .simulated_network import differences, late_start
+from ..support.logs import counted, listed
+from .contestants import (
+    Arrival,
+    Contestant,
+    Draw,
+    arrival,
+    draws_of,
+    gains,
+    isolation,
+    mismatches,
+    num_devices,
+    sign,
+)
+from .race_rules import MARGIN, default_target, faster, parse_target
+from .reading import SERVED, Reading, common_metrics, is_loss, metric_kind
+from .simulated_network import is_random, late_start
 from .verdicts import as_text
 
-_SAME = 1.05  # times within this factor count as equal
-_PROGRESS = 0.95  # the default target lies before the plateau, where chance decides the time
+_MOST_DOUBTS = 3
 
-
-@dataclass(frozen=True, slots=True)
-class Arrival:
-    """The first evaluation of a run that ``reached`` the target, if any, and its ``best`` value.
-
-    Between two evaluations nothing is known, so the run may have got there from ``not_before`` on.
-    """
-
-    reading: Reading
-    reached: Evaluation | None
-    not_before: float
-    best: float
-
-    @property
-    def seconds(self) -> float:
-        """The simulated time of the arrival; infinite if there was none."""
-        return self.reached.seconds if self.reached else math.inf
+Runs = dict[Draw, Reading]
+"""The runs of one contestant."""
 
 
 @dataclass(frozen=True, slots=True)
 class Race:
-    """The runs in the order of their arrival at a target, and the conclusion in words."""
+    """The contestants in the order of their arrival at a target, and the conclusion in words.
+
+    ``finalists`` are those of which the answer speaks. ``headline`` is its short form, and
+    ``facts`` are the sentences that follow.
+    """
 
     metric: str
     target: float
-    arrivals: list[Arrival]
-    answer: str
+    contestants: list[Contestant]
+    finalists: list[Contestant]
+    headline: str
+    facts: str
     warnings: list[str]
     remarks: list[str]
+
+    @property
+    def answer(self) -> str:
+        """The headline and the facts."""
+        separator = " " if self.headline.endswith(".") else ": "
+        return self.headline + separator + self.facts if self.facts else self.headline
+
+    @property
+    def arrivals(self) -> list[Arrival]:
+        """The median draw of each contestant."""
+        return [one.typical for one in self.contestants]
+
+
+class _Answer(NamedTuple):
+    headline: str
+    facts: str = ""
+    advice: str = ""
 
 
 def race_of(readings: Sequence[Reading], wanted: str | None = None) -> Race | None:
     """Return the race of the runs on a simulated network; None if none of them has a metric.
 
-    ``wanted`` is the target as "VALUE" or "METRIC=VALUE". Raises ``RunError`` if it is invalid.
+    Runs of the same name are draws of one contestant. ``wanted`` is the target as "VALUE" or
+    "METRIC=VALUE". Raises ``RunError`` if it is invalid.
     """
     entrants = [one for one in readings if one.is_simulated and one.is_timed and not one.is_alone]
     if not entrants:
@@ -76,124 +103,247 @@ def race_of(readings: Sequence[Reading], wanted: str | None = None) -> Race | No
                 "flwr-gossip simulate --network, or leave --target out."
             )
         return None
-    metric, target = _parse(entrants, wanted) if wanted is not None else _default(entrants)
-    arrivals = [_arrival(one, metric, target) for one in entrants if one.last(metric)]
-    arrivals.sort(key=lambda one: one.seconds)
-    warnings = [f"{one.name}: {one.verdict}" for one in entrants if str(one.verdict)]
-    for status, text in (("failed", "Failed early"), ("running", "Still going, or killed")):
-        if names := [one.name for one in entrants if one.run.config.status == status]:
-            warnings.append(f"{text}: {listed(names)}.")
-    if unequal := differences(entrants):
-        warnings.append(f"The runs had different networks: they differ in {listed(unequal)}.")
-    if real := [one.name for one in readings if not one.is_simulated and not one.is_alone]:
-        warnings.append(
-            f"Left out, since real and simulated times cannot be compared: {listed(real)}."
-        )
-    if lacking := [one.name for one in readings if one.is_simulated and not one.last(metric)]:
-        warnings.append(f"Left out for lack of the metric {metric}: {listed(lacking)}.")
+    values = {metric: _values(entrants, metric) for metric in _metrics(entrants)}
+    metric, given = next(iter(values)), None
+    if wanted is not None:
+        metric, given = parse_target(wanted, values)
+    field = draws_of(one for one in entrants if one.last(metric))
+    reference = _reference(field, metric)
+    curves = [_values([one], metric) for one in reference.values()]
+    target = default_target(curves, is_loss(metric)) if given is None else given
+
+    reference_name = next(iter(reference.values())).name
+    obstacles: dict[Contestant, list[str]] = {}
+    for runs in field:
+        contestant = Contestant({draw: arrival(one, metric, target) for draw, one in runs.items()})
+        obstacles[contestant] = [*filter(None, [isolation(contestant)])]
+        if runs is not reference and (unequal := mismatches(runs, reference)):
+            text = f"{contestant.name} and {reference_name} differ in {listed(unequal)}."
+            obstacles[contestant].append(text)
+    finalists = _finalists(obstacles, metric)
+    others = [one for one in obstacles if one not in finalists]
+    contestants = sorted(finalists + others, key=lambda one: one.seconds)
+
+    fair = [one for one in contestants if not obstacles[one]]
+    is_fair = not any(obstacles[one] for one in finalists)
+    headline, facts, advice = _answer(finalists, _goal(metric, target), is_fair, len(fair))
+    facts = " ".join(filter(None, [facts, _further(finalists[0], fair, metric)]))
+    warnings = [text for one in contestants for text in obstacles[one]]
+    warnings += _warnings(readings, finalists + others, metric)
+    remarks = [*filter(None, [advice]), *_remarks(finalists, metric)]
+    if wanted is None:
+        remarks.append(f"The target is near the best of {reference_name}; --target sets another.")
+    return Race(metric, target, contestants, finalists, headline, facts, warnings, remarks)
+
+
+def _metrics(readings: Sequence[Reading]) -> list[str]:
+    """Return the metrics; first those of both sides, so that no further run changes the choice."""
+    with_server = [one for one in readings if one.has_server]
+    without = [one for one in readings if not one.has_server]
+    of_both = [
+        metric
+        for metric in common_metrics(with_server, most=100)
+        if any(one.last(metric) for one in without)
+    ]
+    return [*dict.fromkeys(sorted(of_both, key=metric_kind) + common_metrics(readings, most=100))]
+
+
+def _values(readings: Sequence[Reading], metric: str) -> list[float]:
+    return [e.metrics[metric].mean for one in readings for e, _ in gains(one, metric)]
+
+
+def _reference(field: Sequence[Runs], metric: str) -> Runs:
+    """Return the best contestant with a server, if possible one that has a fair rival."""
+
+    def least_gain(runs: Runs) -> float:
+        return min(max(gain for _, gain in gains(one, metric)) for one in runs.values())
+
+    with_server = [runs for runs in field if any(one.has_server for one in runs.values())]
+    without = [runs for runs in field if not any(one.has_server for one in runs.values())]
+    rivalled = [runs for runs in with_server if any(not mismatches(runs, o) for o in without)]
+    return max(rivalled or with_server or field, key=least_gain)
+
+
+def _finalists(obstacles: dict[Contestant, list[str]], metric: str) -> list[Contestant]:
+    """Return the fastest contestant of each side, the faster one first."""
+    finalists = []
+    for has_server in (True, False):
+        side = [one for one in obstacles if one.has_server == has_server]
+        fair = [one for one in side if not obstacles[one]]
+        if side:
+            finalists.append(_fastest(fair or side, metric))
+    first = _fastest(finalists, metric)
+    return [first, *(one for one in finalists if one is not first)]
+
+
+def _fastest(contestants: Sequence[Contestant], metric: str) -> Contestant:
+    """Compare by shared draws, or one that was tried only in an easy draw would win."""
+
+    def order(one: Contestant) -> tuple[float, float, float]:
+        return one.seconds, one.arrivals[0].seconds, -sign(metric) * one.typical.best
+
+    best, *others = sorted(contestants, key=lambda one: -len(one.draws))
+    for other in others:
+        if order(other.against(best)) < order(best.against(other)):
+            best = other
+    return best
+
+
+def _goal(metric: str, target: float) -> str:
+    """Return a target as in "90.0 % accuracy" or "loss 0.3 (mean model)"."""
     name, value = metric.removesuffix(SERVED), as_text(metric, target)
     goal = f"{value} {name}" if value.endswith("%") else f"{name} {value}"
-    goal += "" if name == metric else " (mean model)"
-    answer, remarks = _answer(arrivals, goal, is_fair=not unequal)
-    # A run that hardly learns makes the default target easy, and may even be the first there.
-    first, top = arrivals[0], max(arrivals, key=lambda one: _sign(metric) * one.best)
-    if first.reached and not math.isclose(first.best, top.best, rel_tol=_SAME - 1):
-        values = [as_text(metric, one.best) for one in (top, first)]
-        answer += f" But {top.reading.name} gets further: to {values[0]}, against {values[1]}."
-    remarks += filter(None, map(late_start, entrants))
-    if wanted is None:
-        remarks.append("The target is close to the best of the weakest run. --target sets another.")
-    return Race(metric, target, arrivals, answer, warnings, remarks)
+    return goal if name == metric else f"{goal} (mean model)"
 
 
-def _gains(reading: Reading, metric: str) -> list[tuple[Evaluation, float]]:
-    """Return the evaluations with the metric, negated if it is a loss, so that more is better."""
-    found = (e for e in reading.evaluations if metric in e.metrics)
-    return [(e, _sign(metric) * e.metrics[metric].mean) for e in found]
-
-
-def _sign(metric: str) -> int:
-    return -1 if is_loss(metric) else 1
-
-
-def _default(readings: Sequence[Reading]) -> tuple[str, float]:
-    """Return the main metric, and a round value of it that all runs reach."""
-    metric = common_metrics(readings)[0]
-    runs = [[gain for _, gain in _gains(one, metric)] for one in readings if one.last(metric)]
-    end = min(map(max, runs))
-    # That of the weakest run alone: the others may have begun with far larger losses.
-    progress = end - min(own[0] for own in runs if max(own) == end)
-    if not 0 < progress < math.inf:
-        return metric, _sign(metric) * end
-    digits = 1 - math.floor(math.log10(progress))
-    step = 10.0**-digits
-    below = math.floor((end - (1 - _PROGRESS) * progress) / step) * step
-    return metric, _sign(metric) * min(end, round(below, digits))
-
-
-def _parse(readings: Sequence[Reading], wanted: str) -> tuple[str, float]:
-    metrics = common_metrics(readings, most=100)
-    name, _, text = (part.strip() for part in wanted.rpartition("="))
-    if name and name not in metrics:
-        raise RunError(f"--target names the metric {name!r}, but the runs have {listed(metrics)}.")
-    metric = name or metrics[0]
-    try:
-        value = float(text.removesuffix("%"))
-    except ValueError:
-        value = math.nan
-    is_share = all(0 <= gain <= 1 for one in readings for _, gain in _gains(one, metric))
-    is_percent = text.endswith("%")
-    if is_share and is_percent:
-        value = round(value / 100, 12)
-    if is_loss(metric) and (is_percent or not math.isfinite(value)):
-        raise RunError(
-            f"--target is {wanted!r}, allowed for the {metric} is a number, such as 0.3."
-        )
-    if not math.isfinite(value) or (is_share and not is_loss(metric) and not 0 <= value <= 1):
-        raise RunError(f"--target is {wanted!r}; write the {metric} as in 0.9 or 90%.")
-    return metric, value
-
-
-def _arrival(reading: Reading, metric: str, target: float) -> Arrival:
-    gains = _gains(reading, metric)
-    best = _sign(metric) * max(gain for _, gain in gains)
-    ends = {row.round: row.simulated_seconds for row in reading.run.rounds}
-    round, seconds = 0, 0.0
-    for one, gain in gains:
-        if gain >= _sign(metric) * target:
-            earliest = (ends.get(round + 1) or seconds) if one.round > round + 1 else one.seconds
-            return Arrival(reading, one, min(earliest, one.seconds), best)
-        round, seconds = one.round, one.seconds
-    return Arrival(reading, None, seconds, best)
-
-
-def _answer(arrivals: Sequence[Arrival], goal: str, is_fair: bool) -> tuple[str, list[str]]:
-    """Return whether the app is faster without a server, and remarks on how to find out more."""
-    first, *others = arrivals
-    if not first.reached:
-        subject = "No run reaches" if others else f"{first.reading.name} never reaches"
-        return f"{subject} {goal}.", ["Choose an easier --target, or train for longer."]
-    if not first.reached.round:
-        return f"The untrained model has {goal} already, so there is nothing to compare.", []
-    facts = f"{first.reading.name} reaches {goal} in {time_text(first.seconds)} of simulated time"
-    is_serverless = bool(first.reading.run.config.plan_json)
-    rival = next((o for o in others if bool(o.reading.run.config.plan_json) != is_serverless), None)
-    if rival is None:
-        other = "FedAvg" if is_serverless else "Gossip or Teleportation"
-        advice = f"To see if the app is faster without a server, add a run of {other}."
-        return f"{facts}{', and no other run does so earlier' if others else ''}.", [advice]
-    if rival.reached:
-        facts += f", {rival.reading.name} in {time_text(rival.seconds)}."
+def _answer(finalists: Sequence[Contestant], goal: str, is_fair: bool, count: int) -> _Answer:
+    """Return whether the app is faster without a server; ``count`` is that of fair contestants."""
+    first = finalists[0].against(finalists[-1])
+    earliest = first.arrivals[0].reached
+    if not earliest:
+        subject = "No run reaches" if count > 1 else f"{first.name} never reaches"
+        return _Answer(f"{subject} {goal}.", advice="Choose an easier --target, or train longer.")
+    if not earliest.round:
+        return _Answer(f"The untrained model has {goal} already, so there is nothing to compare.")
+    if math.isfinite(first.seconds):
+        facts = f"{first.name} reaches {goal} in {time_text(first.seconds)} of simulated time"
     else:
-        facts += f"; {rival.reading.name} does not in {time_text(rival.not_before)}."
+        facts = f"{first.name} reaches {goal} in only {_reached_text(first)}"
+    if len(finalists) == 1:
+        other = "Gossip or Teleportation" if first.has_server else "FedAvg"
+        advice = f"To see if the app is faster without a server, add a run of {other}."
+        facts += ", and no other run does so earlier." if count > 1 else "."
+        return _Answer(facts, _spread_text([first]), advice)
+    rival = finalists[1].against(first)
+    if math.isfinite(rival.seconds):
+        facts += f", {rival.name} in {time_text(rival.seconds)}."
+    elif rival.arrivals[0].reached:
+        facts += f", {rival.name} in only {_reached_text(rival)}."
+    else:
+        facts += f"; {rival.name} does not in {time_text(rival.typical.not_before)}."
+    facts = f"{facts} {_spread_text([first, rival])}".strip()
     if not is_fair:
-        return f"These runs cannot tell if a server is faster. {facts}", []
-    if rival.not_before > _SAME * first.seconds:
-        how = "Faster without a server" if is_serverless else "Faster with a server"
-        return f"{how}: {facts}", []
-    if not rival.reached:
-        return f"Not clear yet: {facts}", [f"Let {rival.reading.name} train for longer."]
-    if rival.seconds <= _SAME * first.not_before:
-        return f"As fast without a server as with one: {facts}", []
+        return _Answer("These runs cannot tell if a server is faster.", facts)
+    return _decision(first, rival, facts)
+
+
+def _decision(first: Contestant, rival: Contestant, facts: str) -> _Answer:
+    """Judge two contestants that can be compared, and have the same draws."""
+    own, others = [*first.draws.values()], [*rival.draws.values()]
+    times = [one.seconds for one in own]
+    if faster(times, [one.not_before for one in others]):
+        headline = "Faster with a server" if first.has_server else "Faster without a server"
+        most = median(num_devices(one)[1] for one in own)
+        least = median(num_devices(one)[0] for one in others)
+        if 2 * most < least:
+            headline += ", but with far fewer devices"
+            facts += (
+                f" Until then, at most {most:,.0f} devices trained in {first.name}, and at least "
+                f"{least:,.0f} in {rival.name}."
+            )
+        return _Answer(headline, facts)
+    seems_faster = faster(times, [one.seconds for one in others])
+    if len(own) > 1 and not seems_faster:
+        return _Answer("No clear difference", facts)
+    pairs = zip(times, others, strict=True)
+    if any(not one.reached and one.not_before <= MARGIN * seconds for seconds, one in pairs):
+        return _Answer("Not clear yet", facts, f"Let {rival.name} train for longer.")
+    if not seems_faster and rival.seconds <= MARGIN * first.typical.not_before:
+        return _Answer("As fast without a server as with one", facts)
     advice = "The evaluations are too far apart to tell. Evaluate more often, with evaluate_every."
-    return f"Too close to call: {facts}", [advice]
+    return _Answer("Too close to call", facts, advice)
+
+
+def _reached_text(contestant: Contestant) -> str:
+    count = sum(bool(one.reached) for one in contestant.arrivals)
+    return f"{count} of {counted(len(contestant.draws), 'draw')}"
+
+
+def _spread_text(contestants: Sequence[Contestant]) -> str:
+    """Return the ranges of those with several draws, or ""."""
+    several = [one for one in contestants if len(one.draws) > 1]
+    ranges = ", ".join(f"{one.name} {one.range_text}" for one in several)
+    if not ranges:
+        return ""
+    return f"These are medians of {len(several[0].draws)} draws of the network: {ranges}."
+
+
+def _further(first: Contestant, others: Sequence[Contestant], metric: str) -> str:
+    """Return a sentence if another contestant got clearly further while the first one ran."""
+    if not first.typical.reached:
+        return ""
+    end = gains(first.typical.reading, metric)[-1][0].seconds
+    values = {
+        one.name: gain
+        for one in others
+        if (found := [g for e, g in gains(one.typical.reading, metric) if e.seconds <= end])
+        if (gain := max(found)) > sign(metric) * first.typical.best
+    }
+    if not values:
+        return ""
+    name = max(values, key=values.__getitem__)
+    top, own = sign(metric) * values[name], first.typical.best
+    if math.isclose(top, own, rel_tol=MARGIN - 1):
+        return ""
+    return f"But {name} gets further: to {as_text(metric, top)}, against {as_text(metric, own)}."
+
+
+def _warnings(
+    readings: Sequence[Reading], contestants: Sequence[Contestant], metric: str
+) -> Iterator[str]:
+    """Yield the reasons to distrust single runs, and name those that were left out."""
+    doubts = {
+        one.reading.name: text
+        for contestant in contestants
+        for one in reversed(contestant.arrivals)
+        if (text := str(one.reading.verdict))
+    }
+    names = list(doubts)
+    yield from (f"{name}: {doubts[name]}" for name in names[:_MOST_DOUBTS])
+    if names[_MOST_DOUBTS:]:
+        yield f"There are also doubts about the final model of {listed(names[_MOST_DOUBTS:], 3)}."
+    arrivals = [one for contestant in contestants for one in contestant.arrivals]
+    statuses = [(one.reading, one.reading.run.config.status) for one in arrivals]
+    groups = {
+        "Failed early": [one for one, status in statuses if status == "failed"],
+        "Still going, or killed": [one for one, status in statuses if status == "running"],
+        "Too early, since the time to collect the mean model is unknown (it takes a finished run "
+        "on a network with server_bytes_per_s)": [
+            one.reading for one in arrivals if one.reached and math.isnan(one.reached.collection_s)
+        ],
+        "Left out, since real and simulated times cannot be compared": [
+            one for one in readings if not one.is_simulated and not one.is_alone
+        ],
+        f"Left out for lack of the metric {metric}": [
+            one for one in readings if one.is_simulated and not one.last(metric)
+        ],
+    }
+    for text, group in groups.items():
+        if group:
+            yield f"{text}: {listed([*dict.fromkeys(one.name for one in group)])}."
+
+
+def _remarks(finalists: Sequence[Contestant], metric: str) -> Iterator[str]:
+    """Yield what else the answer rests on."""
+    for one in (contestant.typical for contestant in finalists):
+        if text := late_start(one.reading):
+            yield text
+        if one.reached and one.reached.collection_s > 0:
+            name, seconds = one.reading.name, time_text(one.reached.collection_s)
+            yield f"The time of {name} includes {seconds} to collect the mean model."
+        if one.reached and one.reached.collection_s != 0 and not _is_of_mean(one, metric):
+            yield f"The {metric} of {one.reading.name} is that of the nodes' own models."
+        if one.reading.idle_note and not _is_of_mean(one, metric):
+            yield one.reading.idle_note
+    first = finalists[0].against(finalists[-1])
+    if len(finalists) > 1 and len(first.draws) == 1 and is_random(first.typical.reading):
+        yield (
+            "This is one draw of a random network. To see if the answer holds, repeat the runs "
+            "with flwr-gossip simulate --network-seed 1 and 2, and report all together."
+        )
+
+
+def _is_of_mean(one: Arrival, metric: str) -> bool:
+    """Return whether the mean model was evaluated, as the nodes do after the last round."""
+    is_last = one.round == one.reading.run.last_round
+    return metric.endswith(SERVED) or (is_last and one.reading.has_one_model)

@@ -30,7 +30,7 @@ from ..reachability import relayed_text
 from ..runs.reader import ALONE, CONFIG, Run, RunConfig, read_run
 from ..runs.single_file import read_single_file
 from ..runs.verdict import MissingTally, Verdict
-from ..schedules import Batches, Teleport
+from ..schedules import Batches, Chosen, Teleport
 from ..topologies.live import num_parts
 from .delivery import Delivery
 from .wall_clock import WallClock
@@ -117,6 +117,16 @@ class Reading:
     def is_alone(self) -> bool:
         """True if the nodes trained without the others."""
         return self.plan is not None and self.plan.topology.spec == "alone"
+
+    @property
+    def has_server(self) -> bool:
+        """True if a server averaged the models."""
+        return not self.run.config.plan_json
+
+    @property
+    def network_seed(self) -> str:
+        """The seed of the simulated network; "" if none is recorded."""
+        return plain((self.run.config.network or {}).get("seed", ""))
 
     @property
     def is_simulated(self) -> bool:
@@ -208,13 +218,17 @@ def is_loss(metric: str) -> bool:
     return bool(_LOSS.search(metric)) and not _GAIN.search(metric)
 
 
+def metric_kind(metric: str) -> int:
+    """Return 0 for an accuracy or its like, 1 for a loss, and 2 for any other metric."""
+    return 0 if _GAIN.search(metric) else 1 if is_loss(metric) else 2
+
+
 def common_metrics(readings: Sequence[Reading], most: int = 3) -> list[str]:
     """Return the metrics that most runs have; accuracies come before losses."""
     known = [dict.fromkeys(name for e in r.evaluations for name in e.metrics) for r in readings]
 
     def order(name: str) -> tuple[int, int]:
-        kind = 0 if _GAIN.search(name) else 1 if is_loss(name) else 2
-        return -sum(name in own for own in known), kind
+        return -sum(name in own for own in known), metric_kind(name)
 
     return sorted(dict.fromkeys(name for own in known for name in own), key=order)[:most]
 
@@ -222,8 +236,9 @@ def common_metrics(readings: Sequence[Reading], most: int = 3) -> list[str]:
 def read_all(paths: Sequence[Path]) -> list[Reading]:
     """Read runs, and name them by the settings that differ between them.
 
-    Adds the runs in which the nodes trained alone for comparison. Raises ``RunError`` if a path is
-    not a run or is named twice.
+    Runs that differ only in the seed of the simulated network get the same name. Adds the runs in
+    which the nodes trained alone for comparison. Raises ``RunError`` if a path is not a run or is
+    named twice.
     """
     places = [path.expanduser().resolve() for path in paths]
     for place, path in enumerate(paths):
@@ -240,8 +255,29 @@ def read_all(paths: Sequence[Path]) -> list[Reading]:
         for name in row.metrics
     ) or any(_settings(run.config, None).get("weighting") == EXAMPLES for run in runs)
     readings = [_reading(run, weighted) for run in runs]
-    names = _names([{"strategy": "", "base": _base(r)} | r.settings for r in readings])
-    return [replace(r, name=name) for r, name in zip(readings, names, strict=True)]
+    firsts = _first_draws(readings)
+    named = {first: readings[first] for first in firsts}
+    settings = [{"strategy": "", "base": base_of(r)} | r.settings for r in named.values()]
+    names = dict(zip(named, _names(settings), strict=True))
+    return [replace(r, name=names[first]) for r, first in zip(readings, firsts, strict=True)]
+
+
+def _first_draws(readings: Sequence[Reading]) -> list[int]:
+    """Return for each run the place of the first that differs at most in the network's seed."""
+    firsts: dict[tuple[str, int], int] = {}
+    repeats: Counter[tuple[str, str]] = Counter()
+    found = []
+    for place, reading in enumerate(readings):
+        config, settings = reading.run.config, dict(reading.settings)
+        settings.pop("folder", None)
+        if reading.plan and isinstance(reading.plan.schedule, Chosen):
+            del settings["active nodes"]  # the strategy chose among those that were online
+        network = {**config.network, "seed": None} if config.network else place
+        setup = repr((settings, network, config.parameters, config.model_bytes))
+        # A run with the seed of an earlier one differs in something that is not recorded.
+        found.append(firsts.setdefault((setup, repeats[setup, reading.network_seed]), place))
+        repeats[setup, reading.network_seed] += 1
+    return found
 
 
 def _read(path: Path) -> Run:
@@ -249,7 +285,7 @@ def _read(path: Path) -> Run:
     return read_single_file(path) if is_file else read_run(path)
 
 
-def _base(reading: Reading) -> str:
+def base_of(reading: Reading) -> str:
     """Return the built-in strategy from which that of a run is derived."""
     if reading.plan is None:
         return plain(reading.run.config.strategy.get("base") or "with a server", 40)

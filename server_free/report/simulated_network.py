@@ -24,7 +24,7 @@ def _rate(bytes_per_s: float) -> str:
     return f"{float(f'{bytes_per_s / BYTES_PER_MBIT:.3g}'):,g} Mbit/s"
 
 
-_SECONDS = "{:.3g} s".format
+_RELAY = "relay_bytes_per_s"
 _FIELDS: dict[str, tuple[str, Callable[[float], str], str]] = {
     "nodes": ("devices", "{:,}".format, ""),
     "compute_s": ("training time", "{:.3g}".format, ""),
@@ -32,9 +32,10 @@ _FIELDS: dict[str, tuple[str, Callable[[float], str], str]] = {
     "upload_bytes_per_s": ("upload", _rate, "no limit"),
     "download_bytes_per_s": ("download", _rate, "no limit"),
     "server_bytes_per_s": ("the server's link", _rate, "no limit"),
-    "latency_s": ("latency at each end", _SECONDS, ""),
-    "message_s": ("cost of a Flower message", _SECONDS, ""),
-    "availability": ("availability", _SECONDS, "always online"),
+    _RELAY: ("a relay's link", _rate, "none: the devices reach each other directly"),
+    "latency_s": ("latency at each end", time_text, ""),
+    "message_s": ("cost of a Flower message", time_text, ""),
+    "availability": ("availability", time_text, "always online"),
     "loss_probability": ("transfers that fail", lambda share: f"{100 * share:.3g} %", ""),
 }
 """Field of a network -> its label, the format of its numbers, and the meaning of no value."""
@@ -61,9 +62,15 @@ def _network(reading: Reading) -> dict[str, Any]:
 
 
 def _differing(readings: Sequence[Reading]) -> list[str]:
-    networks = [_network(reading) for reading in readings if reading.run.config.network]
-    keys = dict.fromkeys(key for network in networks for key in network)
-    return [key for key in keys if any(own.get(key) != networks[0].get(key) for own in networks)]
+    recorded = [reading for reading in readings if reading.run.config.network]
+    keys = dict.fromkeys(key for reading in recorded for key in _network(reading) if key != "seed")
+
+    def differs(key: str) -> bool:
+        users = [one for one in recorded if key != _RELAY or not one.has_server]
+        values = [_network(one).get(key) for one in users]
+        return any(value != values[0] for value in values)
+
+    return list(filter(differs, keys))
 
 
 def _label(key: str) -> str:
@@ -71,17 +78,27 @@ def _label(key: str) -> str:
 
 
 def differences(readings: Sequence[Reading]) -> list[str]:
-    """Return the names of the assumptions in which the recorded networks differ."""
+    """Return the names of the assumptions in which the networks differ, other than the seed."""
     return [_label(key) for key in _differing(readings)]
+
+
+def is_random(reading: Reading) -> bool:
+    """Return whether anything in the network of a run is drawn with its seed."""
+    network = _network(reading)
+    kinds = (value.get("kind") for value in network.values() if isinstance(value, dict))
+    return bool(network.get("loss_probability")) or any(k not in ("table", "trace") for k in kinds)
 
 
 def assumptions(readings: Sequence[Reading]) -> list[list[str]]:
     """Return each assumption with its value: one for all runs, or for each if networks differ."""
     differing = _differing(readings)
     is_known = all(reading.run.config.network for reading in readings)
-    shown = readings[:1] if is_known and not differing else readings
+    shown = list(readings)
+    if is_known and not differing:
+        shown = [min(readings, key=lambda one: one.has_server)]  # only the others use a relay
     further = [key for one in shown for key, value in _network(one).items() if value]
-    keys = dict.fromkeys([*_FIELDS, *(key for key in further if key != "compute_per"), *differing])
+    further = [key for key in further if key not in ("compute_per", "seed")]
+    keys = dict.fromkeys([*_FIELDS, *further, *differing])
     return [[_label(key), *(_assumption(reading, key) for reading in shown)] for key in keys]
 
 

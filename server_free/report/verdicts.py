@@ -23,7 +23,7 @@ from typing import Any
 
 import numpy as np
 
-from ..runs.display import outlier_text
+from ..runs.display import outlier_text, time_text
 from ..support.logs import counted, listed, node_list, size_text
 from .faults import failure_texts, failures
 from .reading import Evaluation, Reading, is_finite, is_loss, plain
@@ -33,7 +33,7 @@ MAX_DISTANCE = 0.1  # nodes agree if their models are closer; see Reading.distan
 MAX_FALSE_ALARM = 0.01  # probability that any node is called odd if all are equally good
 MOST_COUNTED = 10_000  # more examples of a node would show differences that do not matter
 
-AXES = {"updates": "local updates", "bytes": "MB sent", "seconds": "seconds", "round": "rounds"}
+AXES = {"updates": "local updates", "bytes": "MB sent", "seconds": "time", "round": "rounds"}
 """Costs in an ``Evaluation``, and their names."""
 
 BELOW, OTHER_DATA = "below the others", "other data"
@@ -43,7 +43,7 @@ def axes_of(readings: Sequence[Reading]) -> dict[str, str]:
     """Return the costs by which these runs can be compared, the most telling one first."""
     others = {axis: name for axis, name in AXES.items() if axis != "seconds"}
     if count := sum(reading.is_simulated for reading in readings):
-        clock = {"seconds": "simulated seconds"}
+        clock = {"seconds": "simulated time"}
         return clock | others if 2 * count > len(readings) else others | clock
     return AXES if all(reading.is_timed for reading in readings) else others
 
@@ -315,8 +315,9 @@ def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
         cost = getattr(end, axis, math.nan)
         earlier = [e for e in best.evaluations if metric in e.metrics and getattr(e, axis) <= cost]
         if end and earlier and (is_timed or axis != "seconds") and _beats(end, earlier[-1], metric):
-            unit = AXES[axis].removesuffix("s")
-            amount = size_text(cost) if axis == "bytes" else counted(number(cost), unit)
+            amount = counted(number(cost), "local update")
+            if axis != "updates":
+                amount = size_text(cost) if axis == "bytes" else time_text(cost)
             its, mine = (as_text(metric, e.metrics[metric].mean) for e in (end, earlier[-1]))
             found.append(f"After {amount}, {other.name} had {its}, while {best.name} had {mine}.")
     return found[:5]

@@ -11,7 +11,9 @@ import pytest
 from safetensors.numpy import load_file
 
 from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.runs.reader import read_run
+from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import Gossip, Teleportation
 
 pytest.importorskip("torch")
@@ -86,3 +88,17 @@ def test_a_run_on_a_network_records_it_and_the_states_of_its_devices(
     assert run.config.network["compute_s"] == 2.0
     assert run.end.simulated_seconds == run.devices.simulated_seconds == 12.0
     assert set(run.devices.shares["training"]) == set(run.devices.shares["waiting"]) == {0.5}
+
+
+@pytest.mark.parametrize(("topology", "models"), [("ring", 4), ("complete", 0)])
+def test_a_report_adds_the_time_to_collect_the_mean_of_different_models(
+    tmp_path: Path, make_problem: Callable[[list[int]], Any], topology: str, models: int
+) -> None:
+    """Node 0 downloads the three other models, and uploads the mean."""
+    network = Network(upload_bytes_per_s=100, download_bytes_per_s=100)
+    folder = tmp_path / "run"
+    result = run_of(make_problem([8] * 4), Gossip(topology), folder=folder, network=network)
+    (reading,) = read_all([folder])
+    added_s = models * result.layout.num_bytes / 100
+    expected = [result.history[round - 1]["seconds"] + added_s for round in (3, 6)]
+    assert [one.seconds for one in reading.evaluations] == pytest.approx(expected)
