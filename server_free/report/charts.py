@@ -51,10 +51,10 @@ def has_bands(readings: Sequence[Reading], metric: str) -> bool:
 def colors(readings: Sequence[Reading]) -> list[int]:
     """Return the index of each run's colour.
 
-    Each kind of strategy has its own. Of several runs of a kind, the first by name gets it.
+    Each kind of strategy has its own. Of several runs of a kind, the first one gets it.
     """
     found: dict[int, int] = {}
-    places = sorted(range(len(readings)), key=lambda place: readings[place].name)
+    places = range(len(readings))
     for place in places:
         if (own := _own_color(readings[place])) not in found.values():
             found[place] = own
@@ -124,7 +124,7 @@ def draw(
         for reading, color in zip(readings, palette, strict=True)
         if reading in timed and (shown := _visible(reading, metric, axis, end))
     ]
-    left, bottom, top = 0.6, 0.5, 0.35 if any(episodes) else 0.1
+    left, bottom, top = 0.65, 0.55, 0.35 if any(episodes) else 0.1
     room, plot_height = width - left - 0.4, 2.8 + 0.08 * width
     keys = _legend([(reading.name, color) for reading, color, _ in curves], width)
     height = bottom + plot_height + top + _LINE * (keys[-1][1] + 1 if keys else 0)
@@ -169,7 +169,7 @@ def draw(
         axes.locator_params("x", nbins=max(3, int(width)), integer=axis != "bytes")
     axes.locator_params("y", nbins=5)
     axes.spines[:].set_visible(False)
-    axes.tick_params(length=0, labelcolor=_GREY, labelsize=11)
+    axes.tick_params(length=0, pad=6, labelcolor=_GREY, labelsize=11)
     axes.grid(axis="y", color=_GREY, alpha=0.4, linewidth=0.6)
     name = axes_of(readings)[axis]
     label = f"{metric} against {name}"

@@ -178,7 +178,7 @@ def isolation(contestant: Contestant) -> str:
             continue
         turns = _turns(reading, one.round)
         lone_rounds = sum(len(nodes) < 2 for nodes in turns) if run.config.num_slots > 1 else 0
-        is_one = len(set[int]().union(*turns)) == 1 or reading.verdict.lone_node is not None
+        is_one = len(set[int]().union(*turns)) == 1 or len(reading.verdict.few_trainers) == 1
         if is_one or 2 * lone_rounds > one.round:
             return f"In {reading.name}, a device trained alone."
         totals = [row.bytes_between_clients for row in run.segments if row.last >= one.round]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -86,6 +87,7 @@ def page(
     race = race_of(readings, target)
     num_runs, readings = len(readings), _typical(readings, race)
     metrics, axes, charted = _charted(readings, race)
+    device_runs = _device_runs(charted)
     palette = dict(zip(map(id, charted), colors(charted), strict=True))
     timelines = [story_of(reading) for reading in charted]
     marked = _marked(timelines)
@@ -100,7 +102,7 @@ def page(
         autoescape=True, trim_blocks=True, lstrip_blocks=True, undefined=ChainableUndefined
     )
     environment.filters |= {"size": _size, "time": _time, "number": verdicts.number}
-    environment.filters["share"] = share_text
+    environment.filters |= {"share": share_text, "unbroken": _unbroken}
     template = environment.from_string(Path(__file__).with_name("page.html").read_text("utf-8"))
     return template.render(
         about=_about,
@@ -110,7 +112,7 @@ def page(
         chart=chart,
         charted=charted,
         color=lambda reading: palette.get(id(reading)),
-        device_runs=_device_runs(charted, race),
+        device_runs=device_runs,
         devices=simulated_network,
         epsilon_text=epsilon_text,
         has_bands=has_bands,
@@ -129,7 +131,7 @@ def page(
         settings=_settings(readings),
         shares=_shares,
         sites=sites,
-        span=_span(_device_runs(charted, race)),
+        span=_span(device_runs),
         time_ticks=time_ticks,
         timelines=[one for one in timelines if one],
         verdicts=verdicts,
@@ -147,13 +149,12 @@ def _typical(readings: Sequence[Reading], race: Race | None) -> list[Reading]:
 def _charted(
     readings: Sequence[Reading], race: Race | None
 ) -> tuple[list[str], dict[str, str], list[Reading]]:
-    """Return the metrics, the axes and the runs of the charts."""
+    """Return the metrics, the axes and the runs of the charts; the best run comes first."""
     metrics = common_metrics(readings)
     if race:
         metrics = [*dict.fromkeys([race.metric, *metrics])][: len(metrics)]
     order = [*_racing(race), *verdicts.ranked(readings, metrics[0] if metrics else "")]
-    best = [*dict.fromkeys(map(id, order))][:MAX_RUNS]
-    charted = [reading for reading in readings if id(reading) in best]
+    charted = [*{id(reading): reading for reading in order}.values()][:MAX_RUNS]
     return metrics, verdicts.axes_of(charted), charted
 
 
@@ -163,11 +164,9 @@ def _racing(race: Race | None) -> list[Reading]:
     return [one.typical.reading for one in contestants]
 
 
-def _device_runs(charted: Sequence[Reading], race: Race | None) -> list[tuple[Reading, DevicesRow]]:
-    """Return the runs that have the states of their devices, in the order of the race."""
-    places = {id(reading): place for place, reading in enumerate(_racing(race))}
-    ordered = sorted(charted, key=lambda reading: places.get(id(reading), len(places)))
-    rows = ((reading, reading.run.devices) for reading in ordered)
+def _device_runs(charted: Sequence[Reading]) -> list[tuple[Reading, DevicesRow]]:
+    """Return the runs that have the states of their devices, with these."""
+    rows = ((reading, reading.run.devices) for reading in charted)
     return [(one, row) for one, row in rows if row and row.shares and row.simulated_seconds > 0]
 
 
@@ -232,6 +231,11 @@ def _settings(readings: Sequence[Reading]) -> list[list[str]]:
     rows = [[key, *(reading.settings.get(key, "-") for reading in readings)] for key in keys]
     rows.append(["folder", *(plain(reading.run.folder.name) for reading in readings)])
     return sorted(rows, key=lambda row: len({*row[1:]} - {"-"}) == 1)
+
+
+def _unbroken(text: str) -> str:
+    """Keep numbers on the line of their units."""
+    return re.sub(r"(?<=\d) (?=%|(?:s|min|h|d)\b)", "\N{NO-BREAK SPACE}", text)
 
 
 def _size(size: float) -> str:

@@ -48,8 +48,6 @@ from .reading import SERVED, Reading, common_metrics, is_loss, metric_kind
 from .simulated_network import is_random, late_start
 from .verdicts import as_text
 
-_MOST_DOUBTS = 3
-
 Runs = dict[Draw, Reading]
 """The runs of one contestant."""
 
@@ -129,7 +127,7 @@ def race_of(readings: Sequence[Reading], wanted: str | None = None) -> Race | No
     headline, facts, advice = _answer(finalists, _goal(metric, target), is_fair, len(fair))
     facts = " ".join(filter(None, [facts, _further(finalists[0], fair, metric)]))
     warnings = [text for one in contestants for text in obstacles[one]]
-    warnings += _warnings(readings, finalists + others, metric)
+    warnings += _warnings(readings, finalists, others, metric)
     remarks = [*filter(None, [advice]), *_remarks(finalists, metric)]
     if wanted is None:
         remarks.append(f"The target is near the best of {reference_name}; --target sets another.")
@@ -289,20 +287,16 @@ def _further(first: Contestant, others: Sequence[Contestant], metric: str) -> st
 
 
 def _warnings(
-    readings: Sequence[Reading], contestants: Sequence[Contestant], metric: str
+    readings: Sequence[Reading], finalists: list[Contestant], others: list[Contestant], metric: str
 ) -> Iterator[str]:
     """Yield the reasons to distrust single runs, and name those that were left out."""
-    doubts = {
-        one.reading.name: text
-        for contestant in contestants
-        for one in reversed(contestant.arrivals)
-        if (text := str(one.reading.verdict))
-    }
-    names = list(doubts)
-    yield from (f"{name}: {doubts[name]}" for name in names[:_MOST_DOUBTS])
-    if names[_MOST_DOUBTS:]:
-        yield f"There are also doubts about the final model of {listed(names[_MOST_DOUBTS:], 3)}."
-    arrivals = [one for contestant in contestants for one in contestant.arrivals]
+    for contestant in finalists:
+        verdicts = (str(one.reading.verdict) for one in (contestant.typical, *contestant.arrivals))
+        if text := next(filter(None, verdicts), ""):
+            yield f"{contestant.name}: {text}"
+    if doubted := [one.name for one in others if str(one.typical.reading.verdict)]:
+        yield f"The report has doubts about the final model of {listed(doubted, 2)}."
+    arrivals = [one for contestant in finalists + others for one in contestant.arrivals]
     statuses = [(one.reading, one.reading.run.config.status) for one in arrivals]
     groups = {
         "Failed early": [one for one, status in statuses if status == "failed"],

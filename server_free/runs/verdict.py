@@ -22,6 +22,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from ..plans import Plan
 from ..support.logs import counted, node_list, numbered
 
 FEW_ROUNDS = 3
@@ -41,9 +42,9 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         True if nodes were to exchange models, and none arrived. Such a run raises an error.
     is_untrained : bool
         True if the run had rounds, but its final model is the initial one.
-    lone_node : int or None
-        On a simulated network: the node whose training alone is in the final model, if the run has
-        others. They may all have been offline.
+    few_trainers : tuple of int
+        On a simulated network: the nodes whose training is in the final model, if that is a single
+        one of several, or less than half of them although all were to train.
     older_round : int
         The round of the final model if that of the last round could not be fetched, else 0.
     left_out : tuple of int
@@ -91,7 +92,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     rounds_apart: int = 0
     is_secure: bool = False
     skipped_rounds: tuple[int, ...] = ()
-    lone_node: int | None = None
+    few_trainers: tuple[int, ...] = ()
 
     @property
     def has_gaps(self) -> bool:
@@ -105,8 +106,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.is_untrained:
             return "The final model is the untrained one."
         texts = [self._gaps_text()] if self.has_gaps else []
-        if self.lone_node is not None:
-            texts.insert(0, f"Node {self.lone_node} has trained the final model alone.")
+        if self.few_trainers:
+            texts.insert(0, self._trainers_text())
         if self.skipped_rounds:
             texts.append(self._skipped_text())
         if self.rounds_apart > FEW_ROUNDS:
@@ -123,6 +124,11 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             nodes = node_list(self.without_final_model).capitalize()
             texts.append(f"{nodes} did not get the final model.")
         return " ".join(texts)
+
+    def _trainers_text(self) -> str:
+        if len(self.few_trainers) == 1:
+            return f"Node {self.few_trainers[0]} has trained the final model alone."
+        return f"Only {len(self.few_trainers):,} of the nodes have trained the final model."
 
     def _skipped_text(self) -> str:
         rounds = numbered("round", self.skipped_rounds)
@@ -155,6 +161,13 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if texts[1:]:
             texts[-1] = f"and {texts[-1]}"
         return f"{', '.join(texts).capitalize()}." if texts else ""
+
+
+def few_trainers(trained: Collection[int], plan: Plan) -> tuple[int, ...]:
+    """Return :attr:`Verdict.few_trainers`, given the nodes whose training is in the final model."""
+    is_lone = len(trained) == 1 < plan.num_nodes
+    is_minority = 2 * len(trained) < plan.num_nodes and not plan.has_idle_nodes
+    return tuple(sorted(trained)) if is_lone or is_minority else ()
 
 
 def share_text(share: float) -> str:

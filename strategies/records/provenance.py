@@ -14,7 +14,7 @@ from ...server_free.arrays.weighting import EXAMPLES, is_examples
 from ...server_free.flower_internals import from_record, metrics_of
 from ...server_free.messages import MAX_TEXT, SITS_OUT, MissingModel
 from ...server_free.plans import VACANT, Plan
-from ...server_free.runs.verdict import MissingTally, Verdict, with_shares
+from ...server_free.runs.verdict import MissingTally, Verdict, few_trainers, with_shares
 from ...server_free.support.logs import brief
 from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers
@@ -134,11 +134,10 @@ class Provenance:
             has_missing = any(one.holder != one.reader for one in result.missing_models)
             lacking = {node for node, one in final.reports.items() if one.report.lacks_mean}
             lacking.update(state.without_final_model)
-            is_lone = bool(self._runtime.network) and len(reached) == 1 < state.plan.num_nodes
             verdict = Verdict(
                 no_exchange=self._runtime.time.has_no_arrivals() and has_missing,
                 is_untrained=not reached or result.digest == initial,
-                lone_node=min(reached) if is_lone else None,
+                few_trainers=few_trainers(reached, state.plan) if self._runtime.network else (),
                 older_round=result.served_round if result.served_round < state.last else 0,
                 left_out=tuple(sorted(_left_out(state, reached))),
                 without_final_model=tuple(sorted(lacking)),

@@ -34,7 +34,7 @@ from ...errors import PlanError
 from ...options import Place, refuse
 from ...plans import Plan
 from ...runs.devices import DeviceStates
-from ...runs.verdict import Verdict
+from ...runs.verdict import Verdict, few_trainers
 from ...support.logs import log
 from ...support.validation import check_int, check_number
 from ..network.distributions import Floats
@@ -359,7 +359,7 @@ def _verdict(training: Trainer, history: Sequence[Record]) -> Verdict:
     verdict = Verdict(
         no_exchange=is_missing and not any(one.received for one in usage.values()),
         is_untrained=bool(history) and not training.has_learned,
-        lone_node=trained[0] if len(trained) == 1 < plan.num_nodes else None,
+        few_trainers=few_trainers(trained, plan),
         left_out=tuple(node for node in asked if node not in usage or not usage[node].rounds),
         num_compared=plan.num_slots,
     )

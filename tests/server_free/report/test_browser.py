@@ -19,6 +19,7 @@ pytestmark = [
     ),
 ]
 
+LONG = "Teleportation (32 active, bf16)"
 VISIBLE = """[...document.querySelectorAll('.chart')].filter(chart => chart.offsetHeight)
   .map(chart => chart.getAttribute('aria-label'))"""
 SPILLED = """[...document.querySelectorAll('.chart svg')].filter(svg => svg.checkVisibility())
@@ -50,6 +51,11 @@ def reports(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
         "one": [write_sample(root / "one")],
         "several": [gossip, write_simulated(root / "simulated"), fedavg],
         "race": [write_on_network(root / name, name) for name in ("FedAvg", "Gossip")],
+        "many": [
+            write_on_network(root / f"{count}-{seed}", f"{LONG} {count}", 7.0 * count, seed=seed)
+            for count in range(1, 11)
+            for seed in range(2)
+        ],
         "eventful": [write_eventful(root / "eventful", HOSTILE)],
         "hostile": [write_hostile(root / "hostile")],
     }
@@ -59,7 +65,7 @@ def reports(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 
 @pytest.mark.parametrize("width", [360, 1280])
-@pytest.mark.parametrize("name", ["one", "several", "hostile", "race", "eventful"])
+@pytest.mark.parametrize("name", ["one", "several", "hostile", "race", "many", "eventful"])
 def test_a_report_is_readable_at_this_width(
     browser: Browser, reports: dict[str, Path], name: str, width: int
 ) -> None:

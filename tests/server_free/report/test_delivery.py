@@ -133,3 +133,14 @@ def test_a_device_that_trains_alone_is_named(tmp_path: Path) -> None:
     assert str(reading.verdict) == "Node 0 has trained the final model alone."
     found = race_of([reading])
     assert found and found.warnings[0] == "In Gossip, a device trained alone."
+
+
+@pytest.mark.parametrize(
+    ("online", "text"), [(2, "Only 2 of the nodes have trained the final model."), (3, "")]
+)
+def test_the_verdict_says_if_most_devices_never_came(
+    tmp_path: Path, online: int, text: str
+) -> None:
+    trace = OnlineTrace({node: [(600.0 * (node >= online), np.inf)] for node in range(6)})
+    network = Network(server_bytes_per_s=1e8, availability=trace)
+    assert str(run(ring, tmp_path / "run", 2, network=network)[1].verdict) == text
