@@ -23,7 +23,7 @@ from ..server_free.runs.display import epsilon_text, outlier_text
 from ..server_free.runs.lateness import Lateness, by_node
 from ..server_free.runs.rows import Metrics
 from ..server_free.runs.verdict import Verdict
-from ..server_free.support.logs import brief
+from ..server_free.support.logs import brief, listed, node_list
 
 METRICS = (
     "train_metrics_clientapp",
@@ -247,13 +247,13 @@ class GossipResult(Result, OldResult):
             times = f" {len(reasons)} times, the last time" if len(reasons) > 1 else ""
             lines.append(f"Node {node} failed{times}: {brief(reasons[-1], _MAX_REASON)}")
         if len(self.failures) > _MAX_FAILED:
-            lines.append(f"{len(self.failures)} nodes failed in all; see result.failures")
+            lines.append(f"{len(self.failures)} nodes failed in all: {node_list(self.failures)}")
         # A training that failed is named above, and has no model that could have arrived.
         if count := sum(one.kind != "failed" for one in self.missing_models):
-            lines.append(f"Models that did not arrive: {count}; see result.missing_models")
+            lines.append(f"Models that did not arrive: {count}")
         if self.unreachable:
-            count = len(self.unreachable)
-            lines.append(f"Pairs of nodes that cannot connect: {count}; see result.unreachable")
+            pairs = listed([f"{one.reader} to {one.holder}" for one in self.unreachable])
+            lines.append(f"Pairs of nodes that cannot connect: {len(self.unreachable)} ({pairs})")
         outliers = self.outliers(self.plan, self.plan.num_rounds) if self.plan else {}
         lines += [outlier_text(node, *counts) for node, counts in outliers.items()]
         return [*lines, verdict] if (verdict := str(self.verdict)) else lines

@@ -15,6 +15,7 @@ from dataclasses import is_dataclass
 from functools import wraps
 from inspect import Signature, signature
 from pathlib import Path
+from traceback import format_exception
 from typing import Annotated, Any
 
 import typer
@@ -143,6 +144,12 @@ def _add_command(name: str, command: Callable[..., int | None]) -> None:
         except MemoryError:  # below the stated limits, on a small machine
             _print_error(f"flwr-gossip {name}: error: out of memory; use fewer nodes or less data.")
             code = MISUSE
+        except Exception as error:
+            traceback = "".join(format_exception(error)).rstrip()
+            if printable(traceback, "\n\t") == traceback:
+                raise
+            _print_error(traceback)  # Python would print what a client has sent as it is
+            code = 1
         raise typer.Exit(code or 0)
 
     options = [groups.get(key, {key: one}).values() for key, one in parameters.items()]

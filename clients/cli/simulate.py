@@ -8,6 +8,7 @@ import os
 import re
 import tomllib
 from collections.abc import Mapping
+from contextlib import nullcontext
 from functools import partial
 from importlib.metadata import distribution
 from pathlib import Path
@@ -16,6 +17,7 @@ from urllib.parse import urlparse
 
 import typer
 
+from ...server_free.support.escapes import escaped_logs
 from .network_flags import NetworkFlags
 from .node_configs import node_configs
 
@@ -69,6 +71,8 @@ def simulate_app(
     With --network, every strategy runs on a simulated clock, with or without a server. If the
     network is a file, its column compute_s is a factor on the training time.
 
+    A table replaces Flower's routine lines about each round. Set FLWR_LOG_LEVEL=INFO to see them.
+
     With Gossip and Teleportation, Ctrl-C ends the training after the rounds in progress and saves
     the common model. A second Ctrl-C aborts it at once.
     """
@@ -77,6 +81,7 @@ def simulate_app(
             "--shards and --gpus-per-shard need --ray, and --workers does not go with it"
         )
     from ...server_free.simulation.app_folder import app_table, make_importable, run_flower_app
+    from ...server_free.simulation.baselines.server_log import short_log
 
     if quiet:
         logging.getLogger("flwr").setLevel(logging.WARNING)
@@ -88,14 +93,15 @@ def simulate_app(
     if node_config:
         options["node_config"] = node_configs(node_config, nodes).__getitem__
     run = partial(run_flower_app, app_dir, nodes, run_config or [], progress=progress)
-    if ray:
-        from ...server_free.simulation.sharded import ShardedGrid, start_ray
+    with escaped_logs(), nullcontext() if os.environ.get("FLWR_LOG_LEVEL") else short_log():
+        if ray:
+            from ...server_free.simulation.sharded import ShardedGrid, start_ray
 
-        make_importable(app_dir)  # the shards inherit the path
-        start_ray(app_dir)
-        run(ShardedGrid, shards=shards, gpus_per_shard=gpus_per_shard, **options)
-    else:
-        run(max_workers=workers, **options)
+            make_importable(app_dir)  # the shards inherit the path
+            start_ray(app_dir)
+            run(ShardedGrid, shards=shards, gpus_per_shard=gpus_per_shard, **options)
+        else:
+            run(max_workers=workers, **options)
 
 
 def missing_source(file: Path) -> str:

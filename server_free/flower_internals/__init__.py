@@ -11,6 +11,7 @@ feature looks up what it needs when it runs (:mod:`.lookup`), and fails alone if
   loops call a strategy. After a resume, it also knows their log's headers.
 - Strategies of the old API and scripts need ``flwr.server``, ``flwr.common`` and ``flwr.client``,
   or their successors in ``flwr.compat``.
+- ``flwr-gossip simulate`` knows the routine lines of Flower's log, and shows any that it does not.
 - ``InProcessGrid`` needs ``TaskIdentity`` and the id of a message.
 - Traffic counts and the handling of broken uploads need the records' ``deflate`` and the grid's
   client. Only these warn instead of failing.
@@ -28,7 +29,7 @@ from .endings import is_exit_of_flower, is_flowers_handler, is_from_superlink, i
 from .error_replies import ErrorCode, unavailable
 from .grids import announced_replies, empty_run, is_simulation, set_message_id, set_task_identity
 from .lookup import find_function, is_flowers, missing, warn_missing
-from .loop_log import QuietRounds
+from .loop_log import QuietRounds, without_routine_lines
 from .mods import (
     LOCAL_DP_MODS,
     ClientAppCallable,
@@ -114,5 +115,6 @@ __all__ = [
     "warn_missing",
     "with_mods",
     "without_lifespan",
+    "without_routine_lines",
     "workflow_tensors",
 ]

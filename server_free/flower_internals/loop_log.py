@@ -1,13 +1,84 @@
-"""Keeps the rounds that a resumed run only passes through out of the log of Flower's loops."""
+"""Filters for the log of Flower's loops: their routine lines, and the rounds before a resume."""
 
 from __future__ import annotations
 
 import logging
 import os
+import re
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from threading import get_ident
 
 from ..support.logs import LOGGER
+
+_SETTINGS = ("summary", "log_strategy_start_info")
+"""The functions that log the settings of a strategy."""
+
+_SUMMARY_FORMATS = ("\t%s", "%s")
+_LOOP_FILES = ("strategy.py", "server.py", "default_workflows.py")
+
+# Only known lines are left out, so whatever a later release of Flower adds is shown.
+_ROUTINE = re.compile(
+    "|".join(
+        [
+            r"",
+            r"\[(INIT|SUMMARY|ROUND [\d/]+)\]",
+            r"Starting \S+ strategy:",
+            r"(Using|Requesting|Received) initial (global )?parameters .*",
+            r"Starting evaluation of initial global parameters",
+            r"Evaluation returned no results \(`None`\)",
+            r"Initial global evaluation results: None",
+            r"configure_\w+: (Sampled|strategy sampled) \d+ (nodes|clients) \(out of \d+\)",
+            r"configure_evaluate: no clients selected, skipping evaluation",
+            r"aggregate_\w+: [Rr]eceived \d+ results and 0 failures",
+            r"\t└──> (Aggregated )?MetricRecord: .*",
+            r"Global evaluation",
+            r"fit progress: .*",
+            r"\w+: .* are clipped by value: .*",
+            r"\w+: (central|local) DP noise with .*",
+            r"Secure aggregation (commencing|completed)\.",
+            r"(Strategy execution|Run) finished .*",
+            r"Final results:",
+        ]
+    ),
+    re.DOTALL,
+)
+
+
+@contextmanager
+def without_routine_lines() -> Iterator[None]:
+    """Leave out what Flower logs in every healthy run: settings, steps, metrics and the summary.
+
+    Warnings, errors, failures, which Flower logs as information, and the app's own lines all stay.
+    """
+
+    def is_shown(record: logging.LogRecord) -> bool:  # a new one for each block, as they may nest
+        return not _is_routine(record)
+
+    logger = logging.getLogger(LOGGER)
+    logger.addFilter(is_shown)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_shown)
+
+
+def _is_routine(record: logging.LogRecord) -> bool:
+    if record.levelno != logging.INFO or not _is_flowers(record):
+        return False
+    if record.funcName in _SETTINGS:
+        return True
+    if record.filename in _LOOP_FILES and record.msg in _SUMMARY_FORMATS:
+        return True
+    try:
+        return bool(_ROUTINE.fullmatch(record.getMessage()))
+    except (TypeError, ValueError):  # the handler reports it; here it would reach the caller
+        return False
+
+
+def _is_flowers(record: logging.LogRecord) -> bool:
+    return record.pathname.startswith(sys.modules["flwr"].__path__[0] + os.sep)
 
 
 class QuietRounds:
@@ -18,7 +89,6 @@ class QuietRounds:
 
     def __init__(self, last: int) -> None:
         self._last = last
-        self._folder = sys.modules["flwr"].__path__[0] + os.sep
         self._thread: int | None = None
 
     def begin(self) -> None:
@@ -33,7 +103,7 @@ class QuietRounds:
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether a line is logged."""
-        is_loops = record.thread == self._thread and record.pathname.startswith(self._folder)
+        is_loops = record.thread == self._thread and _is_flowers(record)
         if not is_loops or record.levelno != logging.INFO:
             return True
         if record.getMessage().startswith((f"[ROUND {self._last + 1}", "[SUMMARY]")):

@@ -19,16 +19,33 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, TextIO
 
-from ..support.logs import printable, size_text
+from ..support.logs import counted, printable, size_text
 from ..support.logs import time_text as time_text
+from .log_table import metric_text, metric_texts
 from .reader import RunConfig
-from .rows import EndRow, EvaluationRow, Metrics, RoundRow, Row, SegmentRow, SimulatedRow
+from .rows import (
+    EndRow,
+    EvaluationRow,
+    Metrics,
+    RoundRow,
+    Row,
+    SegmentRow,
+    ServerEvaluationRow,
+    SimulatedRow,
+)
 
 if TYPE_CHECKING:
     from rich.console import Group
 
 
 _MAX_MISSING = 3
+_SIMULATED_REASONS = {
+    "simulated: lost": "its model was lost",
+    "simulated: sender offline": "offline",
+    "simulated: receiver offline": "a reader was offline",
+    "simulated: untrained": "did not train",
+}
+"""The reasons that a simulated network records, as people say them."""
 
 Show = Callable[[Iterable[Row]], None]
 """Shows new rows."""
@@ -47,6 +64,7 @@ class RunProgress:
     train: Metrics = field(default_factory=dict)
     evaluated: Metrics = field(default_factory=dict)
     evaluated_after: int = 0
+    on_server: ServerEvaluationRow | None = None
     distance: float | None = None
     between: int = 0
     through: int | None = None
@@ -71,6 +89,8 @@ class RunProgress:
                 self._segment(row)
             elif isinstance(row, EvaluationRow):
                 self.evaluated, self.evaluated_after = row.metrics, row.round
+            elif isinstance(row, ServerEvaluationRow):
+                self.on_server = row
             elif isinstance(row, SimulatedRow):
                 self._simulated(row.record)
             elif isinstance(row, EndRow):
@@ -129,11 +149,13 @@ class RunProgress:
         if (loss := _find_metric(self.train, "loss")) is not None:
             name = loss[0]  # many apps begin it with "train" already
             label = name if name.lower().startswith("train") else f"train {name}"
-            found.append((label, f"{loss[1]:.4g}"))
-        evaluation = _find_metric(self.evaluated, "acc") or _find_metric(self.evaluated, "loss")
-        if evaluation is not None:
+            found.append((label, metric_text(*loss)))
+        if evaluation := _main_metric(self.evaluated):
             spread = _spread(self.evaluated, *evaluation)
             found.append((evaluation[0], f"{spread}, after round {self.evaluated_after}"))
+        if self.on_server and (tested := _main_metric(self.on_server.metrics)):
+            value = f"{tested[0]} {metric_text(*tested)}"
+            found.append(("mean model", f"{value}, after round {self.on_server.round}"))
         if self.distance is not None:
             found.append(("consensus distance", f"{self.distance:.3g}"))
         if self.between or self.through:
@@ -159,12 +181,15 @@ class RunProgress:
     def _nodes(self) -> str:
         nodes = self.config.num_nodes
         absent = "" if self.live == nodes else f", {nodes - self.live} absent"
-        return f"{self.active} of {nodes} nodes{absent}"
+        return f"{self.active} of {counted(nodes, 'node')}{absent}"
 
     def _missing(self) -> str:
         if self.missing_models:
-            return f"{self.missing_models} models"
-        shown = [f"node {node} ({why})" for node, why in self.missing.items()]
+            return counted(self.missing_models, "model")
+        shown = [
+            f"node {node} ({_SIMULATED_REASONS.get(why, why)})"
+            for node, why in self.missing.items()
+        ]
         more = len(shown) - _MAX_MISSING
         return ", ".join(shown[:_MAX_MISSING]) + (f" and {more} more" if more > 0 else "")
 
@@ -187,11 +212,18 @@ def _find_metric(metrics: Metrics, wanted: str) -> tuple[str, float] | None:
     return None
 
 
+def _main_metric(metrics: Metrics) -> tuple[str, float] | None:
+    """Return the metric that the log shows too: the accuracy, else the loss, else the first."""
+    found = (_find_metric(metrics, wanted) for wanted in ("acc", "loss", ""))
+    return next(filter(None, found), None)
+
+
 def _spread(metrics: Metrics, name: str, mean: float) -> str:
     """Return the mean and the worst value: the largest loss, or the smallest of another metric."""
     worst = metrics.get(f"{name}-max" if "loss" in name.lower() else f"{name}-min")
-    shown = f", worst {worst:.4g}" if isinstance(worst, int | float) else ""
-    return f"mean {mean:.4g}{shown}"
+    if not isinstance(worst, int | float):
+        return f"mean {metric_text(name, mean)}"
+    return "mean {}, worst {}".format(*metric_texts(name, [mean, worst]))
 
 
 def outlier_text(node: int, clipped: int, sent: int) -> str:
@@ -213,6 +245,7 @@ def run_display(
     wanted: bool | None = None,
     file: TextIO | None = None,
     note: Callable[[], str] = str,
+    stays: bool = True,
 ) -> Iterator[Show]:
     """Show a live display of a run, and yield the function that updates it with new rows.
 
@@ -228,6 +261,8 @@ def run_display(
         The output.
     note : callable, optional
         Returns a further line, or "", whenever the display is drawn.
+    stays : bool (default: True)
+        Leave the last state in a terminal. A run whose log ends with the result has no use for it.
     """
     terminal = file or sys.stderr
     if not (terminal.isatty() if wanted is None else wanted):
@@ -239,7 +274,10 @@ def run_display(
     progress = RunProgress(config)
     console = Console(file=file, stderr=file is None)
     live = Live(
-        console=console, get_renderable=lambda: _render(progress, note()), refresh_per_second=4
+        console=console,
+        get_renderable=lambda: _render(progress, note()),
+        refresh_per_second=4,
+        transient=not stays and console.is_terminal,
     )
     with live, _logs_above(terminal, sys.stderr):
         yield progress.update

@@ -43,7 +43,7 @@ class RoundRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="round
     In all kinds of rows, ``seconds`` is the wall time from the start of the run to the moment when
     the ServerApp received the data. It is NaN if nobody has measured it.
     ``simulated_seconds`` is the time on the clock of a simulated network, and None without one.
-    ``active`` is the number of nodes that had a turn in the round, or None if it is unknown.
+    ``active`` is the number of nodes that trained in the round, or None if it is unknown.
     """
 
     round: int
@@ -81,7 +81,7 @@ class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", t
     relayed : list of (int, int, int)
         Reader, holder, and the bytes that went through a relay since the previous row.
     active : int, optional
-        Number of nodes that had a turn in its last round, and are still live.
+        Number of nodes that trained in its last round.
     """
 
     first: int

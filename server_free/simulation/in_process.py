@@ -21,7 +21,7 @@ from flwr.serverapp import Grid
 
 from ..errors import FlowerVersionError, PlanError
 from ..flower_internals import ErrorCode, empty_run, set_message_id, set_task_identity
-from ..support.logs import WaitLog, log
+from ..support.logs import WaitLog, log, printable
 from ..support.tracebacks import short_traceback
 from ..support.validation import check_int, check_number, check_size
 from .baselines.flower_loops import check_unrecorded, wrapped_loops
@@ -62,7 +62,7 @@ class InProcessGrid(Grid):
         arrays in several threads occasionally raises a ``SystemError`` (python/cpython#106905).
     progress : bool, optional
         Whether the strategies of this package display the progress of the run; by default, if
-        stderr is a terminal. Flower's own strategies log their rounds instead.
+        stderr is a terminal. Other strategies log their rounds instead.
     network : Network, optional
         The devices and their links. With it, strategies run on a simulated clock, and
         ``result.simulated_seconds`` is the time at the end. Each ``start`` begins at time 0, and
@@ -268,7 +268,7 @@ class InProcessGrid(Grid):
                 reply.content = _copied(reply.content)  # the client may keep using its records
         except Exception as error:  # as in Flower's runtimes, the ServerApp gets an error reply
             _log_once(self._errors, error, node_id - FIRST_NODE_ID)
-            reason = f"{type(error).__name__}: {error}"
+            reason = printable(f"{type(error).__name__}: {error}", "\n\t")  # the app may print it
             failure = Error(code=ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason=reason)
             reply = Message(failure, reply_to=message)
         finally:

@@ -18,6 +18,7 @@ LINES, PER_S = 20, 60.0
 WAIT_S = 30.0
 BYTES_PER_MBIT = 125_000
 _MAX_RANGES = 8
+_OF_THE_PACKAGES = re.compile(r"[/\\]flwr(_gossip)?[/\\]")
 # Also the marks that reverse the direction of text, and surrogates, which cannot be encoded.
 _CONTROL = re.compile(
     r"[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
@@ -39,6 +40,11 @@ def log(level: int, text: str, *args: object, exc_info: BaseException | None = N
         logger.log(
             level, printable(text % args if args else text, "\n\t"), exc_info=exc_info, stacklevel=2
         )
+
+
+def is_from_packages(record: logging.LogRecord) -> bool:
+    """Return True for a line that Flower or this package has logged, and not the user's code."""
+    return bool(_OF_THE_PACKAGES.search(record.pathname))
 
 
 def warn_once(logged: set[str], topic: str, text: str, *args: object) -> None:

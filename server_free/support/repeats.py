@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from traceback import format_exception_only, walk_tb
 
-from .logs import LOGGER
+from .logs import LOGGER, is_from_packages
 
 SHOWN = 3
 """A line is logged this often, and then only for the 10th, 100th, 1,000th ... time."""
@@ -22,7 +22,6 @@ QUIET_S = 600.0
 """A line that has not come for this long is news again."""
 _MOST_KINDS = 1000
 
-_OF_THE_PACKAGES = re.compile(r"[/\\]flwr(_gossip)?[/\\]")
 _ERROR = re.compile(r"\berror\b")  # Flower logs the error in a reply as INFO
 # Rounds, times and sizes differ between repeats. Nodes and lines of code tell errors apart.
 _NUMBER = re.compile(r"(\b(?:node|line|reader)s?[ =]\d+(?:(?:,| and| to) \d+)*)|\d+(?:\.\d+)?")
@@ -40,7 +39,7 @@ class RepeatFilter(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to log a record; add the count to one that stands for others."""
         is_problem = record.levelno >= logging.WARNING or _ERROR.search(str(record.msg))
-        if not (is_problem and _OF_THE_PACKAGES.search(record.pathname)):
+        if not (is_problem and is_from_packages(record)):
             return True
         try:
             text = record.getMessage()

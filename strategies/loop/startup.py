@@ -12,7 +12,7 @@ from pathlib import Path
 from ...server_free.errors import NoNodesLeft
 from ...server_free.flower_internals import from_record, to_record
 from ...server_free.plans import Plan
-from ...server_free.support.logs import log
+from ...server_free.support.logs import counted, log
 from ..nodes.arrivals import Arrivals
 from ..nodes.messenger import Messenger
 from ..nodes.retries import Retries
@@ -131,7 +131,7 @@ def open_run(
         beginning = merged([opened, reopened(state), runtime.begin(spec, plan)])
         state.apply(beginning)
         earlier = merged([earlier, beginning])
-        log(INFO, "%d nodes, runtime: %s", len(roster.members), runtime.kind)
+        log(INFO, "%s, runtime: %s", counted(len(roster.members), "node"), runtime.kind)
         log_start(spec)
         evaluations = _evaluations(spec, plan, roster, policy, kind)
         config = run_config(description_of(strategy, kind), spec, plan, roster, runtime)

@@ -97,6 +97,8 @@ class RunRecorder:
         self._written_s = -_EVERY_S
         self._is_due = False  # if not, the segment is written together with the next one
         self._is_announced = False
+        self._resumed = self._totals.last
+        self._num_trained: Counter[int] = Counter()  # round -> nodes that have reported a training
         self._order_first = self._first  # of the latest order
         self._simulated = _SimulatedTimes()
         self._simulated.add(earlier.simulated_rounds)
@@ -109,6 +111,8 @@ class RunRecorder:
         self._totals.apply(outcome)
         self._simulated.add(outcome.simulated_rounds)
         self._unwritten.append(outcome)
+        for _, report in outcome.reports:
+            self._num_trained.update(report.rounds)
         has_means = outcome.train_metrics or outcome.evaluate_metrics or outcome.server_metrics
         if has_means or outcome.node_metrics:
             self._metrics.append(outcome)
@@ -165,6 +169,12 @@ class RunRecorder:
 
     def _seconds(self) -> float:
         return round(time.monotonic() - self._began, 3)
+
+    def _num_active(self, round: int) -> int:
+        """Return how many nodes have trained in a round; as planned, if it has no reports here."""
+        if self._resumed < round <= self._totals.last:
+            return self._num_trained[round]
+        return len(set(self._totals.plan.active(round)) - {VACANT}) if round else 0
 
     def _begin_segment(self, order: SegmentOrder) -> None:
         """Announce a long segment, unless the nodes have reported the rounds of the last one."""
@@ -223,7 +233,8 @@ class RunRecorder:
         rows += map(MissingModelRow, outcome.missing_models[:room])
         rows += _late_rows(outcome)
         self._num_missing += len(outcome.missing_models)
-        self._emit([*rows, _segment_row(self._first, self._seconds(), end, outcome, self._totals)])
+        segment = _segment_row(self._first, self._seconds(), end, outcome, self._totals)
+        self._emit([*rows, replace(segment, active=self._num_active(segment.last))])
         self._first = self._totals.last + 1
         self._written_s = self._seconds()
 
@@ -232,7 +243,7 @@ class RunRecorder:
         new = merged(self._metrics)
         self._metrics = []
         rows: list[Row] = [
-            RoundRow(round, seconds, metrics, active=len(_active(self._totals.plan, round)))
+            RoundRow(round, seconds, metrics, active=self._num_active(round))
             for round, seconds, metrics in self._timed(new.train_metrics)
         ]
         if not with_evaluations:
@@ -263,10 +274,6 @@ class RunRecorder:
             self._writer.write(rows)
         for sink in self._sinks:
             sink(rows)
-
-
-def _active(plan: Plan, round: int) -> set[int]:
-    return set(plan.active(round)) - {VACANT} if round else set()
 
 
 def _late_rows(outcome: Outcome) -> list[Row]:
@@ -304,7 +311,6 @@ def _segment_row(
         last=totals.last,
         seconds=seconds,
         live=end.num_live,
-        active=len(_active(totals.plan, totals.last).difference(end.absent)),
         missing=dict(sorted(missing.items())),
         returned=outcome.returned,
         bytes_between_clients=totals.result.traffic.bytes_between_clients,

@@ -98,7 +98,7 @@ class Recording:
                 except OSError as error:
                     text = "could not write TensorBoard event files to %s: %s"
                     log(WARNING, text, folder.path, error.strerror)
-            show = stack.enter_context(run_display(config, shows_progress))
+            show = stack.enter_context(run_display(config, shows_progress, stays=False))
 
             def ending(error: BaseException | None) -> Ending:
                 found = recorder.ending(error)

@@ -3,15 +3,16 @@
 The table has the accuracy, or else another metric. In Teleportation, "active" replaces the best
 node: it is the mean without idle nodes. "mean model" is what ``evaluate_fn`` returns, and replaces
 the loss. Traffic and time are measured when a round ends; without leases, they are interpolated
-within its segment. The last lines have the result, the traffic, all failures and the command for
-the report. To log more, use ``start(on_round=...)``.
+within its segment. On a simulated network, both are those of its clock. The last lines have the
+result, the traffic, all failures and the command for the report. To log more, use
+``start(on_round=...)``.
 """
 
 from __future__ import annotations
 
 import shlex
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from logging import INFO, WARNING
 from pathlib import Path
@@ -24,7 +25,16 @@ from ...server_free.plans import Plan
 from ...server_free.reachability import relayed_text
 from ...server_free.runs.display import epsilon_text
 from ...server_free.runs.lateness import lateness_text
-from ...server_free.support.logs import brief, log, size_text, time_text
+from ...server_free.runs.log_table import (
+    Cells,
+    LogTable,
+    evaluation_cells,
+    finished_text,
+    metric_cells,
+    time_cell,
+    training_cells,
+)
+from ...server_free.support.logs import counted, log, size_text
 from ..results import GossipResult, SearchResult, lateness, storable
 from ..run.outcome import Outcome
 from ..run.state import RunState
@@ -32,11 +42,7 @@ from ..run.state import RunState
 SILENCE_S = 60.0
 """Longest time without a row in seconds, if the nodes report more often."""
 
-_ROWS_PER_HEADER = 30
 _FEWEST_ROWS = 4
-
-Cells = dict[str, str]
-"""Column -> text of a row."""
 
 
 class RunLog:
@@ -55,8 +61,10 @@ class RunLog:
         self.num_rounds = num_rounds
         self._began = self._written = time.monotonic()
         self._trained_s: float | None = None
-        self._widths: dict[str, int] = {}  # column -> characters, as in the last header
-        self._num_rows = 0
+        self._table = LogTable(num_rounds)
+        self._simulated: dict[int, tuple[float, int]] = {}  # round -> seconds and bytes until then
+        self._held: deque[tuple[int, Cells, bool]] = deque()  # rows that wait for these
+        self._earlier_passes_s = 0.0  # the simulated time of a search before its current pass
         self._evaluates_early = False  # before the last round
         self._last = 0  # the round of the newest row
         self._before = (0, 0.0, 0)  # round, seconds and bytes of the previous report
@@ -69,13 +77,14 @@ class RunLog:
     def start(self, shapes: Signature, every: int | None) -> None:
         """Log the size of the run, and when it evaluates: after every ``every`` rounds, if ever."""
         size = size_text(signature_bytes(shapes))
-        text = f"{self.num_rounds} rounds, a model of {size}"
+        text = f"{counted(self.num_rounds, 'round')}, a model of {size}"
         if every and self.num_rounds:
             self._evaluates_early = every < self.num_rounds
             rounds = [*range(every, self.num_rounds, every), self.num_rounds]
             shown = rounds if len(rounds) < 5 else [*rounds[:3], "...", self.num_rounds]
             listed = ", ".join(map(str, shown))
-            text += f"; evaluation after rounds {listed} (evaluate_every={every})"
+            noun = "rounds" if len(rounds) > 1 else "round"
+            text += f"; evaluation after {noun} {listed} (evaluate_every={every})"
         log(INFO, "%s", text)
 
     def begin(
@@ -88,6 +97,10 @@ class RunLog:
         """
         if self._trained_s is None:  # the passes of a search share one clock
             self._began = time.monotonic()
+        else:
+            self._earlier_passes_s += self._state.result.simulated_seconds or 0.0
+        self._simulated = {}
+        self._note_played(earlier)
         self._shows_evaluations = shows_evaluations
         self._counts_idle = counts_idle
         self._resumed = earlier.last or 0
@@ -104,6 +117,7 @@ class RunLog:
     def add(self, outcome: Outcome) -> None:
         """Take the outcome of a step, and add rows once its rounds are evaluated."""
         self._state.apply(outcome)
+        self._note_played(outcome)
         if outcome.advice is not None:
             self._advice = outcome.advice
         # As in the run folder, the time of the evaluation comes later.
@@ -111,13 +125,15 @@ class RunLog:
             self._trained_s = self.seconds()
         if outcome.last_complete is not None:
             self._add_rows(outcome.last_complete)
+        self._log_played()
 
     def add_candidate(self, round: int, num_active: int, metrics: Mapping[str, Any]) -> None:
         """Add the evaluation of a candidate of a search."""
-        time_cell = {"time": time_text(self.seconds())}
-        self._add_row(
-            round, {"active": str(num_active)} | _evaluation_cells(metrics, {}) | time_cell
-        )
+        simulated = self._state.result.simulated_seconds
+        seconds = self.seconds() if simulated is None else self._earlier_passes_s + simulated
+        cells = {"active": str(num_active)} | evaluation_cells(metrics, {})
+        self._table.add(round, cells | time_cell(seconds, simulated is not None))
+        self._last, self._written = round, time.monotonic()
 
     def end(self, result: GossipResult, folders: Iterable[Path]) -> None:
         """Log the result, what it cost, what went wrong, where to see more, and the verdict."""
@@ -125,21 +141,19 @@ class RunLog:
             for line in str(result.forecast).splitlines():
                 log(INFO, "%s", line)
             return
-        text = f"Finished in {time_text(self.seconds())}"
+        text = finished_text(self.seconds(), result.simulated_seconds)
         text += " since the resume" if self._resumed else ""
         evaluations = result.evaluate_metrics_clientapp or result.evaluate_metrics_serverapp
         last = storable(evaluations[max(evaluations)]) if evaluations else {}
-        metrics = _metric_cells(last)
+        metrics = metric_cells(last)
         for name, value in list(metrics.items())[:1]:
             text += f", with {name} {value}"
             weighted = {k.removesuffix("-weighted"): v for k, v in last.items() if "-weighted" in k}
-            if (by_examples := _metric_cells(weighted).get(name, value)) != value:
+            if (by_examples := metric_cells(weighted).get(name, value)) != value:
                 text += f" ({by_examples} weighted by examples, as FedAvg reports it)"
             if result.alone:  # the table above is that of the nodes alone
                 text += " after training together"
         log(INFO, "%s.", text)
-        if result.simulated_seconds is not None:
-            log(INFO, "On the simulated network it took %s.", time_text(result.simulated_seconds))
         if self._advice:
             log(INFO, "%s", self._advice)
         traffic = result.traffic
@@ -185,41 +199,42 @@ class RunLog:
             if self._counts_idle and self._evaluates_early and self._before[0] == self._resumed:
                 log(INFO, "Idle nodes count in the metrics too, with their older models.")
         for round in evaluated:
-            cells = _evaluation_cells(nodes.get(round, {}), storable(server.get(round)))
-            self._add_row(round, cells | self._cost_cells(round, now))
+            cells = evaluation_cells(nodes.get(round, {}), storable(server.get(round)))
+            self._add_row(round, cells, now)
         is_due = (
             num_silent > self.num_rounds / _FEWEST_ROWS
             or (num_silent and state.is_over)
             or time.monotonic() - self._written >= SILENCE_S
         )
         if is_due and not evaluated:
-            trained = _metric_cells(state.result.train_metrics_clientapp.get(done, {}))
-            cells = {"train loss": trained["loss"]} if "loss" in trained else {}
-            self._add_row(done, cells | self._cost_cells(done, now), is_evaluation=False)
+            cells = training_cells(state.result.train_metrics_clientapp.get(done, {}))
+            self._add_row(done, cells, now, is_evaluation=False)
         self._before = now
 
-    def _cost_cells(self, round: int, now: tuple[int, float, int]) -> Cells:
-        """Return the traffic and time until the end of a round, interpolated between reports."""
-        rounds, seconds, traffic = zip(self._before, now, strict=True)
-        return {
-            "exchanged": size_text(float(np.interp(round, rounds, traffic))),
-            "time": time_text(float(np.interp(round, rounds, seconds))),
-        }
-
-    def _add_row(self, round: int, cells: Cells, is_evaluation: bool = True) -> None:
-        """Log a row, below a new header if the evaluation has other columns than the last one."""
-        total = str(self.num_rounds)
-        cells = {"round": f"{round:{len(total)}}/{total}"} | cells
-        is_new = not self._widths or (is_evaluation and not cells.keys() <= self._widths.keys())
-        if is_new:
-            self._widths = {name: max(len(name), len(text), 6) for name, text in cells.items()}
-            self._widths["time"] = len("59 min 59 s")
-        if is_new or self._num_rows % _ROWS_PER_HEADER == 0:
-            log(INFO, "%s", "  ".join(f"{name:>{width}}" for name, width in self._widths.items()))
-        row = (f"{cells.get(name, ''):>{width}}" for name, width in self._widths.items())
-        log(INFO, "%s", "  ".join(row))
-        self._num_rows += 1
+    def _add_row(
+        self, round: int, cells: Cells, now: tuple[int, float, int], is_evaluation: bool = True
+    ) -> None:
+        """Add a row with the traffic and time until the end of its round."""
         self._last, self._written = round, time.monotonic()
+        if self._simulated:
+            self._held.append((round, cells, is_evaluation))
+            return
+        rounds, seconds, traffic = zip(self._before, now, strict=True)
+        cost = {"exchanged": size_text(float(np.interp(round, rounds, traffic)))}
+        cost |= time_cell(float(np.interp(round, rounds, seconds)), is_simulated=False)
+        self._table.add(round, cells | cost, is_evaluation)
+
+    def _log_played(self) -> None:
+        """Log the rows whose rounds the simulated network has played by now."""
+        while self._held and self._held[0][0] in self._simulated:
+            round, cells, is_evaluation = self._held.popleft()
+            seconds, traffic = self._simulated[round]
+            cost = {"exchanged": size_text(traffic)} | time_cell(seconds, is_simulated=True)
+            self._table.add(round, cells | cost, is_evaluation)
+
+    def _note_played(self, outcome: Outcome) -> None:
+        for round, played in outcome.simulated_rounds.items():
+            self._simulated[round] = played.seconds, played.bytes_between_clients
 
 
 def _log_turns(plan: Plan) -> None:
@@ -231,41 +246,3 @@ def _log_turns(plan: Plan) -> None:
             "The nodes had %d to %d turns to train; %d of %d had none. More rounds even this out."
         )
         log(INFO, text, min(turns), max(turns), turns.count(0), len(turns))
-
-
-def _evaluation_cells(nodes: Mapping[str, Any], server: Mapping[str, Any]) -> Cells:
-    """Return the metrics of the nodes; ``server`` has those of the mean model, if it was tested."""
-    if not (nodes and server):
-        return _metric_cells(nodes or server)
-    cells = _metric_cells(nodes)
-    if "accuracy" in cells:
-        cells.pop("loss", None)  # else a row would not fit into 80 columns
-    return cells | {"mean model": next(iter(_metric_cells(server).values()), "")}
-
-
-def _metric_cells(metrics: Mapping[str, Any]) -> Cells:
-    """Return the most telling metrics: the accuracy, its worst and best node, and the loss.
-
-    Without an accuracy these are the loss and its worst and best node, or those of any metric.
-    """
-    numbers = {name: float(v) for name, v in metrics.items() if isinstance(v, int | float)}
-    accuracy, loss, other = (
-        next((name for name in numbers if part in name.lower()), "") for part in ("acc", "loss", "")
-    )
-    main = accuracy or loss or other
-    if not main:
-        return {}
-    label = "accuracy" if accuracy else "loss" if loss else brief(other, 16)
-    worst, best = ("-max", "-min") if main == loss else ("-min", "-max")
-    columns = {label: main, "worst": f"{main}{worst}", "best": f"{main}{best}"}
-    if f"{main}-active" in numbers:  # instead of the best node, so that a row fits into 80 columns
-        del columns["best"]
-        columns["active"] = f"{main}-active"
-    found = {column: numbers[name] for column, name in columns.items() if name in numbers}
-    is_share = main == accuracy and max(found.values()) <= 1.0
-    cells = {name: f"{v:.1%}" if is_share else _digits(v) for name, v in found.items()}
-    return cells | ({"loss": _digits(numbers[loss])} if accuracy and loss else {})
-
-
-def _digits(value: float) -> str:
-    return f"{value:#.3g}".rstrip(".")

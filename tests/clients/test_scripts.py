@@ -47,7 +47,7 @@ def test_scripts_run_on_a_simulated_network(tmp_path, caplog):
     network = Network(availability=OnlineTrace({node: [(100 * node, 999)] for node in range(3)}))
     found = run(write(tmp_path, PAIR), COMMANDS, lambda strategy: strategy, network=network)
     np.testing.assert_allclose(found, by_hand(), rtol=1e-6)
-    assert "Simulated time: 203.00 s" in caplog.text
+    assert "Simulated time: 3 min 23 s" in caplog.text
 
 
 @pytest.mark.parametrize(

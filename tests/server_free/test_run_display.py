@@ -10,7 +10,13 @@ from dataclasses import replace
 import pytest
 
 from flwr_gossip.server_free.runs.display import RunProgress, line_printer, run_display
-from flwr_gossip.server_free.runs.rows import EvaluationRow, RoundRow, SegmentRow, SimulatedRow
+from flwr_gossip.server_free.runs.rows import (
+    EvaluationRow,
+    RoundRow,
+    SegmentRow,
+    ServerEvaluationRow,
+    SimulatedRow,
+)
 from run_samples import sample_config, sample_rows, simulated_rows
 
 
@@ -31,8 +37,8 @@ def test_the_metrics_are_those_of_the_latest_rows() -> None:
     )
     assert shown(progress) == {
         "active": "4 of 8 nodes, 1 absent",
-        "train loss": "0.25",
-        "accuracy": "mean 0.75, worst 0.5, after round 3",
+        "train loss": "0.250",
+        "accuracy": "mean 75.0%, worst 50.0%, after round 3",
         "consensus distance": "0.0125",
         "bytes": "1.5 MB between clients, 2 kB through the server",
         "missing": "node 7 (gone)",
@@ -51,13 +57,13 @@ def test_the_largest_epsilon_of_each_mechanism_is_shown() -> None:
 def test_the_prefix_train_is_not_repeated() -> None:
     progress = RunProgress(sample_config())
     progress.update([RoundRow(3, 1.0, {"train_loss": 0.25})])
-    assert shown(progress)["train_loss"] == "0.25"
+    assert shown(progress)["train_loss"] == "0.250"
 
 
 def test_the_worst_loss_is_the_largest() -> None:
     progress = RunProgress(sample_config())
     progress.update([EvaluationRow(3, 1.0, {"loss": 0.3, "loss-min": 0.1, "loss-max": 0.9})])
-    assert shown(progress)["loss"] == "mean 0.3, worst 0.9, after round 3"
+    assert shown(progress)["loss"] == "mean 0.300, worst 0.900, after round 3"
 
 
 def test_the_remaining_time_is_estimated_from_the_resumed_rounds() -> None:
@@ -74,13 +80,26 @@ def test_only_a_few_of_many_missing_nodes_are_shown() -> None:
     assert shown(progress)["missing"] == "node 0 (gone), node 1 (gone), node 2 (gone) and 2 more"
 
 
+def test_a_simulated_network_gives_its_reasons_in_plain_words() -> None:
+    progress = RunProgress(sample_config())
+    reasons = {1: "simulated: untrained", 2: "simulated: sender offline"}
+    progress.update([SegmentRow(1, 3, 2.0, 8, reasons)])
+    assert shown(progress)["missing"] == "node 1 (did not train), node 2 (offline)"
+
+
+def test_the_servers_evaluation_is_shown() -> None:
+    progress = RunProgress(sample_config())
+    progress.update([ServerEvaluationRow(3, 1.0, {"loss": 0.3, "accuracy": 0.9637})])
+    assert shown(progress)["mean model"] == "accuracy 96.4%, after round 3"
+
+
 def test_a_simulated_run_has_the_same_metrics() -> None:
     progress = RunProgress(replace(sample_config(), runtime="vectorized"))
     progress.update(
         [row for row in simulated_rows(sample_config()) if isinstance(row, SimulatedRow)]
     )
     lines = shown(progress)
-    assert lines["accuracy"].startswith("mean 0.8755, worst 0.7755")
+    assert lines["accuracy"].startswith("mean 87.5%, worst 77.5%")
     assert lines["bytes"] == "384 kB between clients"
     assert lines["simulated time"] == "3.6 s"
 

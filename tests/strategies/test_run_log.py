@@ -16,6 +16,7 @@ from flwr.clientapp import ClientApp
 from common.apps import Crash, play, quadratic_app
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.server_free.runs.log_table import metric_cells
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.records import recorder, run_log
 from report_pages import page_of
@@ -120,7 +121,7 @@ def test_the_mean_model_has_a_column(log: pytest.LogCaptureFixture) -> None:
     ],
 )
 def test_other_metrics_than_an_accuracy(metrics: dict[str, float], cells: str) -> None:
-    assert " ".join(run_log._metric_cells(metrics).values()) == cells
+    assert " ".join(metric_cells(metrics).values()) == cells
 
 
 @pytest.mark.slow

@@ -81,7 +81,7 @@ def test_by_default_the_run_goes_on_and_names_the_pairs(
     logged = [record.getMessage() for record in caplog.records]
     assert logged.count("2 of 8 probed pairs cannot connect:") == 1
     assert any(line.split()[:3] == ["0", "1", hosts[1].address] for line in logged)
-    assert "Pairs of nodes that cannot connect: 2; see result.unreachable" in repr(result)
+    assert "Pairs of nodes that cannot connect: 2 (" in repr(result)
 
 
 @pytest.mark.slow

@@ -38,6 +38,7 @@ from ..network.server_clock import OutOfTime
 from .call_stack import find_left_loop
 from .patches import observed_evaluate, replaced_loops, replaced_wait_for
 from .server_folders import ServerRecorder, examples_key_of, recorded_server, records_itself
+from .server_log import log_last_metrics, shortened_loop
 from .timing import ServerTiming, paused_timing, timing_of
 
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
@@ -122,6 +123,16 @@ def _timed(timing: ServerTiming, loop: Callable[[], Any], kind: type) -> Any:
 
 
 def _start(start: Callable[..., Any], strategy: Any, *args: Any, **kwargs: Any) -> Any:
+    with shortened_loop() as needs_metrics:
+        result = _recorded_start(start, strategy, args, kwargs)
+    if needs_metrics:
+        log_last_metrics(result)
+    return result
+
+
+def _recorded_start(
+    start: Callable[..., Any], strategy: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> Any:
     arguments = (*args, *kwargs.values())
     if any(records_itself(type(one)) for one in arguments):  # the grid of serverless(...)
         return start(strategy, *args, **kwargs)
@@ -177,8 +188,14 @@ def _serve(run_fl: Callable[..., Any], server: Any, config: Any) -> Any:
     grid = (running_server() or [None])[-1]
     loop = partial(run_fl, server=server, config=config)
     strategy = server.strategy
-    with _recorded_old(grid, strategy, config.num_rounds, lambda: server.parameters.tensors):
-        return _timed_old(grid, strategy, server.client_manager(), loop, old.History)
+    with (
+        shortened_loop() as needs_metrics,
+        _recorded_old(grid, strategy, config.num_rounds, lambda: server.parameters.tensors),
+    ):
+        history = _timed_old(grid, strategy, server.client_manager(), loop, old.History)
+    if needs_metrics:
+        log_last_metrics(history)
+    return history
 
 
 def _work(call: Callable[..., None], workflow: Any, grid: Any, context: Any) -> None:
@@ -187,8 +204,13 @@ def _work(call: Callable[..., None], workflow: Any, grid: Any, context: Any) -> 
         loop()
         return
     tensors = partial(workflow_tensors, context)
-    with _recorded_old(grid, context.strategy, context.config.num_rounds, tensors):
+    with (
+        shortened_loop() as needs_metrics,
+        _recorded_old(grid, context.strategy, context.config.num_rounds, tensors),
+    ):
         _timed_old(grid, context.strategy, context.client_manager, loop, Event)
+    if needs_metrics:
+        log_last_metrics(context.history)
 
 
 @contextmanager

@@ -10,10 +10,11 @@ from flwr.app import Message, MessageType
 
 from ...errors import PlanError
 from ...flower_internals import content_bytes, is_protocol_step, metrics_of, unavailable
-from ...support.logs import log, warn_once
+from ...support.logs import log, time_text, warn_once
 from ..network.networks import Network
 from ..network.server_clock import TOO_LATE, RoundTrip, ServerClock, warn_of_waiting
 from ..warm_up import WarmUp, call_of
+from .server_log import is_short
 
 
 def kind_of(message: Message) -> str:
@@ -167,8 +168,8 @@ class RoundTrips:
                 )
             text = "The next round does not fit into %g simulated seconds, so the run ends here."
             log(INFO if self.seconds else WARNING, text, self._max_seconds)
-        if self.seconds:
-            log(INFO, "Simulated time: %s s", f"{self.seconds:,.2f}")
+        if self.seconds and not is_short():  # a short log has it below its table
+            log(INFO, "Simulated time: %s", time_text(self.seconds))
         warn_of_waiting(self.clock.waited_s)
 
     def _note_time(self) -> None:

@@ -17,21 +17,23 @@ from flwr.serverapp.strategy import Strategy
 
 from ...arrays.models import Model
 from ...flower_internals import from_record
-from ...runs.life_cycle import recorded_run
+from ...runs.life_cycle import Ending, recorded_run
 from ...runs.rows import Metrics, Row
 from ...runs.server_config import model_size, server_run_config
 from ...runs.writer import RunWriter, default_folder
 from ...support.logs import log
 from ..network.description import described
+from .server_log import ServerLog, is_short
 from .server_rows import ServerRows
 from .timing import EXAMPLES_KEY, timing_of
 
 
 class ServerRecorder:
-    """Writes the rows of a run with a server to its folder."""
+    """Writes the rows of a run with a server to its folder and to its table, if it has these."""
 
-    def __init__(self, rows: ServerRows, writer: RunWriter) -> None:
-        self.folder = writer.folder
+    def __init__(self, rows: ServerRows, writer: RunWriter | None, table: ServerLog | None) -> None:
+        self.folder = writer.folder if writer else None
+        self._table = table
         self._rows = rows
         self._writer = writer
         self._lock = RLock()  # a server of the old API sends and receives in several threads
@@ -55,14 +57,18 @@ class ServerRecorder:
 
     def measure(self, model: Model) -> None:
         """Record the size of the model, which the old API does not tell at the start."""
-        self._writer.configure(**model_size(model))
+        if self._writer:
+            self._writer.configure(**model_size(model))
 
     def keep(self, model: Callable[[], Model]) -> None:
         """Write the final model."""
-        self._writer.model(model, self._rows.last_round())
+        if self._writer:
+            self._writer.model(model, self._rows.last_round())
 
     def _write(self, rows: list[Row]) -> None:
-        if not rows:
+        if self._table:
+            self._table.add(rows)
+        if not (rows and self._writer):
             return
         self._writer.write(rows)
         num_slots = self._rows.mean_trained()
@@ -89,11 +95,12 @@ def recorded_server(
 ) -> Iterator[ServerRecorder | None]:
     """Record the messages of an ``InProcessGrid`` in a new run folder during the block.
 
-    Yields None if ``grid`` is None, if no folder is written, or if the run has one already.
+    Yields None if ``grid`` is None, if the run has neither a folder nor a table in the log, or if
+    it is recorded already.
     """
     wanted = default_folder(type(strategy).__name__)
     # If there is a recorder, the start of a subclass has called that of its base class.
-    if not wanted or grid is None or recorder_of(grid) or records_itself(strategy):
+    if not (wanted or is_short()) or grid is None or recorder_of(grid) or records_itself(strategy):
         yield None
         return
     config = server_run_config(
@@ -110,10 +117,22 @@ def recorded_server(
     with ExitStack() as stack:
         states = stack.enter_context(timing.tracked_devices()) if timing else None
         rows = ServerRows(grid._node_ids, examples_key_of(strategy), in_old_run, timing, states)
-        writer = stack.enter_context(recorded_run(wanted, config, rows.ending))
+        table = ServerLog(config) if is_short() else None
+
+        def ending(error: BaseException | None) -> Ending:
+            found = rows.ending(error)
+            if table:
+                table.add(found.rows_before)
+                table.end(found.row)
+            return found
+
+        writer = stack.enter_context(recorded_run(wanted, config, ending))
+        if table:
+            table.start()
         if writer:
             log(INFO, "The run's folder: %s", writer.folder)
-            _recorders[grid._name] = ServerRecorder(rows, writer)
+        if writer or table:
+            _recorders[grid._name] = ServerRecorder(rows, writer, table)
             stack.callback(_recorders.pop, grid._name)
         yield recorder_of(grid)
 

@@ -167,11 +167,12 @@ class ServerRows:
             return ended.on_server
         rows: list[Row] = []
         simulated = self._simulated()
+        active = len(ended.metrics.get(MessageType.TRAIN, {}))
         if trained := ended.asked.get(MessageType.TRAIN):
             metrics = ended.metrics.get(MessageType.TRAIN, {})
             seconds = ended.seconds.get(MessageType.TRAIN, self._seconds())
             merged = aggregate([*metrics.values()], self._weighted_by_key)
-            rows.append(RoundRow(ended.number, seconds, merged, simulated))
+            rows.append(RoundRow(ended.number, seconds, merged, simulated, active))
             self._num_trained.append(len(trained))
         if metrics := ended.metrics.get(MessageType.EVALUATE, {}):
             seconds = ended.seconds[MessageType.EVALUATE]
@@ -186,5 +187,6 @@ class ServerRows:
             missing=dict(sorted(ended.failures.items())),
             bytes_through_server=self._timing.trips.moved_bytes if self._timing else self._bytes,
             simulated_seconds=simulated,
+            active=active,
         )
         return [*rows, segment, *ended.on_server]

@@ -243,7 +243,9 @@ def test_a_crashed_node_keeps_its_metrics_and_returns_at_once(
         progress.update([row])
         shown.append(dict(progress.lines())["active"])
     changes = [now for before, now in pairwise(["", *shown]) if now != before]
-    assert changes == ["3 of 3 nodes", "2 of 3 nodes, 1 absent", "3 of 3 nodes"]
+    first, absent = ["3 of 3 nodes"], ["2 of 3 nodes, 1 absent", "3 of 3 nodes"]
+    # Rounds that are written after the replies lack the node before it is known to be absent.
+    assert changes in ([*first, *absent], [*first, "2 of 3 nodes", *absent])
 
 
 @pytest.mark.slow

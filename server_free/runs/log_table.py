@@ -1,0 +1,113 @@
+"""The table in the log of a run, with or without a server, and the way it writes metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from logging import INFO
+from typing import Any
+
+from ..support.logs import brief, log, time_text
+
+Cells = dict[str, str]
+"""Column -> text of a row."""
+
+_ROWS_PER_HEADER = 30
+_WIDTH = 80 - len("INFO :      ")
+_TIME_COLUMNS = {False: "time", True: "simulated time"}
+
+
+class LogTable:
+    """Logs rows below a header, which is repeated now and then."""
+
+    def __init__(self, num_rounds: int) -> None:
+        self._total = str(num_rounds)
+        self._columns: set[str] = set()  # those of the row that the last header was made for
+        self._widths: dict[str, int] = {}  # column -> characters, as in that header
+        self._num_rows = 0
+
+    def add(self, round: int, cells: Cells, is_evaluation: bool = True) -> None:
+        """Log a row, below a new header if the evaluation has other columns than the last one."""
+        cells = {"round": f"{round:{len(self._total)}}/{self._total}"} | cells
+        is_new = not self._columns or (is_evaluation and not cells.keys() <= self._columns)
+        if is_new:
+            self._columns = set(cells)
+            self._widths = _widths(cells)
+        if is_new or self._num_rows % _ROWS_PER_HEADER == 0:
+            log(INFO, "%s", "  ".join(f"{name:>{width}}" for name, width in self._widths.items()))
+        row = (f"{cells.get(name, ''):>{width}}" for name, width in self._widths.items())
+        log(INFO, "%s", "  ".join(row))
+        self._num_rows += 1
+
+
+def _widths(cells: Cells) -> dict[str, int]:
+    """Return column -> characters. The best node is left out if 80 columns have no room for it."""
+    widths = {name: max(len(name), len(text), 6) for name, text in cells.items()}
+    if "time" in widths:
+        widths["time"] = len("59 min 59 s")
+    if sum(widths.values()) + 2 * (len(widths) - 1) > _WIDTH:
+        widths.pop("best", None)
+    return widths
+
+
+def time_cell(seconds: float, is_simulated: bool) -> Cells:
+    """Return the time since the start, in a column whose name tells the clock."""
+    return {_TIME_COLUMNS[is_simulated]: time_text(seconds)}
+
+
+def finished_text(seconds: float, simulated_seconds: float | None) -> str:
+    """Return the beginning of the line below the table."""
+    if simulated_seconds is None:
+        return f"Finished in {time_text(seconds)}"
+    simulated, real = time_text(simulated_seconds), time_text(seconds)
+    return f"Finished in {simulated} of simulated time ({real} of real time)"
+
+
+def training_cells(metrics: Mapping[str, Any]) -> Cells:
+    """Return the train loss, for a round without an evaluation."""
+    cells = metric_cells(metrics)
+    return {"train loss": cells["loss"]} if "loss" in cells else {}
+
+
+def evaluation_cells(nodes: Mapping[str, Any], server: Mapping[str, Any]) -> Cells:
+    """Return the metrics of the nodes; ``server`` has those of the mean model, if it was tested."""
+    if not (nodes and server):
+        return metric_cells(nodes or server)
+    cells = metric_cells(nodes)
+    if "accuracy" in cells:
+        cells.pop("loss", None)  # else a row would not fit into 80 columns
+    return cells | {"mean model": next(iter(metric_cells(server).values()), "")}
+
+
+def metric_cells(metrics: Mapping[str, Any]) -> Cells:
+    """Return the most telling metrics: the accuracy, its worst and best node, and the loss.
+
+    Without an accuracy these are the loss and its worst and best node, or those of any metric.
+    """
+    numbers = {name: float(v) for name, v in metrics.items() if isinstance(v, int | float)}
+    accuracy, loss, other = (
+        next((name for name in numbers if part in name.lower()), "") for part in ("acc", "loss", "")
+    )
+    main = accuracy or loss or other
+    if not main:
+        return {}
+    label = "accuracy" if accuracy else "loss" if loss else brief(other, 16)
+    worst, best = ("-max", "-min") if main == loss else ("-min", "-max")
+    columns = {label: main, "worst": f"{main}{worst}", "best": f"{main}{best}"}
+    if f"{main}-active" in numbers:  # instead of the best node, so that a row fits into 80 columns
+        del columns["best"]
+        columns["active"] = f"{main}-active"
+    found = {column: numbers[name] for column, name in columns.items() if name in numbers}
+    cells = dict(zip(found, metric_texts(main, [*found.values()]), strict=True))
+    return cells | ({"loss": metric_text(loss, numbers[loss])} if accuracy and loss else {})
+
+
+def metric_texts(name: str, values: Sequence[float]) -> list[str]:
+    """Return values of one metric with three digits; an accuracy up to 1 as a percentage."""
+    if "acc" in name.lower() and max(values) <= 1.0:
+        return [f"{value:.1%}" for value in values]
+    return [f"{value:#.3g}".rstrip(".") for value in values]
+
+
+def metric_text(name: str, value: float) -> str:
+    """Return one value as :func:`metric_texts` does."""
+    return metric_texts(name, [value])[0]
