@@ -289,7 +289,7 @@ def test_a_page_with_draws_and_an_answer_of_the_caller(tmp_path: Path) -> None:
         [["Gossip", "1", "draw"], ["10", "s"]],
         [["FedAvg", "median", "of", "3", "draws"], ["40", "s", "20", "s", "to", "50", "s"]],
     ]
-    assert len(results) == 2
+    assert len(results) == 2 and "The accuracy is" not in page.words()
     # Both timelines show 40 s, of which Gossip fills a quarter.
     shares = [one for one in page.all("svg") if one.attributes.get("class") == "shares"]
     widths = [float(str(one.attributes["viewbox"]).split()[2]) for one in shares]
