@@ -70,7 +70,7 @@ class NetworkFlags:
         self._check()
         factor, per = self._training()
         devices = self._devices()
-        return replace(
+        network: Network = replace(
             devices,
             compute_s=devices.compute_s * factor,
             compute_per=per,
@@ -79,6 +79,7 @@ class NetworkFlags:
             loss_probability=self.loss_probability or 0.0,
             seed=self.network_seed or 0,
         )
+        return network
 
     def assumptions(self) -> str:
         """Return one sentence with the assumptions of :meth:`build`. No file is read."""

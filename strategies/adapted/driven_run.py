@@ -101,7 +101,12 @@ class DrivenRun:
         plan = strategy._plan_of(roster, arguments)
         strategy.log_plan(plan)
         policy, is_ordered = policy_for(strategy, plan, arguments), strategy.orders_models(plan)
-        kind = RunKind(counts_idle=False, orders_models=is_ordered, admits=strategy.admits(plan))
+        kind = RunKind(
+            counts_idle=False,
+            orders_models=is_ordered,
+            least_nodes=max(1, traits.least_for_training),
+            admits=strategy.admits(plan),
+        )
         enter = self._run_stack.enter_context
         run = self.run = enter(open_run(strategy, roster, plan, arguments, policy, kind))
         self.result, self.round = run.state.result, run.state.last

@@ -165,11 +165,12 @@ class Traits:
     @property
     def least_nodes(self) -> int:
         """The number of nodes without which Flower's code would wait; 0 if that is unknown."""
-        if not self.extends_fedavg:
-            return 0
-        unit, train = ("clients", "fit") if self.is_old else ("nodes", "train")
-        kinds = ["available", train, *(["evaluate"] if self.evaluates else [])]
-        return max(int(getattr(self.strategy, f"min_{kind}_{unit}", 0)) for kind in kinds)
+        return max(self.least_for_training, self._minimum("evaluate") if self.evaluates else 0)
+
+    @property
+    def least_for_training(self) -> int:
+        """The same for a training alone."""
+        return max(self._minimum("available"), self._minimum("fit" if self.is_old else "train"))
 
     def num_trained(self, num_nodes: int) -> int:
         """Return how many of the nodes Flower's code samples for a round; all if it is unknown."""
@@ -186,6 +187,10 @@ class Traits:
         if self.is_old:
             return int(self.base.num_evaluation_clients(strategy, num_nodes)[0])
         return max(int(num_nodes * strategy.fraction_evaluate), int(strategy.min_evaluate_nodes))
+
+    def _minimum(self, kind: str) -> int:
+        unit = "clients" if self.is_old else "nodes"
+        return int(getattr(self.strategy, f"min_{kind}_{unit}", 0)) if self.extends_fedavg else 0
 
     def _has_any(self, callbacks: tuple[str, ...]) -> bool:
         found = (getattr(self.strategy, name, None) for name in callbacks)

@@ -62,6 +62,8 @@ class RunKind:
     """True if the metrics include the older models of idle nodes."""
     asks_for_sketches: bool = True
     orders_models: bool = False
+    least_nodes: int = 1
+    """The number of nodes for which each round waits on a simulated network."""
     admits: bool | None = None
     """Replaces the option ``admit_new_nodes``."""
     records: Sequence[RunObserver] = ()
@@ -121,6 +123,7 @@ def open_run(
         reads_mean=arguments.evaluate_fn is not None and kind.has_common_model,
         is_recorded=arguments.recording.has_folders,
         max_seconds=getattr(grid, "max_seconds", None),
+        least_nodes=kind.least_nodes,
     )
     may_wait = partial(waits_for_relays, checkpoint)
     with open_runtime(

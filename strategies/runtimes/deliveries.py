@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import mode
 
@@ -98,6 +98,19 @@ class Deliveries:
             older = arrived.older.items()
             stale += [StaleModel(node, round, *one, round + 1) for one in older]
         return Outcome(missing_models=tuple(missing), stale_models=tuple(stale))
+
+    def has_lost_all(self, readers: Collection[int]) -> bool:
+        """Return whether models were trained, but none reaches these slots from an online node."""
+        round = self.step.round - 1
+        if not readers or not any(map(self._is_trained, self.trained)):
+            return False
+        for reader in readers:
+            arrived = self.arrived(reader)
+            if not arrived or len(arrived.missing) < len(self.plan.row(reader, round)):
+                return False
+            if "lost" in arrived.missing.values():
+                return False
+        return True
 
     def is_online(self, slot: int) -> bool:
         """Return whether a node takes part for a slot in this exchange."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from math import inf
@@ -21,6 +22,11 @@ class NodeOffers:
         self._roster = roster
         self._sleep_patch = ExitStack()
         self._has_slept = False
+        self._save_models: Callable[[], None] | None = None
+
+    def before_waiting(self, save_models: Callable[[], None]) -> None:
+        """Have a function called before each wait for more nodes."""
+        self._save_models = save_models
 
     def offered(self, node_ids: list[int]) -> list[int]:
         """Return the nodes that are online, at least one. An evaluation may use all."""
@@ -41,7 +47,7 @@ class NodeOffers:
 
         def wait_for(num_clients: int, timeout: float = inf) -> bool:
             if len(manager.all()) < num_clients:
-                self._clock.await_nodes(num_clients)
+                self._await_nodes(num_clients)
             return len(manager.all()) >= num_clients  # all() also registers those that have come
 
         return replaced_wait_for(manager, wait_for)
@@ -51,11 +57,16 @@ class NodeOffers:
         self._sleep_patch.close()
         self._has_slept = False
 
+    def _await_nodes(self, wanted: int) -> None:
+        if self._save_models:
+            self._save_models()
+        self._clock.await_nodes(wanted)
+
     def _sleep(self, num_online: int, seconds: float) -> None:
         """Let time pass for a strategy that polls. If it sleeps again, it needs more nodes."""
         self._sleep_patch.close()
         if self._has_slept:
-            self._clock.await_nodes(num_online + 1)
+            self._await_nodes(num_online + 1)
         else:
             self._has_slept = True
             self._clock.run_until(self._clock.now + seconds)

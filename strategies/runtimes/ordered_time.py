@@ -17,8 +17,10 @@ a deployment would have each model, and moves it only when a training or the Ser
   ``result.missing_models``.
 - With ``wait_for``, a late node's update is fetched from that node in each round that uses it.
   The run ends without waiting for its last training, which a deployment does.
-- If all nodes that have a model are offline, the run waits for one, unless the server has that
-  model too.
+- If all nodes that have a model are offline, the run waits for one, with a warning, unless the
+  server has that model too. The server fetches it before the strategy waits for more nodes.
+- If all nodes that have reported are offline at the end of an order, they count as failed, provided
+  that the server or an online node has the model from before.
 - The time of a round in the report includes its mean, and the upload if your code reads it.
 - With ``max_seconds``, the run ends if one more round like the latest would not fit. It ends late
   if that round turns out slower, or waits for a minimum number of nodes.
@@ -31,7 +33,7 @@ charged only for ``evaluate_fn`` and the old API's ``evaluate`` in such a run.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -65,7 +67,11 @@ from ...server_free.simulation.network.order_clock import (
     Turn,
 )
 from ...server_free.simulation.network.secure_sum import SumEnd, SumWork, evaluation_cost
-from ...server_free.simulation.network.server_clock import warn_of_waiting
+from ...server_free.simulation.network.server_clock import (
+    OFFLINE,
+    warn_of_absent_model,
+    warn_of_waiting,
+)
 from ...server_free.simulation.network.tree_average import KnownSpeeds
 from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
@@ -166,6 +172,20 @@ class Whereabouts:
         if holders:
             self.holders[number] = trained.keepers or frozenset(holders)
         return trained
+
+    def unless_stranded(self, number: int, nodes: Iterable[int], end: TrainingEnd) -> TrainingEnd:
+        """Let a training fail if all that have reported are offline, and its model is still there.
+
+        Nobody could average their models, so the strategy had better go on from the one before.
+        """
+        online = self.clock.online(self.clock.now)
+        reported = [node for node in nodes if node not in end.failures and node not in end.late]
+        if online[reported].any():
+            return end
+        is_kept = online[list(self.holders.get(number, ()))].any()
+        if not (number == INITIAL_NUMBER or number in self.at_server or is_kept):
+            return end
+        return end._replace(failures=end.failures | dict.fromkeys(reported, OFFLINE))
 
     def _sources(self, number: int, nodes: Collection[int], size: int, round: int) -> list[int]:
         """Return the holders of a model, once some are online; none for the initial model."""
@@ -282,6 +302,10 @@ class OrderClock(Timekeeper):
         """Return the block in which the manager waits on the clock."""
         return self._offers.waiting_in(manager)
 
+    def before_waiting(self, save_models: Callable[[], None]) -> None:
+        """Have a function called before each wait for more nodes."""
+        self._offers.before_waiting(save_models)
+
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
         """Have an order carried out by ``send``, and return the answers that arrive in time."""
         self._offers.end_polling()
@@ -369,6 +393,7 @@ class OrderClock(Timekeeper):
         self._is_finished = True
         self._close_rounds(state.last)
         warn_of_waiting(self.clock.waited_s)
+        warn_of_absent_model(self.clock.waited_for_model_s)
         states, seconds = self._traffic.states, self.clock.now
         return replace(self.take(), devices=states.row(seconds) if states and seconds else None)
 
@@ -451,7 +476,10 @@ class OrderClock(Timekeeper):
         if records.closing:
             play = partial(self._late.play, answers, records.closing, timeout_s)
         trained = self._where.train(number, turns, self.spec.model_bytes, round, play)
-        answers = self._late.arrived(answers) if records.closing else answers
+        if records.closing:
+            answers = self._late.arrived(answers)
+        else:
+            trained = self._where.unless_stranded(number, turns, trained)
         answers = self._arrived(answers, trained, timeout_s)
         if self._round.number != round:
             self._round = _Round(round, timeout_s=timeout_s)

@@ -42,10 +42,23 @@ rounds, with two exceptions:
 - With ``should_stop`` and devices that go offline, the last exchange is timed as if another round
   followed.
 
-If all active nodes are offline, the segment ends. The run waits until a node is back, plans anew
-and repeats the round, up to 100 times. In the end it waits for a node that has a final model. If
-none ever returns, it raises ``NoNodesLeft``; with ``max_seconds``, it ends with an earlier round.
-Outages while the mean model is collected are not simulated.
+The ServerApp follows the nodes as they come and go. It learns of that at once, as a strategy with a
+server does on this clock; a deployment needs some seconds and up to two more rounds.
+
+- A segment begins once a node is online, or with ``serverless`` the strategy's minimum. Before that
+  wait, the server fetches the latest models, and passes them on if their holders leave meanwhile.
+- It ends early if fewer of its nodes are left, or if those that are left are at most half of its
+  nodes or of all that are online. Teleportation also draws anew if a node of the next round is
+  offline.
+- If all nodes of a round are offline at its end, the run plans anew and repeats the round, up to
+  100 times. With a time per example, only its own nodes can repeat round 1. If others come first,
+  it counts, and they begin with the initial model.
+- If all nodes that have the latest models are offline, the run goes on with a warning. Each slot
+  then takes its own previous model, if it has one. That is free, even if its holder is offline too.
+- In the end the run waits for a node that has a final model.
+
+If the nodes never come, the run raises ``NoNodesLeft``; with ``max_seconds``, it ends with an
+earlier round. Outages while the mean model is collected are not simulated.
 
 Leaving out offline nodes and waiting for them needs the server's bandwidth or ``message_s``.
 Without both, the clock is that of the function ``simulate``: a round in which all nodes are offline
@@ -90,6 +103,7 @@ from ...server_free.simulation.network.lease_times import LeaseTimes
 from ...server_free.simulation.network.networks import Network
 from ...server_free.simulation.network.replay import replayed_advice
 from ...server_free.simulation.network.secure_sum import evaluation_cost
+from ...server_free.simulation.network.server_clock import warn_of_absent_model, warn_of_waiting
 from ...server_free.simulation.network.timeline import Step
 from ...server_free.support.logs import warn_once
 from ..live.terms import LEASE_S
@@ -109,6 +123,12 @@ from .timekeeper import Timekeeper
 MAX_NEIGHBOURS = 256
 """Limit of the whole models that a node mixes on average. The work grows with their square."""
 
+_GONE = (
+    "Before round %d, all nodes that had the latest models went offline. The others go on from "
+    "older models or from the initial one, whereas a server would have lost nothing. It is rarer "
+    "if more nodes train in a round."
+)
+
 
 @dataclass(frozen=True, slots=True)
 class ClockOptions:
@@ -122,6 +142,8 @@ class ClockOptions:
     is_recorded: bool
     """True if the states of the devices are collected."""
     max_seconds: float | None
+    least_nodes: int = 1
+    """The number of nodes that must be online for a round to begin."""
 
 
 class DeploymentSegments:
@@ -333,6 +355,8 @@ class RunClock(Timekeeper):
             warn_once(self._warned, "offline", text, round)
         if self.deliveries is None:
             return Outcome()
+        if self.deliveries.has_lost_all(readers):
+            warn_once(self._warned, "gone", _GONE, round)
         return self.deliveries.outcome(readers, self.spec.settings.weighting == EXAMPLES)
 
     def end_segment(self, plan: Plan, answers: Answers, codecs: CodecChoice) -> Outcome:
@@ -368,8 +392,9 @@ class RunClock(Timekeeper):
         was_right = self._costs.add(round, holders, by_slot)
         self._trained = round
         if round == 1:
-            if not was_right:
-                self._restart(1).keep_first(plan)
+            if not was_right and self._ahead:
+                began_s = self._ahead.began_s
+                self._restart(1).keep_first(plan, began_s)
             self.totals.add(self._play(1))
         elif not (was_right or self._behind or self._depends_on_time):
             self._follow_behind()
@@ -415,6 +440,8 @@ class RunClock(Timekeeper):
         if self._is_finished or deliveries is None or ahead is None:
             return Outcome()
         self._is_finished = True
+        warn_of_waiting(ahead.waits.for_minimum)
+        warn_of_absent_model(ahead.waits.for_model)
         if is_complete and trained < self._plan.num_rounds and not self._depends_on_time:
             self.totals.withdraw(trained)  # should_stop or the user has ended the run
             self._end()
@@ -443,7 +470,8 @@ class RunClock(Timekeeper):
         if self._options.is_recorded:
             states = DeviceStates(self._plan.num_nodes, self.network.online)
         new_timeline = partial(_timeline_maker(self.spec), replans=replans, states=states)
-        return new_timeline(self.network, self._plan, self._costs, segments)
+        least = self._options.least_nodes
+        return new_timeline(self.network, self._plan, self._costs, segments, least_nodes=least)
 
     def _advice(self, times: list[float]) -> str:
         """Return the advice to switch overlap on or off, if the run would be faster then."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -41,6 +41,9 @@ class Timekeeper:
     def waiting_in(self, manager: Any) -> AbstractContextManager[object]:
         """Return the block in which a client manager of the old API may wait for nodes."""
         return nullcontext()
+
+    def before_waiting(self, save_models: Callable[[], None]) -> None:
+        """Have a function called whenever a project's strategy is about to wait for more nodes."""
 
     # ----- how long the work took
 

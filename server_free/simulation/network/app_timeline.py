@@ -7,21 +7,23 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
-from math import isnan
+from math import inf, isnan
 from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from ...arrays import mean_trees, speeds
+from ...errors import NoNodesLeft
 from ...plans import VACANT, Plan
 from ...runs.devices import DeviceStates
 from ...secure.sizes import SumSizes
 from .clock import Clock
-from .distributions import Floats
-from .jobs import Job, Round, Transfer
+from .distributions import Bools, Floats
+from .jobs import Job, Node, Round, Transfer
 from .networks import Network, cutting_on
 from .planned_averages import Exchange, SlotBytes
+from .presence import Presence
 from .secure_sum import SumEnd
 from .server_link import simultaneous_s
 from .timeline import Step, Timeline
@@ -102,6 +104,13 @@ Segments = Callable[[int, float], Segment]
 """Returns the segment that begins with a round, given the time at which the one before ended."""
 
 
+class Waits(NamedTuple):
+    """The seconds for which a run has waited although nodes were online, by the cause."""
+
+    for_minimum: float = 0.0
+    for_model: float = 0.0
+
+
 class Pause(NamedTuple):
     """The end of a pause between two segments, and the bytes of the mean's way to the server."""
 
@@ -151,8 +160,14 @@ class AppTimeline(Timeline):
     the update in a sum.
 
     If the link or ``message_s`` is given, the reports and the next order travel between two
-    ``segments``. A round that nobody trains then ends its segment, and is played again when a node
-    is back.
+    ``segments``, and the ServerApp follows the nodes as they come and go:
+
+    - A segment begins once ``least_nodes`` are online. Before the ServerApp waits for them, it
+      fetches the latest models, unless the run is secure, and stands in for holders that leave.
+    - It ends early if fewer of its nodes are left, or if those that are left are at most half of
+      its nodes or of all that are online. With idle nodes, it also ends if a node of the next round
+      is offline. Work that fast nodes have begun for that round is dropped.
+    - A round is played again if nobody has trained it, or if all who have are offline at its end.
     """
 
     def __init__(
@@ -166,6 +181,7 @@ class AppTimeline(Timeline):
         mean_bytes: int = 0,
         secure: SumSizes | None = None,
         replans: bool = False,
+        least_nodes: int = 1,
         states: DeviceStates | None = None,
         **options: Any,
     ) -> None:
@@ -175,9 +191,14 @@ class AppTimeline(Timeline):
         self._arrives: dict[int, float] = {}  # node -> the time of that, until it has a job
         self._before: Step | None = None
         self._kept = 0  # a round whose nodes must not be planned anew
+        self._not_before_s = 0.0
+        self._saved: frozenset[tuple[int, int]] = frozenset()  # (round, slot) at the server
+        self.began_s = 0.0  # of the latest segment
+        self.waits = Waits()
         self._replans = replans and network.availability is not None
         self._waits = self._replans and network.has_server
         self._candidates = plan.live_in(plan.num_rounds) or self._candidates
+        self._least_nodes = min(least_nodes, len(self._candidates)) if self._waits else 1
         self._costs, self._segments = costs, segments
         self._segment = Segment(0)
         self._pause: Pause | None = None
@@ -193,19 +214,22 @@ class AppTimeline(Timeline):
         """Continue another timeline, whose plan has changed, with a new segment after ``step``."""
         self._reset(step, step.seconds)
         self._started = {node: t for node, t in earlier._started.items() if t <= step.round}
-        self.states = earlier.states
+        self.states, self.waits = earlier.states, earlier.waits
         self._averages = self._averages.emptied(earlier._averages.speeds)
 
     def stop_recording(self) -> None:
         """Drop the states of the devices, since another timeline has more exact ones."""
         self.states = None
 
-    def keep_first(self, plan: Plan) -> None:
-        """Play round 1 with the nodes of this plan, because they have trained it already."""
+    def keep_first(self, plan: Plan, began_s: float) -> None:
+        """Play round 1 with the nodes of this plan, which have trained it from this time on."""
         self._plan, self._lives, self._kept = plan, list(plan.live), 1
+        self._not_before_s = began_s
 
     def next(self) -> Played:
         """Play the next round, or the exchange after the last one."""
+        if self._before and self._is_outdated(self._before):
+            self._reset(self._before, self._before.seconds)
         sent, received = Counter[int](), Counter[int]()
         for tries in range(1, _MAX_TRIES + 1):
             self._open_next()
@@ -215,7 +239,7 @@ class AppTimeline(Timeline):
             received.update(step.received)
             if current.number > self._plan.num_rounds:
                 step = self.collectable(step)
-            if not self._waits or set(step.active) != {VACANT} or tries == _MAX_TRIES:
+            if tries == _MAX_TRIES or not self._must_repeat(step):
                 break
             self._reset(self._before, step.seconds)
         pause, self._pause = self._pause, None
@@ -310,6 +334,42 @@ class AppTimeline(Timeline):
         seconds += network.server_latency(nodes[:1], round)[0] + upload_s
         return float(seconds), int(np.rint(sent * models)), size
 
+    def _is_outdated(self, before: Step) -> bool:
+        """Return whether too many nodes have come or gone for a segment to go on after a round."""
+        round = before.round + 1
+        if not self._waits or round > min(self._last, self._plan.num_rounds):
+            return False
+        online = self._online(before.seconds)
+        live = self._plan.live_in(round) or range(self._plan.num_nodes)
+        staying = online[np.array(live)].sum()
+        if staying < self._least_nodes or 2 * staying <= max(len(live), online.sum()):
+            return True
+        active = [node for node in self._plan.active(round) if node != VACANT]
+        return self._plan.has_idle_nodes and not online[active].all()
+
+    def _must_repeat(self, step: Step) -> bool:
+        """Return whether a round has left no model that anyone can fetch, and can be repeated."""
+        if not self._waits:
+            return False
+        trainers = [node for node in step.active if node != VACANT]
+        if step.round > self._plan.num_rounds:
+            return not trainers
+        if self._online(step.seconds)[trainers].any():
+            return False
+        if step.round > self._kept:
+            return True
+        # Only the nodes whose clients have run can repeat it. If others come first, the round is
+        # lost, like one in which a server gets no reply.
+        next_s = self._presence.time_with(self._least_nodes, step.seconds)
+        kept = [node for node in self._plan.active(step.round) if node != VACANT]
+        return next_s < inf and bool(self._online(next_s)[kept].any())
+
+    def _online(self, time_s: float) -> Bools:
+        """Return which of all nodes are online and may be planned."""
+        online = np.zeros(self._plan.num_nodes, np.bool_)
+        online[self._presence.nodes] = self._presence.at(time_s)
+        return online
+
     def _open_next(self) -> None:
         if self._played >= self._last:
             self._begin_segment(self._played + 1)
@@ -333,12 +393,52 @@ class AppTimeline(Timeline):
             round.jobs[slot] = Job(round, slot, node, 0.0, trained=trained, newest=node.newest)
 
     def _replan(self, first: int, time_s: float) -> float:
-        if self._kept < first <= self._plan.num_rounds:
-            return super()._replan(first, time_s)
-        # Only those that have trained the last round have a final model.
+        if first > self._plan.num_rounds:
+            return self._await_final_model(time_s)
+        some_s = self._presence.time_with(1, time_s)
+        if self._presence.at(time_s).sum() < self._least_nodes:
+            time_s = self._save_models(first - 1, time_s)
+        if first > self._kept:
+            self.began_s = super()._replan(first, time_s)
+        else:
+            self.began_s = max(self._await_nodes(first, time_s), self._not_before_s)
+        if self._least_nodes > 1:
+            waited_s = self.waits.for_minimum + self.began_s - some_s
+            self.waits = self.waits._replace(for_minimum=waited_s)
+        online, rate = self._online(self.began_s), self.network.server_bytes_per_s or inf
+        for slot, job in self._rounds[first - 1].jobs.items():
+            if (first - 1, slot) in self._saved and not online[job.node.node]:
+                job.node = Node(job.node.node, rate, rate)  # the server, which is never offline
+        return self.began_s
+
+    def _save_models(self, round: int, time_s: float) -> float:
+        """Let the holders of a round that are online upload their models; return the end."""
+        online = self._online(time_s)
+        held = {
+            slot: job.node.node
+            for slot, job in self._rounds[round].jobs.items()
+            if job.trained and online[job.node.node] and (round, slot) not in self._saved
+        }
+        if self._secure or not held:
+            return time_s
+        self._saved = frozenset(one for one in self._saved if one[0] == round)
+        self._saved |= {(round, slot) for slot in held}
+        network, size = self.network, self._initial_bytes
+        nodes = np.array([*held.values()], np.int64)
+        self._server_bytes += len(nodes) * size
+        seconds = simultaneous_s(network.server_bytes_per_s or inf, network.rates(nodes)[0], size)
+        return time_s + float((seconds + network.server_latency(nodes, round)).max())
+
+    def _await_final_model(self, time_s: float) -> float:
+        """Return when a node that has trained the last round is online."""
         trained = set(self._before.active if self._before else ()) - {VACANT}
-        holders = trained or set(self._plan.active(min(first, self._plan.num_rounds))) - {VACANT}
-        return self._await_any(sorted(holders), first, time_s)[0]
+        holders = trained or set(self._plan.active(self._plan.num_rounds)) - {VACANT}
+        ready_s = Presence(self.network, sorted(holders)).time_with(1, time_s)
+        if ready_s == inf:
+            raise NoNodesLeft("every node that has a final model is offline for good.")
+        waited_s = ready_s - min(ready_s, self._presence.time_with(1, time_s))
+        self.waits = self.waits._replace(for_model=self.waits.for_model + waited_s)
+        return ready_s
 
     def _ordered_at(self, first: int, ended_s: float) -> float:
         if first > self._plan.num_rounds:

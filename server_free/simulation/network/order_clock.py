@@ -21,6 +21,7 @@ from ...errors import NoNodesLeft
 from ...ordered_models import COPIES, KEEPERS, Holders, passing_tree
 from .jobs import Job, Node, Round, Transfer
 from .networks import Network
+from .presence import Presence
 from .secure_sum import Messages, PlayedSum, SumEnd, SumWork
 from .server_clock import LOST_MESSAGE, LOST_REPLY, OFFLINE, TIMEOUT_S, WaitingClock
 from .server_link import ServerFlows
@@ -125,6 +126,7 @@ class TransferClock(WaitingClock):
         self._on_end = on_end
         self.flows = ServerFlows(self._server)
         self._working: dict[Job, Callable[[bool], None]] = {}
+        self.waited_for_model_s = 0.0  # while other nodes were online
 
     def move(
         self,
@@ -192,14 +194,14 @@ class TransferClock(WaitingClock):
 
     def await_any(self, nodes: Collection[int], what: str) -> list[int]:
         """Advance until some of these nodes, which have ``what``, are online, and return those."""
-        indices = np.array(sorted(nodes), np.int64)
-        online, until = self.network.online(indices, self.now)
-        while not online.any():
-            if until.min() == inf:
-                raise NoNodesLeft(f"every node that has {what} is offline for good.")
-            self.run_until(float(until.min()))
-            online, until = self.network.online(indices, self.now)
-        return indices[online].tolist()  # type: ignore[no-any-return]
+        presence = Presence(self.network, sorted(nodes))
+        ready_s = presence.time_with(1, self.now)
+        if ready_s == inf:
+            raise NoNodesLeft(f"every node that has {what} is offline for good.")
+        if ready_s > self.now:
+            self.waited_for_model_s += ready_s - self._presence.time_with(1, self.now)
+            self.run_until(ready_s)
+        return list(presence.online_at(ready_s))
 
     def node(self, index: int) -> Node:
         """Return a device, or the server."""
@@ -231,6 +233,8 @@ def average(clock: TransferClock, mean: MeanWork, speeds: KnownSpeeds, round: in
         return Averaged(mean.holders, frozenset(), 0.0)
     for _ in range(_MAX_TRIES):
         online = clock.await_any(mean.sizes, f"a model of round {round}")
+        if set(online).isdisjoint(mean.averagers):  # it may have only the updates of late nodes
+            mean = mean._replace(averagers=(), group=())
         averagers = mean.averagers or online[:1]
         signal(clock, averagers, round)
         if mean.group:

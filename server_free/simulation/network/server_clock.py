@@ -16,6 +16,7 @@ from .clock import Clock
 from .distributions import Bools, Ints
 from .jobs import Job, Node, Round, Transfer
 from .networks import Network
+from .presence import MAX_POLLS, Presence
 from .server_link import ServerFlows
 
 TIMEOUT_S = 10.0
@@ -27,9 +28,6 @@ TOO_LATE = "it was too late"
 
 _NODE_POLL_S = 3.0
 """The interval at which a SuperNode asks for messages."""
-
-_MAX_POLLS = 10_000
-"""Bounds the search for a time with more nodes online, which random outages may never bring."""
 
 
 class OutOfTime(BaseException):
@@ -91,7 +89,7 @@ class WaitingClock(Clock):
         self._server = Node(-1, rate, rate)
         self._max_seconds = max_seconds
         self._devices = self.nodes.get(range(num_nodes))
-        self._online, self._until = np.ones(num_nodes, np.bool_), np.zeros(num_nodes)
+        self._presence = Presence(network, range(num_nodes))
         self._round = 1  # counts the calls of send, for the random numbers
 
     def run_until(self, deadline: float, is_done: Callable[[], object] = bool) -> None:
@@ -106,15 +104,13 @@ class WaitingClock(Clock):
                 return
 
     def online(self, time_s: float) -> Bools:
-        """Return which nodes are online at a time, not before that of the last call."""
-        if (due := np.flatnonzero(self._until <= time_s)).size:
-            self._online[due], self._until[due] = self.network.online(due, time_s)
-        return self._online
+        """Return which nodes are online at a time."""
+        return self._presence.at(time_s)
 
     def await_nodes(self, wanted: int) -> None:
         """Advance until this many nodes are online; raise ``NoNodesLeft`` if they do not come."""
         time = self.now
-        for _ in range(_MAX_POLLS):
+        for _ in range(MAX_POLLS):
             if time > self._max_seconds and self._round > 1:
                 self.run_until(time)  # raises OutOfTime
             if time == inf:
@@ -124,7 +120,7 @@ class WaitingClock(Clock):
                 self.run_until(time)
                 self.waited_s += (time - began) * (wanted > 1)
                 return
-            time = max(time + 1.0, float(self._until.min()))  # Flower looks once a second
+            time = max(time + 1.0, self._presence.next_change())  # Flower looks once a second
         how_long = "again" if time == inf else f"in the next {time - self.now:,.0f} s"
         raise NoNodesLeft(
             f"after {self.now:,.0f} simulated seconds the server waits for more nodes, but "
@@ -241,6 +237,17 @@ class ServerClock(WaitingClock):
         else:
             del self._queues[exchange.node]
         self._on_end(exchange)
+
+
+def warn_of_absent_model(waited_s: float) -> None:
+    """Warn if a run has waited for the nodes that had its model, while others were online."""
+    if waited_s:
+        text = (
+            "The run waited %s simulated seconds because all nodes that had the model were "
+            "offline. A server would have gone on with the others. It is rarer if more nodes train "
+            "in a round."
+        )
+        log(WARNING, text, f"{waited_s:,.0f}")
 
 
 def warn_of_waiting(waited_s: float) -> None:

@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from math import inf, isnan, nan
 
 import numpy as np
@@ -41,6 +41,7 @@ from .jobs import Job, Round, Transfer
 from .networks import Network
 from .pairs import MissingEdge, MissingEdges
 from .planned_averages import Exchange, PlannedAverages, SlotBytes
+from .presence import Presence
 from .staleness import StaleFetcher
 from .tree_average import KnownSpeeds
 
@@ -236,6 +237,7 @@ class Timeline:
         # Nodes that do not wait for each other cannot share the work.
         self._whole_bytes = 0 if max_staleness else whole_bytes
         self._candidates: Sequence[int] = range(plan.num_nodes)
+        self._least_nodes = 1
         self._local_steps = local_steps
         self._overlaps = plan.algorithm.overlaps
         self._plan, self._lives = plan, list(plan.live)
@@ -334,10 +336,11 @@ class Timeline:
     def _replan(self, first: int, time_s: float) -> float:
         """Plan from round ``first`` on with the nodes that are online.
 
-        Returns the time at which the segment can begin: ``time_s``, or when the first node is back.
+        Returns the time at which the segment can begin: ``time_s``, or when enough nodes are back.
         """
         everyone = tuple(range(self._plan.num_nodes))
-        time_s, live = self._await_any(self._candidates, first, time_s)
+        time_s = self._await_nodes(first, time_s)
+        live = self._presence.online_at(time_s)
         if live != (self._lives[-1][1] if self._lives else everyone):
             if first > 1 and not self._lives:
                 self._lives.append((1, everyone))
@@ -346,20 +349,22 @@ class Timeline:
             self._plan = self._plan.recent(first - 1).with_live(first, live)
         return time_s
 
-    def _await_any(
-        self, candidates: Sequence[int], first: int, time_s: float
-    ) -> tuple[float, tuple[int, ...]]:
-        """Return the first time from ``time_s`` on at which nodes are online, and these nodes."""
-        nodes = np.array(candidates)
-        online, until = self.network.online(nodes, time_s)
-        while not online.any():
-            time_s = float(until.min())
-            if time_s == inf:
-                if first > self._plan.num_rounds:
-                    raise NoNodesLeft("every node that has a final model is offline for good.")
-                raise NoNodesLeft(f"from round {first} on every node is offline for good.")
-            online, until = self.network.online(nodes, time_s)
-        return time_s, tuple(nodes[online].tolist())
+    @cached_property
+    def _presence(self) -> Presence:
+        return Presence(self.network, self._candidates)
+
+    def _await_nodes(self, first: int, time_s: float) -> float:
+        """Return the first time from ``time_s`` on at which enough nodes are online for a round."""
+        ready_s = self._presence.time_with(self._least_nodes, time_s)
+        if ready_s < inf:
+            return ready_s
+        if self._least_nodes == 1:
+            raise NoNodesLeft(f"from round {first} on every node is offline for good.")
+        raise NoNodesLeft(
+            f"after {time_s:,.0f} simulated seconds, round {first} waits for more nodes, but "
+            f"{self._least_nodes} of {len(self._candidates)} are never online at once again. Lower "
+            "the strategy's minimum numbers of nodes."
+        )
 
     def _round(self, number: int) -> Round:
         """Return a round; create it with its jobs and transfers on first use."""

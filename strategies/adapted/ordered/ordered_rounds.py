@@ -82,6 +82,8 @@ class OrderedRounds:
         self._has_begun = False
         self._summed = SummedModels(self._store)
         self._held = HeldModel(initial)
+        # The few nodes that are left may be gone, with the model, by the time that others come.
+        run.runtime.time.before_waiting(partial(self._store.fetch_kept, without=()))
         if run.state.current is not None:
             resumed = self._known.content(self._store.add(run.state.current), self._is_old)
             self._held = HeldModel(resumed, replaces=initial)
