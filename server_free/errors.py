@@ -2,7 +2,8 @@
 
 GossipError
 ├── PlanError(ValueError)          an invalid topology, schedule, plan or argument
-│   └── PlanMismatch               ServerApp and client disagree on the plan (versions differ)
+│   ├── PlanMismatch               ServerApp and client disagree on the plan (versions differ)
+│   └── NoRoundFits                the first round takes longer than max_seconds
 ├── RosterError                    too few nodes, or duplicate or missing identities
 ├── ModError                       the ClientApp lacks gossip_mod or misuses it
 ├── ModelError(ValueError)         arrays that cannot be mixed: names, shapes, dtypes, NaN
@@ -26,6 +27,7 @@ __all__ = [
     "ModError",
     "ModelError",
     "NoNodesLeft",
+    "NoRoundFits",
     "PeerError",
     "PeerUnreachable",
     "PlanError",
@@ -47,6 +49,10 @@ class PlanError(GossipError, ValueError):
 
 class PlanMismatch(PlanError):
     """ServerApp and client compute different plans from the same description."""
+
+
+class NoRoundFits(PlanError):
+    """The first round on a simulated network takes longer than ``max_seconds``."""
 
 
 class RosterError(GossipError):

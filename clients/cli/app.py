@@ -23,6 +23,7 @@ import typer
 from ...server_free.errors import GossipError
 from ...server_free.support.logs import printable
 from ...server_free.support.tracebacks import is_from_user_code, short_traceback
+from .compare.command import compare_app
 from .flags import TopologyOptions
 from .new import new_app
 from .peer import run_peer, run_supernode
@@ -174,6 +175,7 @@ _add_command("supernode", run_supernode)
 _add_command("relay", run_relay)
 _add_command("run", run_app)
 _add_command("simulate", simulate_app)
+_add_command("compare", compare_app)
 _add_command("convert", convert)
 _add_command("topology", topology)
 _add_command("report", make_report)

@@ -17,7 +17,7 @@ from ...server_free.support.validation import check_int, check_number
 if TYPE_CHECKING:
     from ...server_free.simulation import Network
 
-_PRESETS = ("lan", "sites", "home", "mobile")
+PRESETS = ("lan", "sites", "home", "mobile")
 _TRAINING = {"train_seconds": "call", "example_seconds": "example", "slowdown": "measured"}
 _SERVER_MBITS = 1000.0
 
@@ -34,7 +34,7 @@ class NetworkFlags:
         str | None,
         _option(
             "NAME|FILE",
-            f"Run on a simulated clock: {', '.join(_PRESETS)}, or a table of the nodes.",
+            f"Run on a simulated clock: {', '.join(PRESETS)}, or a table of the nodes.",
         ),
     ] = None
     availability: Annotated[
@@ -86,11 +86,11 @@ class NetworkFlags:
         self._check()
         factor, per = self._training()
         unit = "times as long as measured" if per == "measured" else f"s per {per}"
-        if self.network not in _PRESETS:
+        if self.network not in PRESETS:
             unit += " x compute_s"
         if self.availability:
             online = f"online as in {self.availability}"
-        elif self.network in _PRESETS and self._devices().availability:
+        elif self.network in PRESETS and self._devices().availability:
             online = "offline at random times"
         else:
             online = "always online"
@@ -145,10 +145,10 @@ class NetworkFlags:
         settings: dict[str, Any] = {}
         if self.availability:
             settings["availability"] = read_availability(self.availability.expanduser())
-        if name in _PRESETS:
+        if name in PRESETS:
             return getattr(Network, name)(**settings)
         if not (file := Path(name).expanduser()).is_file():
-            raise PlanError(f"--network is {name!r}, allowed are {', '.join(_PRESETS)} or a file.")
+            raise PlanError(f"--network is {name!r}, allowed are {', '.join(PRESETS)} or a file.")
         return read_network(file, **settings)
 
 

@@ -38,6 +38,7 @@ from .mods import (
     find_placement,
     message_with,
     mods_in,
+    with_first_mods,
     with_mods,
     without_lifespan,
 )
@@ -113,6 +114,7 @@ __all__ = [
     "unpack",
     "unpack_reply",
     "warn_missing",
+    "with_first_mods",
     "with_mods",
     "without_lifespan",
     "without_routine_lines",

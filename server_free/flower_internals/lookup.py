@@ -41,6 +41,7 @@ PLACES: dict[str, tuple[str, ...]] = {
     "aggregate_arrayrecords": ("flwr.serverapp.strategy.strategy_utils",),
     "Strategy": _OLD_STRATEGIES,
     "FedAvg": _OLD_STRATEGIES,
+    "FedAvgM": _OLD_STRATEGIES,
     "FedProx": _OLD_STRATEGIES,
     "FaultTolerantFedAvg": _OLD_STRATEGIES,
     "History": ("flwr.server", "flwr.compat.server.history"),

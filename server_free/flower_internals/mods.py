@@ -173,6 +173,22 @@ def with_mods(call_next: ClientAppCallable, mods: list[Mod]) -> ClientAppCallabl
     return _wrapped(_unwrapped(call_next)[0], mods)
 
 
+def with_first_mods(app: ClientApp, mods: list[Mod], without: Mod | None = None) -> ClientApp:
+    """Return a copy of an app with ``mods`` in front of its own, and ``without`` one of these."""
+
+    def rewrapped(function: ClientAppCallable) -> ClientAppCallable:
+        return with_mods(function, [*mods, *(m for m in mods_in(function) if m is not without)])
+
+    copied = copy(app)
+    try:
+        copied._mods = [*mods, *(mod for mod in app._mods if mod is not without)]
+        copied._call = app._call and rewrapped(app._call)
+    except AttributeError:
+        raise missing("ClientApp._call", "flwr-gossip compare") from None
+    copied._registered_funcs = {k: rewrapped(one) for k, one in app._registered_funcs.items()}
+    return copied
+
+
 def _unwrapped(function: ClientAppCallable) -> tuple[ClientAppCallable, list[Mod]]:
     wrapper = _wrapper()
     mods = []

@@ -22,8 +22,8 @@ def default_target(curves: Sequence[Sequence[float]], is_loss: bool) -> float:
     """Return a round value about 95 % of the way from the first to the best value of a contestant.
 
     ``curves`` has the values of each draw, from its first evaluation on. The weakest draw counts,
-    so all reach the target. Values that are not finite are skipped. Raises ``RunError`` if there
-    are no others.
+    so all reach the target. A loss that falls to under a tenth at once counts from there. Values
+    that are not finite are skipped. Raises ``RunError`` if there are no others.
     """
     sign = -1 if is_loss else 1
     draws = [[sign * value for value in curve if math.isfinite(value)] for curve in curves]
@@ -31,7 +31,9 @@ def default_target(curves: Sequence[Sequence[float]], is_loss: bool) -> float:
         raise RunError("The run has no finite value to take a target from; set one with --target.")
     weakest = min(filter(None, draws), key=max)
     best = max(weakest)
-    progress = best - weakest[0]
+    # An untrained model may have any loss, so much that one round would pass for the whole way.
+    is_far_off = is_loss and len(weakest) > 2 and best > weakest[1] > weakest[0] / 10
+    progress = best - weakest[1 if is_far_off else 0]
     if not 1e-300 < progress < 1e300:
         return sign * best
     digits = 1 - math.floor(math.log10(progress))

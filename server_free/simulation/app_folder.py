@@ -6,6 +6,7 @@ import importlib
 import sys
 import tomllib
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,22 @@ from ..flower_internals import flatten_dict, parse_config_args
 from ..support.validation import check_pairs
 from .baselines.flower_loops import recorded_starts
 from .in_process import InProcessGrid
+
+
+@dataclass(frozen=True)
+class FlowerApp:
+    """The two components of an app, and its run config."""
+
+    server: ServerApp
+    client: ClientApp
+    config: UserConfig
+
+    def serve(self, grid: InProcessGrid) -> None:
+        """Run the ServerApp."""
+        context = Context(
+            run_id=1, node_id=1, node_config={}, state=RecordDict(), run_config=dict(self.config)
+        )
+        self.server(grid=grid, context=context)
 
 
 def run_flower_app(
@@ -41,17 +58,22 @@ def run_flower_app(
         If a file or key is missing or invalid, or an override names a key that is not in the
         app's config.
     """
+    app = load_flower_app(folder, overrides)
+    with (
+        kind(app.client, num_nodes, run_config=app.config, **options) as grid,
+        recorded_starts(grid),
+    ):
+        app.serve(grid)
+
+
+def load_flower_app(folder: Path, overrides: Sequence[str] = ()) -> FlowerApp:
+    """Import the app in a folder; the arguments and errors are those of :func:`run_flower_app`."""
     table = app_table(folder)
     components = table.get("components", {})
     config = _run_config(table.get("config", {}), overrides)
     make_importable(folder)
-    server_app = _load_object(components, "serverapp", ServerApp, folder)
-    client_app = _load_object(components, "clientapp", ClientApp, folder)
-    context = Context(
-        run_id=1, node_id=1, node_config={}, state=RecordDict(), run_config=dict(config)
-    )
-    with kind(client_app, num_nodes, run_config=config, **options) as grid, recorded_starts(grid):
-        server_app(grid=grid, context=context)
+    server = _load_object(components, "serverapp", ServerApp, folder)
+    return FlowerApp(server, _load_object(components, "clientapp", ClientApp, folder), config)
 
 
 def make_importable(folder: Path) -> None:

@@ -266,11 +266,8 @@ class InProcessGrid(Grid):
             reply = self.client_app(message, context)
             if reply.has_content():
                 reply.content = _copied(reply.content)  # the client may keep using its records
-        except Exception as error:  # as in Flower's runtimes, the ServerApp gets an error reply
-            _log_once(self._errors, error, node_id - FIRST_NODE_ID)
-            reason = printable(f"{type(error).__name__}: {error}", "\n\t")  # the app may print it
-            failure = Error(code=ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason=reason)
-            reply = Message(failure, reply_to=message)
+        except Exception as error:
+            reply = self._failure(error, message)
         finally:
             self._running.pop(node_id - FIRST_NODE_ID, None)
         worker = self._name, get_ident() if self.max_workers > 1 else 0
@@ -282,6 +279,25 @@ class InProcessGrid(Grid):
             self._contexts.pop(node_id, None)  # nodes without state then take no memory
         set_message_id(reply, str(next(self._message_ids)))
         return reply
+
+    def call_aside(self, app: ClientApp, message: Message) -> Message:
+        """Return the reply of another app at a node, whose state and clock stay as they are."""
+        node_id = message.metadata.dst_node_id
+        context = self._new_context(node_id)
+        if node_id in self._contexts:
+            context.state = _copied(self._contexts[node_id].state)
+        set_message_id(message, str(next(self._message_ids)))
+        try:
+            return app(message, context)
+        except Exception as error:
+            return self._failure(error, message)
+
+    def _failure(self, error: Exception, message: Message) -> Message:
+        """Log a client's exception, and return the reply that Flower's runtimes give for it."""
+        _log_once(self._errors, error, message.metadata.dst_node_id - FIRST_NODE_ID)
+        reason = printable(f"{type(error).__name__}: {error}", "\n\t")  # the app may print it
+        failure = Error(code=ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason=reason)
+        return Message(failure, reply_to=message)
 
     def _new_context(self, node_id: int) -> Context:
         index = node_id - FIRST_NODE_ID

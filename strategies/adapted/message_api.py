@@ -56,7 +56,7 @@ class MessageApiStrategy(Facade):
         strategy = unwrapped(self._strategy)
         if should_stop and _has_own_should_stop(strategy):
             kwargs, should_stop = {**kwargs, "should_stop": should_stop}, None
-        given = _arguments(strategy, args, kwargs)
+        given = start_arguments(strategy, args, kwargs)
         given.pop("should_stop", None)
         real, evaluate_fn = given.pop("grid"), given.get("evaluate_fn")
         has_network = getattr(real, "network", None) is not None
@@ -70,7 +70,7 @@ class MessageApiStrategy(Facade):
             )
         start = dict(given, should_stop=should_stop, on_round=on_round)
         is_rehearsal = driven.strategy.settings.rehearsal
-        if is_rehearsal and evaluate_fn and not _takes_flowers_arguments(evaluate_fn):
+        if is_rehearsal and evaluate_fn and not takes_flowers_arguments(evaluate_fn):
             text = (
                 "The rehearsal leaves out evaluate_fn, since only the start of %s knows its "
                 "arguments. Its forecast lacks the time and the traffic of that evaluation."
@@ -136,7 +136,7 @@ def _has_own_should_stop(strategy: Strategy) -> bool:
     return is_own and "should_stop" in signature(strategy.start).parameters
 
 
-def _takes_flowers_arguments(evaluate_fn: Any) -> bool:
+def takes_flowers_arguments(evaluate_fn: Any) -> bool:
     """Return whether a function can be called with a round and a model."""
     try:
         signature(evaluate_fn).bind(0, ArrayRecord())
@@ -147,7 +147,9 @@ def _takes_flowers_arguments(evaluate_fn: Any) -> bool:
     return True
 
 
-def _arguments(strategy: Strategy, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+def start_arguments(
+    strategy: Strategy, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> dict[str, Any]:
     """Return those arguments of the strategy's ``start`` that Flower's has too, by its names.
 
     The first three may have other names, if they have the place and the type of Flower's.

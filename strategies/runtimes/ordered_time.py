@@ -46,7 +46,7 @@ from msgspec import structs
 
 from ...server_free.arrays import parts
 from ...server_free.compression.codec import NONE
-from ...server_free.errors import NoNodesLeft, PlanError
+from ...server_free.errors import NoNodesLeft, NoRoundFits
 from ...server_free.flower_internals import content_bytes, unavailable
 from ...server_free.messages import OTHER_MODELS, Measured, MissingModel
 from ...server_free.ordered_models import INITIAL_NUMBER, MOST_HOLDERS, ModelAtNodes
@@ -379,7 +379,7 @@ class OrderClock(Timekeeper):
         if self._max_seconds == inf or not self._round.turns:
             return False
         if self._round.number == 1 and (end_s := self._end_s(more=False)) > self._max_seconds:
-            raise PlanError(
+            raise NoRoundFits(
                 f"max_seconds is {self._max_seconds!r}, but the first round takes {end_s:.4g} "
                 "simulated seconds, with collecting the mean; allowed is that time or more."
             )

@@ -86,7 +86,7 @@ from ...server_free import overlap_advice
 from ...server_free.arrays import parts
 from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.compression.codec import NONE
-from ...server_free.errors import NoNodesLeft, PlanError
+from ...server_free.errors import NoNodesLeft, NoRoundFits, PlanError
 from ...server_free.messages import Measured
 from ...server_free.options import Place
 from ...server_free.peers.types import ModelId
@@ -566,7 +566,7 @@ class RunClock(Timekeeper):
             end_s = max(self._ahead_s[-1], step.mixed_s) + error_s + back_s
             self._is_out_of_time = end_s > max_seconds
             if self._is_out_of_time and checked == 1:
-                raise PlanError(
+                raise NoRoundFits(
                     f"max_seconds is {max_seconds!r}, but the first round takes {end_s:.4g} "
                     f"simulated seconds, {back_s:.4g} of them to collect the final model; allowed "
                     "is that time or more."

@@ -8,7 +8,7 @@ from math import inf, nan
 
 from flwr.app import Message, MessageType
 
-from ...errors import PlanError
+from ...errors import NoRoundFits, PlanError
 from ...flower_internals import content_bytes, is_protocol_step, metrics_of, unavailable
 from ...support.logs import log, time_text, warn_once
 from ..network.networks import Network
@@ -162,7 +162,7 @@ class RoundTrips:
         """Log the simulated time; raise ``PlanError`` if a needed round did not fit."""
         if self.clock.is_out_of_time:
             if needs_round and not self.seconds:
-                raise PlanError(
+                raise NoRoundFits(
                     f"max_seconds is {self._max_seconds!r}, but the first round takes longer; "
                     "allowed is at least the time of one round."
                 )

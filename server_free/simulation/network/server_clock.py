@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from logging import WARNING
 from math import inf
+from typing import NoReturn
 
 import numpy as np
 
@@ -102,6 +103,11 @@ class WaitingClock(Clock):
             self.advance_to(time)
             if time == deadline:
                 return
+
+    def end_now(self) -> NoReturn:
+        """End the server's loop, as if ``max_seconds`` were reached."""
+        self.is_out_of_time = True
+        raise OutOfTime
 
     def online(self, time_s: float) -> Bools:
         """Return which nodes are online at a time."""

@@ -23,6 +23,7 @@ SEEN = {
         ([[0.1, 0.99], [0.1, 0.73], []], False, 0.69),
         ([[2.0, 1.0, 0.5, nan], [900.0, 0.1]], True, 0.6),
         ([[0.4, 0.3]], False, 0.4),
+        ([[900.0, 1.1, 0.5, 0.1]], True, 0.2),
     ],
 )
 def test_the_default_target_is_round_and_all_draws_reach_it(

@@ -1,0 +1,11 @@
+"""``flwr-gossip compare``: tells whether an app is faster without a server, and with what.
+
+- :mod:`.command` has the flags, and :mod:`.steps` calls the rest in this order:
+- :mod:`.project` copies the project, so that none of its files change;
+- :mod:`.forecast` predicts times by theory and the clock, and :mod:`.entrants` chooses by them;
+- :mod:`.tournament` decides which trials run;
+- :mod:`.trials` keeps their results, and has :mod:`.runners` and :mod:`.worker` run them;
+- :mod:`.answer` draws the conclusion, and :mod:`.output` prints it, with :mod:`.wording`.
+
+The code of a single trial is in ``strategies/comparison``.
+"""

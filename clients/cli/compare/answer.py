@@ -1,0 +1,305 @@
+"""The conclusion of a comparison, as data. ``--json`` prints it as it is."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import inf, isfinite, sqrt
+from statistics import median
+from typing import Any, Literal
+
+import msgspec
+
+from ....server_free.comparison import CONVERTED, OWN, Entrant, Goal, StrategyFacts
+from ....server_free.report.race_rules import faster
+from ....server_free.report.verdicts import as_text
+from ....server_free.support.logs import BYTES_PER_MBIT, brief, listed, time_text
+from .entrants import PEER_TIMEOUT_S
+from .tournament import NUM_DRAWS, Standings
+from .wording import code_of, name_of
+
+Verdict = Literal["drop-server", "keep-server", "no-clear-difference", "incomplete"]
+
+CLEAR = 1.15
+"""The factor by which a winner has to be faster: the clock's own error, at most."""
+
+_SLOWEST_MBITS, _FASTEST_MBITS = 1.0, 100_000.0
+
+
+class Row(msgspec.Struct, frozen=True, kw_only=True):
+    """An entrant in the table. In JSON, a time that was not reached is null.
+
+    Attributes
+    ----------
+    seconds, rounds : list
+        To the target, for each draw that the entrant has run.
+    limit_seconds : float
+        The simulated time that its last run was given.
+    through_server, between_clients : int
+        The median bytes of its runs.
+    status : str
+        "finished", "dropped" before the last draw, or "failed" with the ``error``.
+    """
+
+    name: str
+    has_server: bool
+    settings: Entrant
+    status: Literal["finished", "dropped", "failed"]
+    seconds: list[float]
+    median_seconds: float
+    rounds: list[int | None]
+    limit_seconds: float
+    through_server: int
+    between_clients: int
+    error: str
+
+
+class Answer(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of ``compare``.
+
+    Attributes
+    ----------
+    headline, reason : str
+        The verdict in a few words, and the figures behind it.
+    winner : str
+        The name of the recommended row; "" if the comparison is incomplete.
+    code : list of str
+        The lines that make the project's ``strategy`` the winner, which needs ``num_rounds``.
+    where : str
+        The place for these lines, as the end of a sentence.
+    turning_mbits : float, optional
+        The computed bandwidth of the server above which it wins; None if the answer never turns.
+    """
+
+    verdict: Verdict
+    headline: str
+    reason: str
+    target: Goal
+    rows: list[Row]
+    winner: str = ""
+    code: list[str] = []
+    where: str = ""
+    num_rounds: int | None = None
+    turning_mbits: float | None = None
+    turning: str = ""
+    warnings: list[str] = []
+    assumptions: list[str] = []
+    report: str = ""
+    cpu_seconds: float = 0.0
+
+
+def goal_text(goal: Goal) -> str:
+    """Return a target in words, such as "90.0 % accuracy" or "loss 0.3"."""
+    value = as_text(goal.metric, goal.value)
+    return f"{value} {goal.metric}" if value.endswith("%") else f"{goal.metric} {value}"
+
+
+def range_text(seconds: Sequence[float]) -> str:
+    """Return the spread of some draws, such as "9.1 s to 12 s"."""
+    low, high = (
+        time_text(one) if isfinite(one) else "never" for one in (min(seconds), max(seconds))
+    )
+    return low if low == high else f"{low} to {high}"
+
+
+def answer_of(standings: Standings, was_scripts: bool) -> Answer:
+    """Return the conclusion, without the flags' assumptions. The project may be plain scripts."""
+    finalists = standings.ranked(NUM_DRAWS)
+    others = [one for one in standings.results if one not in finalists]
+    others.sort(key=lambda one: (bool(standings.failure(one)), median(standings.times(one))))
+    rows = {one: _row(standings, one) for one in [*finalists, *others]}
+    common: dict[str, Any] = {
+        "target": standings.goal,
+        "rows": list(rows.values()),
+        "assumptions": _assumptions(standings),
+        "cpu_seconds": sum(one.result.cpu_s for own in standings.results.values() for one in own),
+    }
+    if not standings.is_complete:
+        reason = "The budget has run out. Run the same command again to go on."
+        warnings = _warnings(standings, None)
+        headline = "Not clear yet."
+        return Answer(
+            verdict="incomplete", headline=headline, reason=reason, warnings=warnings, **common
+        )
+    winner, *rival = standings.leaders(NUM_DRAWS)
+    verdict = _verdict(standings, winner)
+    rounds = max(count for count in rows[winner].rounds if count is not None)
+    turning_mbits, turning = _turning(standings) if rival else (None, "")
+    return Answer(
+        verdict=verdict,
+        headline=_HEADLINES[verdict],
+        reason=_reason(standings.goal, [rows[one] for one in dict.fromkeys([winner, *rival, OWN])]),
+        winner=rows[winner].name,
+        code=code_of(winner, _strategy(standings), standings.forecast.num_nodes, rounds),
+        where=_where(winner, "" if was_scripts else _strategy(standings).written),
+        num_rounds=rounds,
+        turning_mbits=turning_mbits,
+        turning=turning,
+        warnings=_warnings(standings, winner),
+        **common,
+    )
+
+
+_HEADLINES = {
+    "drop-server": "Faster without a server.",
+    "keep-server": "Keep your server.",
+    "no-clear-difference": "No clear difference.",
+}
+
+
+def _strategy(standings: Standings) -> StrategyFacts:
+    return standings.forecast.strategy
+
+
+def _where(winner: Entrant, written: str) -> str:
+    if written:
+        return f"in place of {written}(...)"
+    if winner.has_server:
+        return "in your app"
+    return "in place of the serverless(...) that flwr-gossip convert writes"
+
+
+def _row(standings: Standings, entrant: Entrant) -> Row:
+    runs, failure = standings.results[entrant], standings.failure(entrant)
+    arrivals = [one.result.arrival(standings.goal) for one in runs]
+    return Row(
+        name=name_of(entrant, _strategy(standings), standings.forecast.num_nodes),
+        has_server=entrant.has_server,
+        settings=entrant,
+        status="failed" if failure else "finished" if len(runs) == NUM_DRAWS else "dropped",
+        seconds=standings.times(entrant),
+        median_seconds=median(standings.times(entrant)),
+        rounds=[point.round if point else None for point in arrivals],
+        limit_seconds=runs[-1].trial.max_seconds or standings.horizon_s,
+        through_server=int(median(one.result.through_server for one in runs)),
+        between_clients=int(median(one.result.between_clients for one in runs)),
+        error=failure.result.error if failure else "",
+    )
+
+
+def _verdict(standings: Standings, winner: Entrant) -> Verdict:
+    """Return the winner's side if it clearly beats every finalist of the other."""
+    own = standings.times(winner)
+    for one in standings.ranked(NUM_DRAWS):
+        theirs = standings.times(one)
+        is_beaten = faster(own, theirs) and CLEAR * median(own) <= median(theirs)
+        if one.has_server != winner.has_server and not is_beaten:
+            return "no-clear-difference"
+    return "keep-server" if winner.has_server else "drop-server"
+
+
+def _reason(goal: Goal, rows: Sequence[Row]) -> str:
+    """Return the times of the winner, of its rival if there is one, and of the own strategy."""
+    winner, *others = rows
+    text = f"{winner.name} reaches {goal_text(goal)} in {_time(winner)}."
+    if all(row.has_server for row in rows):
+        text += " The app does not run without a server."
+    for row in others:
+        if row.has_server == winner.has_server or (row.settings == OWN and row is not others[0]):
+            subject = f"{row.name} as it is"
+        else:
+            subject = f"{'With' if row.has_server else 'Without'} a server, {row.name}"
+        if isfinite(row.median_seconds):
+            text += f" {subject} needs {_time(row)}."
+        else:
+            text += f" {subject} does not get there in {time_text(row.limit_seconds)}."
+    return text
+
+
+def _time(row: Row) -> str:
+    typical, spread = time_text(row.median_seconds), range_text(row.seconds)
+    return typical if spread == typical else f"{typical} ({spread})"
+
+
+def _turning(standings: Standings) -> tuple[float | None, str]:
+    """Return the server's bandwidth at which both sides take equally long, and a sentence."""
+    leader = next(one for one in standings.leaders(NUM_DRAWS) if not one.has_server)
+    if standings.score(leader, NUM_DRAWS) == inf:
+        return None, ""
+    servers = [one for one in standings.ranked(1) if one.has_server]
+    servers = [one for one in servers if isfinite(median(standings.times(one)))]
+
+    def server_wins(mbits: float) -> bool:
+        times = [_seconds_at(standings, one, mbits * BYTES_PER_MBIT) for one in (leader, *servers)]
+        return min(times[1:]) <= times[0]
+
+    if not server_wins(_FASTEST_MBITS):
+        return None, "A faster link at the server would not turn the answer (computed)."
+    if server_wins(_SLOWEST_MBITS):
+        return None, f"The server is faster even with {_SLOWEST_MBITS:g} Mbit/s (computed)."
+    mbits = float(f"{_bisect(server_wins, _SLOWEST_MBITS, _FASTEST_MBITS):.2g}")
+    return mbits, (
+        f"The answer turns at about {mbits:,g} Mbit/s at the server (computed): with more, the "
+        "server is faster, and with less it is slower."
+    )
+
+
+def _seconds_at(standings: Standings, entrant: Entrant, bytes_per_s: float) -> float:
+    """Return the median time to the target if the server had another link."""
+    forecast, row = standings.forecast, _row(standings, entrant)
+    now = forecast.server_bytes_per_s
+    if not entrant.has_server:
+        return row.median_seconds + row.through_server * (1 / bytes_per_s - 1 / now)
+    change_s = forecast.server_round_s(entrant, bytes_per_s) - forecast.server_round_s(entrant, now)
+    return row.median_seconds + change_s * median(filter(None, row.rounds))
+
+
+def _bisect(is_above: Callable[[float], bool], low: float, high: float) -> float:
+    while high > 1.1 * low:
+        middle = sqrt(low * high)
+        if is_above(middle):
+            high = middle
+        else:
+            low = middle
+    return sqrt(low * high)
+
+
+def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
+    strategy = _strategy(standings)
+    failed: dict[str, list[str]] = {}  # error -> names
+    for entrant in standings.results:
+        if failure := standings.failure(entrant):
+            name = name_of(entrant, strategy, standings.forecast.num_nodes)
+            failed.setdefault(brief(failure.result.error, 400), []).append(name)
+    found = [f"{listed(names)} cannot run: {error}" for error, names in failed.items()]
+    if broken := next((one for one in standings.results[OWN] if one.result.client_error), None):
+        error = brief(broken.result.client_error, 200)
+        found.append(f"Some clients fail, also with a server: {error}. See {broken.log}")
+    if cut := [one.result.curve[-1].round for one in standings.results[OWN] if one.result.was_cut]:
+        found.append(
+            f"The budget has ended {strategy.name} after {min(cut)} of its {strategy.num_rounds} "
+            "rounds, so the target is an early one."
+        )
+    if winner is None or winner in (OWN, CONVERTED):
+        return found
+    if winner.deadline_s:
+        found.append("With a deadline, the data of devices that are always slow hardly count.")
+    if winner.mixing and winner.mixing.momentum and not strategy.can_add_momentum:
+        found.append(
+            "The gain may come from momentum alone, which a server can have too. That was not "
+            f"tried, since FedAvgM cannot take the place of this {strategy.name}."
+        )
+    doubts = (one.result.doubts for one in standings.results[winner])
+    if text := next(filter(None, doubts), ""):
+        found.append(f"In a run of the winner: {text}")
+    return found
+
+
+def _assumptions(standings: Standings) -> list[str]:
+    strategy = _strategy(standings)
+    judge = standings.results[OWN][0].result.judge
+    found = [
+        f"Each round's mean model is judged by {judge}, at no cost. A run has arrived when the "
+        "ServerApp holds that model. Runs end there, so their final quality is not compared."
+    ]
+    if strategy.is_stand_in:
+        found.append(f"FedAvg stands in for the project's {strategy.written} with a server.")
+    if strategy.kept.get("secure"):
+        found.append("Only the runs without a server pay for secure aggregation.")
+    if standings.forecast.has_outages:
+        found.append(f"Gossip and Teleportation give up a device after {PEER_TIMEOUT_S:g} s.")
+    if any(one.least for one in standings.results):
+        found.append(
+            f"{strategy.name} waits until {max(strategy.minimums.values())} devices are online, "
+            "with or without a server; the other candidates have lower minimums."
+        )
+    return found

@@ -1,0 +1,235 @@
+"""Decides which entrants run on which draws of the network, and drops the losers early.
+
+1. The project's own strategy runs its rounds on all three draws. That gives the target, and the
+   simulated time that the others get: twice as much as it has needed.
+2. The other entrants run on the first draw, and then a variation of each side's leader.
+3. Those that are close to the fastest run on the second draw, and then on the third. The leader
+   of each side, with and without a server, always does.
+
+A run ends when it has reached the target. It also ends when it is far behind an earlier one of its
+side. Only completed stages set that limit, so the number of workers changes no result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from math import ceil, inf
+from statistics import fmean, median
+
+from ....server_free.comparison import CONVERTED, OWN, Entrant, Goal, Setup, Trial
+from ....server_free.errors import RunError
+from ....server_free.report.race_rules import default_target, parse_target
+from ....server_free.report.reading import is_loss, metric_kind
+from ....server_free.report.verdicts import as_text
+from ....server_free.simulation.network.networks import Network
+from .entrants import first_entrants, variation
+from .forecast import Forecast
+from .trials import Finished, Trials
+
+NUM_DRAWS = 3
+
+_MORE_TIME = 2.0
+_MORE_ROUNDS = 4
+_FAR_BEHIND = 1.5
+_CLOSE = ((1.3, 3), (1.15, 2))
+"""After each draw: the factor on the best time within which entrants go on, and their number."""
+
+_STAGES = (3, 3, 4, 2, 4, 3)
+"""The usual number of trials in each stage, to estimate the remaining time."""
+
+
+@dataclass
+class Standings:
+    """The results so far, as entrant -> its trials in the order of the draws."""
+
+    goal: Goal
+    forecast: Forecast
+    horizon_s: float
+    results: dict[Entrant, list[Finished]] = field(default_factory=dict)
+    is_complete: bool = False
+
+    def times(self, entrant: Entrant) -> list[float]:
+        """Return the seconds to the target in each draw; infinite if it was not reached."""
+        return [one.result.seconds_to(self.goal) for one in self.results[entrant]]
+
+    def ranked(self, num_draws: int) -> list[Entrant]:
+        """Return the entrants that have so many draws, the fastest in these first."""
+        able = [one for one, own in self.results.items() if len(own) >= num_draws]
+        able = [one for one in able if not self.failure(one)]
+        return sorted(able, key=lambda one: self.score(one, num_draws))
+
+    def score(self, entrant: Entrant, num_draws: int) -> float:
+        """Return the median time of the first draws."""
+        return median(self.times(entrant)[:num_draws])
+
+    def leaders(self, num_draws: int) -> list[Entrant]:
+        """Return the fastest entrant of each side that has one, the faster of them first."""
+        sides: dict[bool, Entrant] = {}
+        for one in self.ranked(num_draws):
+            sides.setdefault(one.has_server, one)
+        return list(sides.values())
+
+    def failure(self, entrant: Entrant) -> Finished | None:
+        """Return the first trial of an entrant that has ended with an error."""
+        failed = (one for one in self.results[entrant] if one.result.error)
+        return next((one for one in failed if not one.result.is_too_slow), None)
+
+
+@dataclass
+class Tournament:
+    """A comparison. ``on_stage`` is told how many trials will probably follow each stage."""
+
+    trials: Trials
+    setup: Setup
+    network: Network
+    target: str | None
+    max_seconds: float | None
+    budget_s: float | None
+    on_stage: Callable[[int, Goal | None], None]
+
+    def play(self) -> Standings:
+        """Return the final standings; raise ``RunError`` if the project's own strategy fails."""
+        standings = self._own_runs()
+        others = [one for one in first_entrants(standings.forecast) if one != OWN]
+        # The first stage sets the limits of the second, so it has each side's favourite.
+        favourites = {one.has_server: one for one in reversed(others) if one != CONVERTED}
+        first = [CONVERTED, *favourites.values()]
+        stages: list[tuple[int, Callable[[], list[Entrant]]]] = [
+            (0, lambda: first),
+            (0, lambda: [one for one in others if one not in first]),
+            (0, lambda: self._variations(standings)),
+            (1, lambda: _survivors(standings, 1)),
+            (2, lambda: _survivors(standings, 2)),
+        ]
+        for number, (draw, choose) in enumerate(stages, start=1):
+            self.on_stage(sum(_STAGES[number + 1 :]), standings.goal)
+            trials = [self._trial(standings, one, draw) for one in choose() if one != OWN]
+            finished = self.trials.run(trials)
+            for one in finished:
+                standings.results.setdefault(one.trial.entrant, []).append(one)
+            if len(finished) < len(trials):
+                return standings
+        standings.is_complete = True
+        return standings
+
+    def _own_runs(self) -> Standings:
+        share_s = None
+        if self.budget_s:  # the other trials are about as long
+            share_s = self.budget_s * min(self.trials.width, NUM_DRAWS) / (1.5 * sum(_STAGES))
+        self.on_stage(sum(_STAGES[1:]), None)
+        runs = self.trials.run(
+            [
+                Trial(
+                    setup=self.setup,
+                    entrant=OWN,
+                    seed=self.network.seed + draw,
+                    max_seconds=self.max_seconds,
+                    budget_s=share_s,
+                )
+                for draw in range(NUM_DRAWS)
+            ]
+        )
+        _check(runs, self.budget_s)
+        goal = _goal(runs, self.target)
+        arrivals = [point for one in runs if (point := one.result.arrival(goal))]
+        result = runs[0].result
+        if not (result.strategy and result.work):
+            raise RunError(f"no node has trained; see {runs[0].log}")
+        rounds = median(point.round for point in arrivals)
+        forecast = Forecast(self.network, self.setup.nodes, result.strategy, result.work, rounds)
+        horizon_s = self.max_seconds or _MORE_TIME * max(point.seconds for point in arrivals)
+        return Standings(goal, forecast, horizon_s, {OWN: runs})
+
+    def _trial(self, standings: Standings, entrant: Entrant, draw: int) -> Trial:
+        limit_s = standings.horizon_s
+        if draw == 0 and entrant != CONVERTED:
+            side = [one for one in standings.results if one.has_server == entrant.has_server]
+            best_s = min((standings.times(one)[0] for one in side), default=inf)
+            limit_s = min(limit_s, _FAR_BEHIND * best_s)
+        own_rounds = max(one.result.curve[-1].round for one in standings.results[OWN])
+        return Trial(
+            setup=self.setup,
+            entrant=entrant,
+            seed=self.network.seed + draw,
+            goal=standings.goal,
+            num_rounds=_MORE_ROUNDS * own_rounds,
+            max_seconds=limit_s,
+        )
+
+    def _variations(self, standings: Standings) -> list[Entrant]:
+        """Return variations of the leaders that are in the running, if the budget allows them."""
+        leaders = standings.leaders(1)
+        best_s = standings.score(leaders[0], 1)
+        found = [
+            other
+            for one in leaders
+            if standings.score(one, 1) <= _FAR_BEHIND * best_s
+            and (other := variation(standings.forecast, one, standings.results))
+        ]
+        trial_s = fmean(one.result.wall_s for own in standings.results.values() for one in own)
+        num_turns = sum(ceil(count / self.trials.width) for count in _STAGES[-3:])
+        if num_turns * trial_s < self.trials.seconds_left():
+            return found
+        return [one for one in found if self.trials.stored(self._trial(standings, one, 0))]
+
+
+def _survivors(standings: Standings, num_draws: int) -> list[Entrant]:
+    factor, most = _CLOSE[num_draws - 1]
+    ranked = standings.ranked(num_draws)
+    limit_s = factor * standings.score(ranked[0], num_draws)
+    close = [one for one in ranked[:most] if standings.score(one, num_draws) <= limit_s]
+    return list(dict.fromkeys([*close, *standings.leaders(num_draws)]))
+
+
+def _check(runs: Sequence[Finished], budget_s: float | None) -> None:
+    for one in runs:
+        if one.result.error:
+            log = f"\nIts output: {one.log}" if one.log.exists() else ""
+            raise RunError(f"with a server, {one.result.error}{log}")
+        if len(one.result.curve) < 2:
+            reason = one.result.client_error or "no trained model was evaluated"
+            raise RunError(
+                f"with a server, the app does not train: {reason}\nIts output: {one.log}"
+            )
+    if len(runs) < NUM_DRAWS:
+        raise RunError(
+            f"--budget-seconds is {budget_s:g}, in which the app's own strategy has finished "
+            f"{len(runs)} of its {NUM_DRAWS} runs. Run the command again to go on, with a larger "
+            "budget if it has finished none."
+        )
+
+
+def _goal(runs: Sequence[Finished], target: str | None) -> Goal:
+    """Return the target, which each run of the project's own strategy reaches by training."""
+    points = [point for one in runs for point in one.result.curve]
+    names = sorted(dict.fromkeys(name for one in points for name in one.metrics), key=metric_kind)
+    if target is None:
+        metric = names[0]
+        value = default_target([list(_values([one], metric)) for one in runs], is_loss(metric))
+    else:
+        metric, value = parse_target(target, {one: list(_values(runs, one)) for one in names})
+    goal = Goal(metric, value, is_loss(metric))
+    for one in runs:
+        arrival = one.result.arrival(goal)
+        if arrival and arrival.round:
+            continue
+        best = (min if goal.is_loss else max)(_values([one], metric), default=None)
+        if arrival is None:
+            raise RunError(
+                f"--target is {target!r}, but with a server, the {metric} only gets to "
+                f"{as_text(metric, best)}. Choose an easier target, or give the app more rounds."
+            )
+        if target is None:
+            raise RunError(
+                f"with a server, the app does not improve its {metric} of {as_text(metric, best)}, "
+                "so there is nothing to compare. A metric has to rise, unless its name has "
+                f"'loss' or 'error' in it; --target chooses another. The app's output: {one.log}"
+            )
+        raise RunError(f"--target is {target!r}, which the untrained model reaches already.")
+    return goal
+
+
+def _values(runs: Iterable[Finished], metric: str) -> Iterable[float]:
+    points = (point for one in runs for point in one.result.curve)
+    return (point.metrics[metric] for point in points if metric in point.metrics)

@@ -1,0 +1,62 @@
+"""An entrant as a name in the table, and as code to paste."""
+
+from __future__ import annotations
+
+from ....server_free.comparison import Entrant, StrategyFacts, fraction_for, sampling
+
+
+def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
+    """Return a short name, such as "Gossip (groups:8, momentum 0.9)"."""
+    if entrant.is_converted:
+        return (
+            f"your {strategy.written}" if strategy.is_stand_in else f"serverless({strategy.name})"
+        )
+    mixing, count = entrant.mixing, entrant.active or strategy.num_active
+    if mixing is None:
+        name = "FedAvgM" if entrant.server_momentum else strategy.name
+        details = {
+            f"{count} active": bool(entrant.active),
+            f"deadline {entrant.deadline_s or 0:g} s": bool(entrant.deadline_s),
+            f"at least {entrant.least}": bool(entrant.least) and not entrant.deadline_s,
+        }
+    else:
+        name = "Teleportation" if count < num_nodes else "Gossip"
+        details = {
+            f"{count} active": count < num_nodes,
+            mixing.topology: count == num_nodes or "topology" in mixing.arguments(),
+            "momentum": bool(mixing.momentum),
+            mixing.codec.removeprefix("update:"): mixing.codec != "none",
+            "overlap": mixing.overlap,
+            "wait_for": mixing.wait_for < 1,
+        }
+    shown = ", ".join(text for text, applies in details.items() if applies)
+    return f"{name} ({shown})" if shown else name
+
+
+def code_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int, rounds: int) -> list[str]:
+    """Return the lines that turn the project's ``strategy`` into the entrant's."""
+    if entrant.is_converted:
+        return []
+    lines = []
+    if strategy.is_stand_in:
+        arguments = [f"fraction_train={fraction_for(strategy.num_active, num_nodes)}"]
+        if entrant.server_momentum:
+            arguments.append(f"server_momentum={entrant.server_momentum}")
+        name = "FedAvgM" if entrant.server_momentum else "FedAvg"
+        lines.append(f"strategy = {name}({', '.join(arguments)})")
+    elif entrant.server_momentum:
+        call = f"FedAvgM(..., server_momentum={entrant.server_momentum})"
+        lines.append(f"strategy = {call}  # with the arguments of your FedAvg")
+    changed = sampling(strategy, entrant, num_nodes)
+    lines += [f"strategy.{name} = {value!r}" for name, value in changed.items()]
+    if entrant.mixing:
+        options = entrant.mixing.arguments() | {"evaluate_every": rounds}
+        arguments = [f"{name}={value!r}".replace("'", '"') for name, value in options.items()]
+        text = ", ".join(["strategy", *arguments, *strategy.kept_code])
+        lines.append(f"strategy = serverless({text})")
+    elif entrant.deadline_s and strategy.is_old:
+        timeout = f"round_timeout={entrant.deadline_s:g}"
+        lines.append(f"config = ServerConfig(num_rounds={rounds}, {timeout})")
+    elif entrant.deadline_s:
+        lines.append(f"strategy.start(..., num_rounds={rounds}, timeout={entrant.deadline_s:g})")
+    return lines

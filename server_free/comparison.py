@@ -1,0 +1,246 @@
+"""The values that ``flwr-gossip compare`` exchanges with the processes that run its trials.
+
+An *entrant* is a way to train the app: its own strategy, or that one with other settings. A *draw*
+is a seed of the network. A *trial* is the run of one entrant on one draw.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Any
+
+import msgspec
+
+COMPLETE = "complete"
+
+RESULT = "result.json"
+LOG = "output.log"
+"""The files that a trial leaves in its folder, beside the run folder."""
+
+
+class Mixing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The arguments of ``serverless`` that a comparison varies, with their defaults."""
+
+    topology: str = COMPLETE
+    momentum: float = 0.0
+    codec: str = "none"
+    overlap: bool = False
+    wait_for: float = 1.0
+    peer_timeout: float = 10.0
+
+    def arguments(self) -> dict[str, Any]:
+        """Return those that are not at their defaults."""
+        return dict(msgspec.to_builtins(self))
+
+
+class Entrant(msgspec.Struct, frozen=True, kw_only=True):
+    """A way to train the app. By default it is the project's strategy with a server.
+
+    Attributes
+    ----------
+    is_converted : bool
+        True for the run that ``convert`` gives, or that a converted project has.
+    mixing : Mixing, optional
+        With it, the strategy runs through ``serverless``, and is evaluated only at the end.
+    active : int, optional
+        The nodes that train in a round, if not as many as the strategy samples.
+    least : int, optional
+        A limit on the strategy's minimum numbers of nodes, for which it would wait.
+    deadline_s : float, optional
+        The time for which a server waits for replies, if not the project's.
+    server_momentum : float
+        If it is not 0, Flower's FedAvgM takes the place of FedAvg.
+    """
+
+    is_converted: bool = False
+    mixing: Mixing | None = None
+    active: int | None = None
+    least: int | None = None
+    deadline_s: float | None = None
+    server_momentum: float = 0.0
+
+    @property
+    def has_server(self) -> bool:
+        """True if a server averages the models."""
+        return not self.is_converted and self.mixing is None
+
+
+OWN = Entrant()
+CONVERTED = Entrant(is_converted=True)
+
+
+class Goal(msgspec.Struct, frozen=True):
+    """The value of a metric that a run has to reach; a loss has to fall to it."""
+
+    metric: str
+    value: float
+    is_loss: bool
+
+    def is_met(self, metrics: dict[str, float]) -> bool:
+        """Return whether an evaluation reaches the goal."""
+        if self.metric not in metrics:
+            return False
+        found = metrics[self.metric]
+        return found <= self.value if self.is_loss else found >= self.value
+
+
+class Setup(msgspec.Struct, frozen=True, kw_only=True):
+    """The flags that all trials share. Paths start in the copy of the app."""
+
+    nodes: int
+    run_config: list[str]
+    node_config: list[str]
+    network: dict[str, Any]
+
+
+class Trial(msgspec.Struct, frozen=True, kw_only=True):
+    """One run. It ends at the ``goal``, or at the first of its limits.
+
+    ``num_rounds`` replaces the project's. ``max_seconds`` is simulated time, and ``budget_s`` real.
+    """
+
+    setup: Setup
+    entrant: Entrant
+    seed: int
+    goal: Goal | None = None
+    num_rounds: int | None = None
+    max_seconds: float | None = None
+    budget_s: float | None = None
+
+
+class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """The strategy that a project starts.
+
+    Attributes
+    ----------
+    name : str
+        Its class; FedAvg if the project has Gossip or Teleportation.
+    written : str
+        "serverless", "Gossip" or the like if the project is converted, else "".
+    is_old : bool
+        True for Flower's old API.
+    num_rounds, num_active : int
+        The project's rounds, and the nodes that it samples for one.
+    minimums : dict of str to int
+        Its attributes such as ``min_available_nodes``.
+    can_sample : bool
+        True if Flower's code chooses the nodes, so that a fraction sets their number.
+    can_add_momentum : bool
+        True if FedAvgM can take its place.
+    has_optimizer : bool
+        True for FedAdam and the like, which need one exact mean.
+    kept : dict
+        The project's options that all entrants without a server get, such as ``secure``.
+        Values that are no numbers or texts are given as True.
+    kept_code : list of str
+        The same as arguments in Python.
+    """
+
+    name: str
+    written: str
+    is_old: bool
+    num_rounds: int
+    num_active: int
+    minimums: dict[str, int]
+    can_sample: bool
+    can_add_momentum: bool
+    has_optimizer: bool
+    kept: dict[str, Any]
+    kept_code: list[str]
+
+    @property
+    def is_stand_in(self) -> bool:
+        """True if the project has no strategy with a server, and FedAvg takes that part."""
+        return self.written not in ("", "serverless")
+
+
+class Work(msgspec.Struct, frozen=True, kw_only=True):
+    """The trainings of a run.
+
+    ``examples`` and ``measured_s``, the time of a call on this machine, are those of each node that
+    has trained. ``noise_ratio`` is the mean squared length of an update, divided by that of the
+    expected update.
+    """
+
+    model_bytes: int
+    num_numbers: int
+    examples: list[float]
+    measured_s: list[float]
+    noise_ratio: float
+
+
+class Point(msgspec.Struct, frozen=True):
+    """The metrics of the mean model after a round, and the time at which the ServerApp has it."""
+
+    round: int
+    seconds: float
+    metrics: dict[str, float]
+
+
+class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The end of a trial. If it has an ``error``, nothing else counts.
+
+    Attributes
+    ----------
+    is_too_slow : bool
+        True if the error is that not even one round fits into ``max_seconds``.
+    judge : str
+        How the models were evaluated, in words.
+    seconds : float
+        The simulated time of the whole run.
+    through_server, between_clients : int
+        Its traffic in bytes.
+    doubts : str
+        The run's own verdict on its final model; "" if all is well.
+    client_error : str
+        An exception of a ClientApp, if there was one.
+    was_cut : bool
+        True if ``budget_s`` has ended it.
+    cpu_s, wall_s : float
+        Its cost on this machine.
+    """
+
+    error: str = ""
+    is_too_slow: bool = False
+    strategy: StrategyFacts | None = None
+    work: Work | None = None
+    judge: str = ""
+    curve: list[Point] = []
+    seconds: float = 0.0
+    through_server: int = 0
+    between_clients: int = 0
+    doubts: str = ""
+    client_error: str = ""
+    was_cut: bool = False
+    cpu_s: float = 0.0
+    wall_s: float = 0.0
+
+    def arrival(self, goal: Goal) -> Point | None:
+        """Return the first point that reaches the goal."""
+        return next((point for point in self.curve if goal.is_met(point.metrics)), None)
+
+    def seconds_to(self, goal: Goal) -> float:
+        """Return the time of the arrival; infinite if there is none."""
+        point = self.arrival(goal)
+        return inf if point is None else point.seconds
+
+
+def sampling(strategy: StrategyFacts, entrant: Entrant, num_nodes: int) -> dict[str, float]:
+    """Return the attributes of a Flower strategy that an entrant changes, with their values."""
+    fraction, fewest = "fraction_train", "min_train_nodes"
+    if strategy.is_old:
+        fraction, fewest = "fraction_fit", "min_fit_clients"
+    active = entrant.active or strategy.num_active
+    limits = dict.fromkeys(strategy.minimums, entrant.least or num_nodes)
+    limits[fewest] = min(active, entrant.least or active)
+    lowered = {name: limits[name] for name, own in strategy.minimums.items() if own > limits[name]}
+    # The minimum, and not the fraction, may have decided how many nodes the project samples.
+    if not (entrant.active or (fewest in lowered and strategy.can_sample)):
+        return dict(lowered)
+    return {fraction: fraction_for(active, num_nodes), **lowered}
+
+
+def fraction_for(active: int, num_nodes: int) -> float:
+    """Return the shortest fraction with which Flower, which rounds down, samples so many nodes."""
+    shares = (round((active + 0.2) / num_nodes, digits) for digits in range(1, 12))
+    return min(1.0, next(one for one in shares if int(num_nodes * one) == active))

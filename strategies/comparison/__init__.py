@@ -1,0 +1,7 @@
+"""One trial of ``flwr-gossip compare``: the project's app, with another way to train.
+
+- :mod:`.takeover` catches the call with which the app starts its strategy;
+- :mod:`.entrants` makes the strategy of the trial from that one;
+- :mod:`.probe` observes the mean model of each round, and :mod:`.judges` evaluate it;
+- :mod:`.trial` runs all this, and gives the evaluations their simulated times.
+"""

@@ -1,0 +1,143 @@
+"""Makes the strategy of a trial from the one that the project starts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from inspect import signature
+from typing import Any
+
+from flwr.serverapp.strategy import FedAvg, FedAvgM
+
+from ...server_free.comparison import Entrant, StrategyFacts, fraction_for, sampling
+from ...server_free.errors import PlanError
+from ...server_free.flower_internals import old
+from ..adapted.central_dp import is_central_dp, unwrapped
+from ..adapted.function import serverless
+from ..adapted.server_steps import server_optimizer
+from ..adapted.traits import Setting, Traits
+from ..strategy import Decentralized
+from .takeover import with_server
+
+_KEYS = ("weighted_by_key", "arrayrecord_key", "configrecord_key")
+
+_MINIMUMS = (
+    *("min_train_nodes", "min_evaluate_nodes", "min_available_nodes"),
+    *("min_fit_clients", "min_evaluate_clients", "min_available_clients"),
+)
+
+_KEPT = (
+    "secure",
+    "site_metrics",
+    "robust",
+    "private",
+    "travelling",
+    "unreturned",
+    "roles",
+    "max_epsilon",
+    "weighting",
+)
+"""The options that are about what a project computes or reveals, and not about its speed."""
+
+_NO_RECORDS: dict[str, Any] = {
+    "folder": None,
+    "tensorboard": False,
+    "checkpoint": None,
+    "resume": None,
+    "rehearsal": False,
+    "compare": "none",
+}
+"""A trial is one whole run, which writes into its own folder only."""
+
+
+class Project:
+    """The project's strategy, as it is written and with a server.
+
+    FedAvg stands in for Gossip and Teleportation, which have no form with a server.
+    """
+
+    def __init__(self, written: Any, num_rounds: int, num_nodes: int) -> None:
+        self._written = written
+        self._num_nodes = num_nodes
+        self.plain = with_server(written)
+        self._topology: Any = "complete"
+        self._options: dict[str, Any] = {}
+        kind = ""
+        if self.plain is not written:
+            self._topology, self._options = vars(written)["_arguments"]
+            kind = "serverless"
+        elif isinstance(written, Decentralized):
+            self.plain = _stand_in(written, num_nodes)
+            self._options = dict(written.settings.changed())
+            kind = type(written).__name__
+        self._kept = {name: self._options[name] for name in _KEPT if name in self._options}
+        self.facts = self._facts(kind, num_rounds)
+
+    def strategy_for(self, entrant: Entrant, num_rounds: int) -> Any:
+        """Return the strategy of an entrant. It shares the project's object, so call this once."""
+        for name, value in sampling(self.facts, entrant, self._num_nodes).items():
+            setattr(unwrapped(self.plain), name, value)
+        if entrant.server_momentum:
+            return _with_momentum(self.plain, entrant.server_momentum)
+        if entrant.mixing:
+            arguments = self._kept | entrant.mixing.arguments()
+            return serverless(self.plain, evaluate_every=num_rounds, **arguments)
+        if not entrant.is_converted:
+            return self.plain
+        if isinstance(self._written, Decentralized):
+            self._written.settings = replace(self._written.settings, **_NO_RECORDS)
+            return self._written
+        options = {k: value for k, value in self._options.items() if k not in _NO_RECORDS}
+        return serverless(self.plain, topology=self._topology, **options)
+
+    def _facts(self, kind: str, num_rounds: int) -> StrategyFacts:
+        strategy = unwrapped(self.plain)
+        is_old = not hasattr(strategy, "configure_train")
+        minimums = {name: getattr(strategy, name, None) for name in _MINIMUMS}
+        num_active, can_sample, has_optimizer = self._num_nodes, False, False
+        try:
+            traits = Traits.of(strategy, Setting())
+            num_active = min(self._num_nodes, traits.num_trained(self._num_nodes))
+            # Central differential privacy has its noise set for a number of nodes.
+            can_sample = not traits.selects and not is_central_dp(self.plain)
+            has_optimizer = server_optimizer(traits) is not None
+        except PlanError:  # it needs a server, which the trial of serverless reports
+            pass
+        kept = {k: v if isinstance(v, str | int | float) else True for k, v in self._kept.items()}
+        return StrategyFacts(
+            name=type(strategy).__name__,
+            written=kind,
+            is_old=is_old,
+            num_rounds=int(num_rounds),
+            num_active=int(num_active),
+            minimums={name: one for name, one in minimums.items() if type(one) is int},
+            can_sample=can_sample,
+            can_add_momentum=_is_plain_fedavg(self.plain),
+            has_optimizer=has_optimizer,
+            kept=kept | ({"secure": True} if is_central_dp(self.plain) else {}),
+            kept_code=[f"{name}={value!r}" for name, value in self._kept.items()],
+        )
+
+
+def _stand_in(written: Decentralized, num_nodes: int) -> FedAvg:
+    settings = written.settings
+    active = getattr(written, "num_active", None)
+    share = fraction_for(min(active, num_nodes), num_nodes) if isinstance(active, int) else 1.0
+    keys = {name: getattr(settings, name) for name in _KEYS}
+    return FedAvg(fraction_train=share, fraction_evaluate=0.0, **keys)
+
+
+def _is_plain_fedavg(strategy: Any) -> bool:
+    """Return True if FedAvgM can take the strategy's place; the old one needs the first model."""
+    if type(strategy) is not FedAvg and (
+        hasattr(strategy, "configure_train")
+        or type(strategy) is not old.FedAvg
+        or strategy.initial_parameters is None
+    ):
+        return False
+    return not Traits.of(strategy, Setting()).overridden
+
+
+def _with_momentum(strategy: Any, momentum: float) -> Any:
+    kind = FedAvgM if type(strategy) is FedAvg else old.FedAvgM
+    names = [name for name in signature(kind).parameters if hasattr(strategy, name)]
+    return kind(**{name: getattr(strategy, name) for name in names}, server_momentum=momentum)

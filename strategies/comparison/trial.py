@@ -1,0 +1,253 @@
+"""Runs one trial in this process, which must not be used for anything else afterwards."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from threading import get_ident
+from typing import Any, NoReturn
+
+from flwr.app import Message, MessageType, RecordDict
+from safetensors.numpy import load_file
+
+from ...server_free.arrays.models import Model
+from ...server_free.arrays.weighting import EQUAL
+from ...server_free.comparison import Point, Trial, TrialResult
+from ...server_free.errors import PlanError
+from ...server_free.files import write_whole
+from ...server_free.flower_internals import Mod, with_first_mods
+from ...server_free.runs.reader import CONFIG, METRICS, MODEL, STOP, Run, read_run
+from ...server_free.runs.rows import (
+    EvaluationRow,
+    ServerEvaluationRow,
+    parse_row,
+    to_line,
+)
+from ...server_free.runs.writer import RUNS_VARIABLE
+from ...server_free.simulation.app_folder import load_flower_app
+from ...server_free.simulation.baselines.timing import timing_of
+from ...server_free.simulation.in_process import FIRST_NODE_ID, InProcessGrid
+from ...server_free.simulation.network.networks import Network
+from ...server_free.support.generators import global_generators
+from ..adapted.central_dp import unwrapped
+from ..strategy import Decentralized
+from .entrants import Project
+from .judges import Judge, Judges, Metrics
+from .probe import Probe
+from .takeover import Start, taking_over
+
+_NO_START = (
+    "the ServerApp has ended without starting a strategy of Flower, so there is nothing to "
+    "compare. `flwr-gossip convert --check` says what a loop of your own needs."
+)
+
+
+class _Finished(BaseException):
+    """Ends the app after its first training. An ``except Exception`` in the app lets it pass."""
+
+    def __init__(self, result: TrialResult) -> None:
+        self.result = result
+
+
+class _WatchedGrid(InProcessGrid):
+    """Calls ``on_pause`` at the moments when a round's trainings may just have ended.
+
+    A server of the old API sends from other threads, and is between two rounds when it asks for
+    the nodes.
+    """
+
+    on_pause: Callable[[], None] = staticmethod(lambda: None)
+
+    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
+        ids = super().push_messages(messages)
+        self.on_pause()
+        return ids
+
+    def get_node_ids(self) -> Iterable[int]:
+        self.on_pause()
+        return super().get_node_ids()
+
+    def client_error(self) -> str:
+        """Return one of the exceptions that clients have raised to a server; "" if none did."""
+        return min(self._errors, default="").rpartition("\n")[2]
+
+
+def run_trial(
+    trial: Trial,
+    folder: Path,
+    network: Network,
+    node_config: Callable[[int], dict[str, Any]] | None,
+    gossip_mod: Mod,
+) -> TrialResult:
+    """Run the app in the working directory, with its run folder in ``folder``."""
+    os.environ[RUNS_VARIABLE] = str(folder)
+    for name, generator in global_generators().items():
+        (generator.manual_seed if name == "torch" else generator.seed)(trial.seed)
+    app = load_flower_app(Path(), trial.setup.run_config)
+    plain = with_first_mods(app.client, [], without=gossip_mod)
+    probe = Probe()
+    mods: list[Mod] = [probe] if trial.entrant.has_server else [gossip_mod, probe]
+    grid = _WatchedGrid(
+        with_first_mods(plain, mods),
+        trial.setup.nodes,
+        run_config=app.config,
+        node_config=node_config,
+        progress=False,
+        network=network,
+        max_seconds=trial.max_seconds,
+    )
+
+    def ask(node: int, content: RecordDict) -> Message:
+        message = Message(content, FIRST_NODE_ID + node, MessageType.EVALUATE)
+        return grid.call_aside(plain, message)
+
+    def take(start: Start) -> NoReturn:
+        project = Project(start.strategy, start.num_rounds, grid.num_nodes)
+        judges = Judges(project.plain, project.facts.is_old, start.arguments, grid.num_nodes, ask)
+        raise _Finished(_Race(trial, folder, grid, probe, judges).run(project, start))
+
+    try:
+        with grid, taking_over(take):
+            app.serve(grid)
+    except _Finished as finished:
+        return finished.result
+    raise PlanError(_NO_START)
+
+
+class _Race:
+    """Evaluates the models of a run as they come, and ends the run once it has arrived."""
+
+    def __init__(
+        self, trial: Trial, folder: Path, grid: _WatchedGrid, probe: Probe, judges: Judges
+    ) -> None:
+        self._trial = trial
+        self._folder = folder
+        self._grid = grid
+        self._probe = probe
+        self._judges = judges
+        self._judge: Judge | None = None
+        self._names: list[str] = []
+        self._metrics: dict[int, Metrics] = {}
+        self._thread = get_ident()
+        self._began = time.monotonic()
+        self._was_cut = False
+        self._error: Exception | None = None
+
+    def run(self, project: Project, start: Start) -> TrialResult:
+        """Train as the entrant does, and return the result."""
+        trial = self._trial
+        strategy = project.strategy_for(trial.entrant, trial.num_rounds or start.num_rounds)
+        key = getattr(unwrapped(project.plain), "weighted_by_key", "num-examples")
+        self._probe.examples_key = None if _has_equal_weights(strategy) else key
+        self._probe.measures_updates = trial.goal is None
+        self._grid.on_pause = self._on_pause
+        start.run(strategy, trial.num_rounds, trial.entrant.deadline_s)
+        self._probe.end_round()
+        self._evaluate_new()
+        if self._error:
+            raise self._error
+        run = read_run(self._run_folder())
+        self._evaluate_final(run)
+        curve = _timed(run, self._metrics)
+        _replace_evaluations(run, curve)
+        last = run.segments[-1] if run.segments else None
+        return TrialResult(
+            strategy=project.facts,
+            work=self._probe.work(),
+            judge=self._judge.description if self._judge else "",
+            curve=curve,
+            seconds=(run.end.simulated_seconds or 0.0) if run.end else 0.0,
+            through_server=last.bytes_through_server if last else 0,
+            between_clients=last.bytes_between_clients if last else 0,
+            doubts=_doubts(run),
+            client_error=self._grid.client_error(),
+            was_cut=self._was_cut,
+        )
+
+    def _on_pause(self) -> None:
+        if get_ident() != self._thread:  # a round is under way
+            return
+        self._probe.end_round()
+        try:
+            self._evaluate_new()
+        except Exception as error:  # the strategy might swallow it
+            self._error = self._error or error
+        goal, budget_s = self._trial.goal, self._trial.budget_s
+        has_arrived = goal is not None and any(map(goal.is_met, self._metrics.values()))
+        if budget_s and len(self._metrics) > 2 and time.monotonic() - self._began > budget_s:
+            self._was_cut = True
+        if has_arrived or self._was_cut or self._error:
+            self._stop()
+
+    def _stop(self) -> None:
+        if timing := timing_of(self._grid):
+            timing.trips.clock.end_now()
+        else:
+            (self._run_folder() / STOP).touch()
+
+    def _evaluate_new(self) -> None:
+        for round, model in self._probe.take():
+            self._names = list(model)
+            if self._judge is None:
+                self._judge, self._metrics[round] = self._judges.choose(model)
+            else:
+                self._metrics[round] = self._judge.evaluate(round, model)
+
+    def _evaluate_final(self, run: Run) -> None:
+        """Evaluate the model that the run has delivered, and delete its file."""
+        file = run.folder / MODEL
+        if not (self._judge and run.rounds and file.exists()):
+            return
+        saved = load_file(file)
+        file.unlink()
+        round = run.rounds[-1].round
+        if round not in self._metrics and saved.keys() == set(self._names):
+            model: Model = {name: saved[name] for name in self._names}
+            self._metrics[round] = self._judge.evaluate(round, model)
+
+    def _run_folder(self) -> Path:
+        with suppress(StopIteration):
+            return next(self._folder.glob(f"*/{CONFIG}")).parent
+        raise PlanError(f"the run has written no folder into {self._folder}; see its output.")
+
+
+def _has_equal_weights(strategy: Any) -> bool:
+    if isinstance(strategy, Decentralized):
+        return strategy.settings.weighting == EQUAL
+    _, options = vars(strategy).get("_arguments", (None, {}))
+    return bool(options.get("weighting") == EQUAL or options.get("robust"))
+
+
+def _timed(run: Run, metrics: dict[int, Metrics]) -> list[Point]:
+    """Return the evaluations at the times at which a run that ended there would have its model."""
+    ends = {row.round: row.simulated_seconds or 0.0 for row in run.rounds}
+    delivery_s = 0.0
+    if run.config.plan_json and ends and run.end and run.end.simulated_seconds:
+        delivery_s = max(0.0, run.end.simulated_seconds - max(ends.values()))
+    times = {0: 0.0} | {round: end_s + delivery_s for round, end_s in ends.items()}
+    return [
+        Point(round, times[round], found)
+        for round, found in sorted(metrics.items())
+        if found and round in times
+    ]
+
+
+def _replace_evaluations(run: Run, curve: list[Point]) -> None:
+    """Give the run folder the judge's evaluations in place of the app's, for the report."""
+    file = run.folder / METRICS
+    lines = file.read_bytes().splitlines(keepends=True)
+    replaced = EvaluationRow | ServerEvaluationRow
+    *rows, end = (one for one in lines if not isinstance(parse_row(one, str(file)), replaced))
+    real = {row.round: row.seconds for row in run.rounds}
+    evaluations = [
+        ServerEvaluationRow(one.round, real.get(one.round, 0.0), one.metrics, one.seconds)
+        for one in curve
+    ]
+    write_whole(file, [*rows, *(to_line(row).encode() for row in evaluations), end], mode=0o666)
+
+
+def _doubts(run: Run) -> str:
+    return str(run.end.verdict) if run.end and run.end.verdict else ""
