@@ -54,6 +54,7 @@ nav:
   - How to:
       - Convert a project: convert.md
       - Keep your own server code: server-code.md
+      - Should you drop the server?: compare.md
       - Simulate: simulate.md
       - Results: results.md
       - Hide each site's update: secure-aggregation.md

@@ -190,7 +190,7 @@ def _check(runs: Sequence[Finished], budget_s: float | None) -> None:
         if len(one.result.curve) < 2:
             reason = one.result.client_error or "no trained model was evaluated"
             raise RunError(
-                f"with a server, the app does not train: {reason}\nIts output: {one.log}"
+                f"with a server, the app does not train: {reason}\nSee {one.log}"
             )
     if len(runs) < NUM_DRAWS:
         raise RunError(
