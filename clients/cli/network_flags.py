@@ -64,6 +64,16 @@ class NetworkFlags:
     network_seed: Annotated[
         int | None, _option("N", "Seed of the devices' speeds, outages and losses; by default 0.")
     ] = None
+    relay_mbits: Annotated[
+        float | None, _option("M", "Send models between devices through one relay of M Mbit/s.")
+    ] = None
+    latencies: Annotated[
+        Path | None, _option("FILE", "Matrix of the latencies between the nodes.")
+    ] = None
+    latency_unit: Annotated[
+        str | None,
+        _option("UNIT", "Unless that file says it: rtt-ms, rtt-s, one-way-ms or one-way-s."),
+    ] = None
 
     def build(self) -> Network:
         """Return the network; raise ``PlanError`` if a flag is invalid or --network is missing."""
@@ -77,8 +87,11 @@ class NetworkFlags:
             message_s=self.message_seconds or 0.0,
             server_bytes_per_s=(self.server_mbits or _SERVER_MBITS) * BYTES_PER_MBIT,
             loss_probability=self.loss_probability or 0.0,
+            relay_bytes_per_s=self.relay_mbits and self.relay_mbits * BYTES_PER_MBIT,
             seed=self.network_seed or 0,
         )
+        if self.latencies:
+            return replace(network, latency_s=_read_latencies(self.latencies, self.latency_unit))
         return network
 
     def assumptions(self) -> str:
@@ -94,12 +107,15 @@ class NetworkFlags:
             online = "offline at random times"
         else:
             online = "always online"
+        way = f"through a relay of {self.relay_mbits:g} Mbit/s" if self.relay_mbits else "directly"
+        if self.latencies:
+            way += f", with the latencies of {self.latencies}"
         return (
             f"Simulated network {self.network}: training takes {factor:g} {unit}, "
             f"a Flower message {self.message_seconds or 0:g} s, "
             f"the server has {self.server_mbits or _SERVER_MBITS:g} Mbit/s, "
             f"{100 * (self.loss_probability or 0):g} % of the transfers are lost, "
-            f"and nodes are {online} and reach each other directly."
+            f"and nodes are {online} and reach each other {way}."
         )
 
     def grid_options(self) -> dict[str, Any]:
@@ -119,8 +135,10 @@ class NetworkFlags:
         if self.network is None:
             needing = _flag(next(iter(given))) if given else "a simulated clock"
             raise PlanError(f"{needing} needs --network, such as --network lan.")
+        if self.latency_unit and not self.latencies:
+            raise PlanError("--latency-unit needs --latencies.")
         for name, value in given.items():
-            if name in ("max_seconds", "server_mbits"):
+            if name in ("max_seconds", "server_mbits", "relay_mbits"):
                 check_number(_flag(name), value, above=0.0, infinite=True)
             elif name == "network_seed":
                 check_int(_flag(name), value, least=0)
@@ -150,6 +168,12 @@ class NetworkFlags:
         if not (file := Path(name).expanduser()).is_file():
             raise PlanError(f"--network is {name!r}, allowed are {', '.join(PRESETS)} or a file.")
         return read_network(file, **settings)
+
+
+def _read_latencies(file: Path, unit: str | None) -> Any:
+    from ...server_free.simulation import read_latencies
+
+    return read_latencies(file.expanduser(), unit)
 
 
 def _flag(name: str) -> str:

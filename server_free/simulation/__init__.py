@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from .in_process import InProcessGrid
     from .network.availability import OnlineTrace, OnOff
     from .network.distributions import Choice, Exponential, LogNormal, Uniform
+    from .network.latencies import read_latencies
     from .network.networks import Network, Stragglers
     from .network.timeline import NodeUsage, Step, Timeline
     from .network.traces import read_availability, read_network
@@ -65,6 +66,7 @@ __all__ = [
     "plot_overview",
     "read_availability",
     "read_jsonl",
+    "read_latencies",
     "read_network",
     "simulate",
     "simulate_search",
@@ -77,6 +79,7 @@ _MODULES = {
     "network.distributions": ("Choice", "Exponential", "LogNormal", "Uniform"),
     "network.networks": ("Network", "Stragglers"),
     "network.timeline": ("NodeUsage", "Step", "Timeline"),
+    "network.latencies": ("read_latencies",),
     "network.traces": ("read_availability", "read_network"),
     "history_plots": ("plot_histories", "plot_overview"),
     "vectorized.history": ("SimulationResult",),

@@ -40,11 +40,11 @@ _WORDS = re.sub(
     r"[¡-ž]", r"(?:\g<0>|\\\\x..)", rf"(?:¡|¿)?(?:{_ERRORS})[!?]|(?:{_NOT_AVAILABLE})!?"
 )
 ERROR_CELL = re.compile(rf'#(?:{_WORDS})|##+(?="?[,;\t|]"?\d)')
-_COMMENT = re.compile(rf'\s*"?(?!(?:{ERROR_CELL.pattern})"?(\s*[,;\t|]|\s+[\d#]))#')
+COMMENT = re.compile(rf'\s*"?(?!(?:{ERROR_CELL.pattern})"?(\s*[,;\t|]|\s+[\d#]))#')
 _NOTE = re.compile(r'(?<=[^,;|#"])#.*|^%.*')  # a comment in a table without a header
 _REST = re.compile(r"[-+.]?\d|inf|seed=")  # how a cell begins that a comma has cut off or moved
 _LINE = re.compile(r"([^\r\n]*)(?:\r\n?|\n|$)")
-_AMBIGUOUS = re.compile(r"[-+]?[1-9]\d{0,2}([.,])\d{3}")
+AMBIGUOUS = re.compile(r"[-+]?[1-9]\d{0,2}([.,])\d{3}")
 _GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([.,'\u2019\s])\d{3}(\1\d{3})*((?!\1)[.,]\d+)?")
 
 
@@ -63,7 +63,7 @@ class Row:
     def number(self, column: str, *, whole: bool = False) -> float:
         """Return the number in a cell, or NaN; raise ``PlanError`` if it could be two numbers."""
         text = self.text(column)
-        unclear = _AMBIGUOUS.fullmatch(text)
+        unclear = AMBIGUOUS.fullmatch(text)
         if unclear and not self.table.is_decimal_mark(unclear[1], column, whole):
             thousands = text.replace(unclear[1], "")
             raise self.error(
@@ -131,7 +131,7 @@ class Table:
         """Yield the rows below the header, or all rows as they are if there is none."""
         lines = self._lines()
         for number, line in lines:
-            is_skipped = number <= self._header_line or ("#" in line and _COMMENT.match(line))
+            is_skipped = number <= self._header_line or ("#" in line and COMMENT.match(line))
             if is_skipped and not self._is_row(number, line):
                 continue
             cells = self._cells(number, line, lines) if self.header else _bare_cells(line)
@@ -171,7 +171,7 @@ class Table:
         marks: dict[str, set[str]] = {column: set() for column in self.places}
         for row in self:
             for column, place in self.places.items():
-                if place < len(row.cells) and not _AMBIGUOUS.fullmatch(row.cells[place]):
+                if place < len(row.cells) and not AMBIGUOUS.fullmatch(row.cells[place]):
                     marks[column].update(parse_number(row.cells[place])[1])
         return marks
 
@@ -186,14 +186,14 @@ class Table:
     def _top(self) -> list[tuple[int, str]]:
         """Return the lines that may be the header, with the comments last."""
         top = [(n, line[:MAX_HEADER_LENGTH]) for n, line in islice(self._lines(), MAX_TITLE_LINES)]
-        return sorted(top, key=lambda one: bool(_COMMENT.match(one[1])))
+        return sorted(top, key=lambda one: bool(COMMENT.match(one[1])))
 
     def _find_header(self, columns: Sequence[str], synonyms: Sequence[Sequence[str]]) -> None:
         for (number, line), separator in product(self._top(), SEPARATORS):
             # numpy writes the header as a comment, which counts only if a header is needed.
-            if synonyms and _COMMENT.match(line):
+            if synonyms and COMMENT.match(line):
                 return
-            cells = _split(line.lstrip("#"), separator)
+            cells = split_cells(line.lstrip("#"), separator)
             keys = [_key(cell) for cell in cells]
             for names in ([_key(name) for name in one] for one in (columns, *synonyms)):
                 places = [keys.index(name) for name in names if name in keys]
@@ -217,8 +217,8 @@ class Table:
     def _cells(self, number: int, line: str, below: Iterator[tuple[int, str]]) -> list[str]:
         """Return the cells of the row that begins in this line; a quoted cell may go on below."""
         # One more cell stays a cell of its own, unless a quotation mark is still open.
-        if '"' not in line or _split(f"{line}{self.separator}x", self.separator)[-1] == "x":
-            return _split(line, self.separator)
+        if '"' not in line or split_cells(f"{line}{self.separator}x", self.separator)[-1] == "x":
+            return split_cells(line, self.separator)
         lines = (f"{text}\n" for _, text in chain([(number, line)], below))
         reader = csv.reader(lines, delimiter=self.separator, skipinitialspace=True, strict=True)
         try:
@@ -236,12 +236,12 @@ class Table:
         """Return whether what looks like a title or a comment is read as a row, or refuse it."""
         if not self.header or number == self._header_line:
             return False
-        cells = _split(line, self.separator)
+        cells = split_cells(line, self.separator)
         read = [cells[place] for place in self.places.values() if place < len(cells)]
         least = 1 if self._tolerant else 2  # a row of losses needs no number of nodes
         if len(read) < len(self.places) or sum(map(is_number, read)) < least:
             return False
-        if not _COMMENT.match(line):
+        if not COMMENT.match(line):
             raise self.error(number, "this row is above the header; move it below")
         if 0 in self.places.values() or len(cells) != len(self.header):
             return False
@@ -290,7 +290,7 @@ def _key(name: str) -> str:
     return re.sub(r"[\W_]", "", name.casefold())
 
 
-def _split(line: str, separator: str) -> list[str]:
+def split_cells(line: str, separator: str) -> list[str]:
     if separator == " ":
         line = " ".join(line.split())
     cells = line.split(separator)
@@ -304,4 +304,4 @@ def _bare_cells(line: str) -> list[str]:
     """Return the cells of a line in a table without a header, where lines may differ in form."""
     line = _NOTE.sub("", line.strip()).strip()
     after_first = re.match(r'(?:"[^"]*"|[^\s,;|]*)\s*([,;|]?)', line)
-    return _split(line, after_first[1] if after_first and after_first[1] else " ")
+    return split_cells(line, after_first[1] if after_first and after_first[1] else " ")

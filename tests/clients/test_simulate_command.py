@@ -50,6 +50,8 @@ app()
         ([QUICKSTART, "--nodes", "4", "--network", "moon"], "allowed are lan, sites, home, mobile"),
         ([*ON_A_LAN, "--slowdown", "2", "--train-seconds", "1"], "each set the training time"),
         ([*ON_A_LAN, "--network-seed", "-1"], "--network-seed is -1, allowed is a whole number"),
+        ([*ON_A_LAN, "--relay-mbits", "0"], "--relay-mbits is 0.0, allowed is a number above 0"),
+        ([*ON_A_LAN, "--latency-unit", "rtt-s"], "--latency-unit needs --latencies"),
         ([*ON_A_LAN, "--server-mbits", "0"], "--server-mbits is 0.0, allowed is a number above 0"),
         ([QUICKSTART, "--nodes", "4"], "4 of the grid's 4 node(s) are ready and no more can come"),
     ],
@@ -194,3 +196,13 @@ def test_the_seed_draws_other_devices_also_in_another_process() -> None:
     assert network.rates(nodes)[0].tolist() == Network.mobile(seed=3).rates(nodes)[0].tolist()
     assert network.rates(nodes)[0].tolist() != Network.mobile().rates(nodes)[0].tolist()
     assert "offline at random times and reach each other directly" in flags.assumptions()
+
+
+def test_the_flags_for_a_relay_and_for_latencies(tmp_path: Path) -> None:
+    file = tmp_path / "rtt.txt"
+    file.write_text("0 20\n40 0\n")
+    flags = NetworkFlags("home", relay_mbits=8.0, latencies=file, latency_unit="rtt-ms")
+    network = flags.build()
+    assert network.relay_bytes_per_s == 1e6
+    assert np.array_equal(network.latency_s, [[0, 0.01], [0.02, 0]])
+    assert f"through a relay of 8 Mbit/s, with the latencies of {file}." in flags.assumptions()

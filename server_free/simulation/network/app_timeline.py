@@ -328,7 +328,8 @@ class AppTimeline(Timeline):
             sending_s = np.bincount(senders, shares * sent)[senders] / up[senders]
             reading_s = np.bincount(readers, shares * sent)[readers] / down[readers]
             latency_s = network.latency(nodes[senders], nodes[readers], round)
-            seconds += (latency_s + np.maximum(sending_s, reading_s)).max()
+            relay_s = network.relay_s(shares.sum() * sent)
+            seconds += (latency_s + np.maximum(np.maximum(sending_s, reading_s), relay_s)).max()
             models += shares.sum()
         upload_s = size / min(up[0], network.server_bytes_per_s)
         seconds += network.server_latency(nodes[:1], round)[0] + upload_s
@@ -408,7 +409,7 @@ class AppTimeline(Timeline):
         online, rate = self._online(self.began_s), self.network.server_bytes_per_s or inf
         for slot, job in self._rounds[first - 1].jobs.items():
             if (first - 1, slot) in self._saved and not online[job.node.node]:
-                job.node = Node(job.node.node, rate, rate)  # the server, which is never offline
+                job.node = Node(job.node.node, rate, rate, is_server=True)
         return self.began_s
 
     def _save_models(self, round: int, time_s: float) -> float:

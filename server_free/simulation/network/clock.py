@@ -21,6 +21,7 @@ import numpy as np
 from ...errors import NoNodesLeft
 from .jobs import Flows, Job, Node, Round, Transfer
 from .networks import Network
+from .server_link import ServerFlows
 
 _SPARE_NODES = 1024
 
@@ -37,7 +38,8 @@ class Clock:
     ) -> None:
         self.now = 0.0
         self.rounds = {0: Round(0)}
-        self.flows = Flows()
+        relay_rate = network.relay_bytes_per_s
+        self.flows = ServerFlows(Node(-1, inf, inf), relay_rate) if relay_rate else Flows()
         self.nodes = Nodes(self, network, timeout_s)
         self._on_job_end = on_job_end
         self._events: list[tuple[float, int, Callable[[Any], None], Any]] = []

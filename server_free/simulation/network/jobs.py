@@ -40,6 +40,8 @@ class Node:
     node : int
     up, down : float
         Upload and download rate in bytes per second, above 0, may be infinite.
+    is_server : bool
+        Whether it is the server, perhaps in the place of a node whose model it has.
     up_share, down_share : float
         The part of these rates that each running transfer gets. Dense graphs need them often.
     out, into, stalled : dict of Transfer
@@ -67,6 +69,7 @@ class Node:
     node: int
     up: float
     down: float
+    is_server: bool = False
     up_share: float = inf
     down_share: float = inf
     online: bool = True
@@ -242,6 +245,16 @@ class Round:
         return [transfer for job in self.jobs.values() for transfer in job.inputs] + self.secure
 
 
+def direct_rate(transfer: Transfer) -> float:
+    """Return the rate that the lines of its two nodes give a running transfer."""
+    sender, receiver = transfer.sender, transfer.receiver
+    up, down = sender.up_share, receiver.down_share
+    rate, other = (up, down) if up < down else (down, up)
+    if transfer.is_part and other < inf and len(sender.out) > 1 and len(receiver.into) > 1:
+        rate *= 1 - CROWDING_LOSS * rate / other
+    return rate
+
+
 class Flows:
     """All transfers, in a priority queue by the time at which they end.
 
@@ -337,11 +350,7 @@ class Flows:
 
     def _update_rates(self, transfers: Iterable[Transfer], now: float) -> None:
         for transfer in transfers:
-            sender, receiver = transfer.sender, transfer.receiver
-            up, down = sender.up_share, receiver.down_share
-            rate, other = (up, down) if up < down else (down, up)
-            if transfer.is_part and other < inf and len(sender.out) > 1 and len(receiver.into) > 1:
-                rate *= 1 - CROWDING_LOSS * rate / other
+            rate = direct_rate(transfer)
             if rate != transfer.rate:
                 self._update_left(transfer, now)
                 transfer.rate = rate

@@ -106,6 +106,10 @@ class Network:
         Rate of the server's link in each direction. If it is given, Gossip and Teleportation also
         spend time on sending the first model and collecting the final one. By default the link has
         no limit.
+    relay_bytes_per_s : float, optional
+        If given, all transfers between nodes pass one relay, whose link has this rate in each
+        direction. They share it as those of the server share its link. The relay stands where the
+        server does; see :meth:`latency`. By default nodes reach each other directly.
 
     Raises
     ------
@@ -127,14 +131,16 @@ class Network:
     compute_per: str = "call"
     message_s: float = 0.0
     server_bytes_per_s: float | None = None
+    relay_bytes_per_s: float | None = None
 
     def __post_init__(self) -> None:
         check_seed(self.seed)
         check_int("overhead_bytes", self.overhead_bytes, least=0)
         check_number("loss_probability", self.loss_probability, 0.0, 1.0)
         check_number("message_s", self.message_s)
-        if self.server_bytes_per_s is not None:
-            check_number("server_bytes_per_s", self.server_bytes_per_s, above=0.0, infinite=True)
+        for name in ("server_bytes_per_s", "relay_bytes_per_s"):
+            if getattr(self, name) is not None:
+                check_number(name, getattr(self, name), above=0.0, infinite=True)
         if self.compute_per not in COMPUTE_PER:
             allowed = ", ".join(map(repr, COMPUTE_PER))
             raise PlanError(f"compute_per is {self.compute_per!r}, allowed are {allowed}.")
@@ -157,9 +163,10 @@ class Network:
         for name in QUANTITIES:
             table = getattr(self, name)
             if isinstance(table, np.ndarray) and len(table) < num_nodes:
+                each = "a row and a column" if table.ndim == 2 else "one"
                 raise PlanError(
                     f"{name} has values for {len(table)} nodes, but there are {num_nodes}; "
-                    "give one for each."
+                    f"give {each} for each."
                 )
         if isinstance(self.availability, OnlineTrace):
             untraced = set(range(num_nodes)).difference(self.availability.nodes)
@@ -200,7 +207,18 @@ class Network:
         return self.compute(nodes, round) * amounts
 
     def latency(self, senders: Ints, receivers: Ints, round: int) -> Floats:
-        """Return the latency of transfers that start in a round, (m,) seconds."""
+        """Return the latency of transfers between nodes that start in a round, (m,) seconds.
+
+        Through a relay, it is the sum of both nodes' latencies to the server, but at least the
+        direct one. So a relay adds nothing to latencies that are given for each node.
+        """
+        seconds = self._direct_latency(senders, receivers, round)
+        if self.relay_bytes_per_s is None or not self._has_pair_latencies:
+            return seconds
+        relayed = self.server_latency(senders, round) + self.server_latency(receivers, round)
+        return np.maximum(seconds, relayed)
+
+    def _direct_latency(self, senders: Ints, receivers: Ints, round: int) -> Floats:
         given = self.latency_s
         if isinstance(given, np.ndarray) and given.ndim == 2:
             seconds = given[senders, receivers]
@@ -219,9 +237,17 @@ class Network:
 
         If latencies are given for pairs, it is half of that to the previous node, or to node 1.
         """
+        others = np.abs(nodes - 1) if self._has_pair_latencies else nodes
+        return self._direct_latency(nodes, others, round) / 2
+
+    @property
+    def _has_pair_latencies(self) -> bool:
         given = self.latency_s
-        of_pairs = callable(given) or (np.ndim(given) == 2 and np.size(given) > 1)  # type: ignore[arg-type]
-        return self.latency(nodes, np.abs(nodes - 1) if of_pairs else nodes, round) / 2
+        return callable(given) or (np.ndim(given) == 2 and np.size(given) > 1)  # type: ignore[arg-type]
+
+    def relay_s(self, num_bytes: float) -> float:
+        """Return the seconds in which so many bytes pass the relay; 0 if there is none."""
+        return num_bytes / (self.relay_bytes_per_s or inf)
 
     def rates(self, nodes: Ints) -> tuple[Floats, Floats]:
         """Return the maximum upload and download rates, each (m,) in bytes per second."""
@@ -277,7 +303,8 @@ class Network:
 def cutting_on(network: Network, nodes: Collection[int], sent_bytes: int) -> Cutting:
     """Return the cutting at which a deployment arrives if these nodes send so many bytes."""
     upload, _ = network.rates(np.fromiter(nodes, np.int64))
-    return Cutting(sent_bytes=sent_bytes, line_rate=float(upload.min(initial=inf)))
+    relay_share = (network.relay_bytes_per_s or inf) / max(1, len(nodes))
+    return Cutting(sent_bytes=sent_bytes, line_rate=float(upload.min(initial=relay_share)))
 
 
 def _example(changes: dict[str, Any], latency_s: float, up: Quantity, down: Quantity) -> Network:

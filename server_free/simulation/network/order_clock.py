@@ -24,7 +24,6 @@ from .networks import Network
 from .presence import Presence
 from .secure_sum import Messages, PlayedSum, SumEnd, SumWork
 from .server_clock import LOST_MESSAGE, LOST_REPLY, OFFLINE, TIMEOUT_S, WaitingClock
-from .server_link import ServerFlows
 from .tree_average import (
     DRAWS_PER_STEP,
     DRAWS_PER_TRY,
@@ -124,7 +123,6 @@ class TransferClock(WaitingClock):
     ) -> None:
         super().__init__(network, num_nodes, inf, self._job_ended, timeout_s)
         self._on_end = on_end
-        self.flows = ServerFlows(self._server)
         self._working: dict[Job, Callable[[bool], None]] = {}
         self.waited_for_model_s = 0.0  # while other nodes were online
 

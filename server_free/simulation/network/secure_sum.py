@@ -293,7 +293,9 @@ def evaluation_cost(
     senders, receivers = np.array(list(permutations(nodes, 2)), np.int64).T
     latency_s = network.latency(senders, receivers, round).max()
     slowest = np.min(network.rates(np.array(nodes, np.int64)))
-    return float(num_steps * latency_s + node_bytes / slowest), len(nodes) * node_bytes
+    all_bytes = len(nodes) * node_bytes
+    transfer_s = max(node_bytes / slowest, network.relay_s(all_bytes))
+    return float(num_steps * latency_s + transfer_s), all_bytes
 
 
 def _usual_s(transfers: Sequence[Transfer]) -> float:

@@ -87,7 +87,8 @@ class WaitingClock(Clock):
         self.num_nodes = num_nodes
         self.is_out_of_time = False
         self.waited_s = 0.0  # for more nodes, while some were online
-        self._server = Node(-1, rate, rate)
+        self._server = Node(-1, rate, rate, is_server=True)
+        self.flows = ServerFlows(self._server, network.relay_bytes_per_s)
         self._max_seconds = max_seconds
         self._devices = self.nodes.get(range(num_nodes))
         self._presence = Presence(network, range(num_nodes))
@@ -151,7 +152,6 @@ class ServerClock(WaitingClock):
         on_end: Callable[[RoundTrip], None],
     ) -> None:
         super().__init__(network, num_nodes, max_seconds, self._upload)
-        self.flows = ServerFlows(self._server)
         self._on_end = on_end
         # By the server's job, which reads both transfers, and by the node's.
         self._exchanges: dict[Job, tuple[RoundTrip, float]] = {}

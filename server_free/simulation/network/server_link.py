@@ -1,9 +1,12 @@
-"""A server's link, which thousands of transfers share by the rule of :mod:`.jobs`.
+"""The links of a server and of a relay, which thousands of transfers share as in :mod:`.jobs`.
 
 :class:`.Flows` updates all transfers of a node whenever one of them begins or ends, which takes
 quadratic time at a server. But all transfers that the server's share limits have the same rate. So
 one counter of the bytes that each of them has got is enough, and a transfer needs an update only
 when the other end becomes its limit, or ceases to be.
+
+A relay forwards the bytes as they come, so its two directions carry the same transfers, and count
+as one. A transfer runs at the smallest of three shares: the sender's, the relay's and the reader's.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from math import inf
 import numpy as np
 
 from .distributions import Floats
-from .jobs import Flows, Job, Node, Round, Transfer
+from .jobs import Flows, Job, Node, Round, Transfer, direct_rate
 
 
 class _Queue:
@@ -45,14 +48,14 @@ class _Queue:
 
 
 class _Direction:
-    """The server's uploads or its downloads.
+    """The server's uploads, its downloads, or the transfers through the relay.
 
     Attributes
     ----------
     share, served, since : float
-        The server's rate for each transfer, and the counter of bytes at the time ``since``.
+        The link's rate for each transfer, and the counter of bytes at the time ``since``.
     ends, limits : _Queue
-        Transfers at that rate: by the counter at their end, and by their device's share.
+        Transfers at that rate: by the counter at their end, and by what their devices allow.
     slower : _Queue
         The other transfers, the fastest first.
     """
@@ -68,7 +71,7 @@ class _Direction:
         return self.since + max(0.0, served - self.served) / self.share if served < inf else inf
 
     def change_share(self, share: float, now: float) -> list[Transfer]:
-        """Set the server's share, and return the transfers whose limit moves to the other end."""
+        """Set the link's share, and return the transfers whose limit moves to the other end."""
         self.served = self.served_at(now)
         self.since = now
         self.share = share
@@ -87,45 +90,60 @@ class _Direction:
 
 
 class ServerFlows(Flows):
-    """:class:`.Flows` with a ``server``, which is online and may have thousands of transfers."""
+    """:class:`.Flows` with a ``server``, which is online and may have thousands of transfers.
 
-    def __init__(self, server: Node) -> None:
+    With a ``relay_rate``, the transfers between devices pass a relay.
+    """
+
+    def __init__(self, server: Node, relay_rate: float | None = None) -> None:
         super().__init__()
         self._server = server
         self._out, self._into = _Direction(), _Direction()
+        self._relay = _Direction() if relay_rate else None
+        self._relay_rate = relay_rate or inf
+        self._num_relayed = 0
+        self._directions = [one for one in (self._out, self._into, self._relay) if one]
 
     def pause(self, node: Node, now: float) -> None:
         """Take a device offline: its transfers stall, except those that end at this moment."""
         for transfer in (*node.out, *node.into):
             direction = self._direction(transfer)
-            if entry := direction.ends.entries.get(transfer):
+            if direction and (entry := direction.ends.entries.get(transfer)):
                 transfer.due = direction.time_of(entry[0])
         super().pause(node, now)
 
     def next_end(self, now: float) -> float:
         """Return the time at which the next transfer ends, infinity if none is running."""
         end = super().next_end(now)
-        return min(end, *(one.time_of(one.ends.least()) for one in (self._out, self._into)))
+        return min(end, *(one.time_of(one.ends.least()) for one in self._directions))
 
     def ended(self, now: float) -> list[Transfer]:
         """Remove and return the transfers that have ended by ``now``, in a reproducible order."""
         done = super().ended(now)
-        for direction in (self._out, self._into):
+        for direction in self._directions:
             while direction.time_of(direction.ends.least()) <= now:
                 done.append(direction.ends.pop())
                 self._remove(done[-1], now)
                 done[-1].left = 0.0
         return done
 
-    def _has_server(self, transfer: Transfer) -> bool:
-        return transfer.sender is self._server or transfer.receiver is self._server
+    def _direction(self, transfer: Transfer) -> _Direction | None:
+        """Return the shared link that a transfer passes, if any."""
+        if transfer.sender is self._server:
+            return self._out
+        if transfer.receiver is self._server:
+            return self._into
+        return None if transfer.sender.is_server else self._relay
 
-    def _direction(self, transfer: Transfer) -> _Direction:
-        return self._out if transfer.sender is self._server else self._into
+    def _insert(self, transfer: Transfer, now: float) -> None:
+        if self._relay and self._direction(transfer) is self._relay:
+            self._num_relayed += 1
+        super()._insert(transfer, now)
 
     def _remove(self, transfer: Transfer, now: float) -> None:
-        if self._has_server(transfer):
-            self._direction(transfer).remove(transfer, now)
+        if direction := self._direction(transfer):
+            direction.remove(transfer, now)
+            self._num_relayed -= direction is self._relay
         super()._remove(transfer, now)
 
     def _divide_bandwidth(self, now: float) -> None:
@@ -133,26 +151,35 @@ class ServerFlows(Flows):
         changed = [one for node in self._up if node is not server for one in node.out]
         changed += [one for node in self._down if node is not server for one in node.into]
         self._update_shares()
-        self._update_rates([one for one in changed if not self._has_server(one)], now)
-        changed = [one for one in changed if self._has_server(one)]
+        self._update_rates([one for one in changed if not self._direction(one)], now)
         changed += self._out.change_share(server.up_share, now)
         changed += self._into.change_share(server.down_share, now)
+        if self._relay:
+            changed += self._relay.change_share(self._relay_rate / (self._num_relayed or 1), now)
         for transfer in changed:
-            direction = self._direction(transfer)
-            direction.remove(transfer, now)
-            self._update_left(transfer, now)
-            is_out = direction is self._out
-            limit = transfer.receiver.down_share if is_out else transfer.sender.up_share
-            if direction.share < limit:
-                transfer.rate = 0.0  # the counter tells its progress
-                transfer.due = transfer.scheduled = inf
-                direction.ends.put(transfer, direction.served + transfer.left)
-                direction.limits.put(transfer, limit)
-            else:
-                transfer.rate = limit
-                transfer.due = now + transfer.left / limit
-                self._schedule(transfer)
-                direction.slower.put(transfer, -limit)
+            if direction := self._direction(transfer):
+                self._place(transfer, direction, now)
+
+    def _place(self, transfer: Transfer, direction: _Direction, now: float) -> None:
+        """Give a transfer the share of its link, or the lower rate that its devices allow."""
+        if direction is self._relay:
+            limit = direct_rate(transfer)
+        elif direction is self._out:
+            limit = transfer.receiver.down_share
+        else:
+            limit = transfer.sender.up_share
+        direction.remove(transfer, now)
+        self._update_left(transfer, now)
+        if direction.share < limit:
+            transfer.rate = 0.0  # the counter tells its progress
+            transfer.due = transfer.scheduled = inf
+            direction.ends.put(transfer, direction.served + transfer.left)
+            direction.limits.put(transfer, limit)
+        else:
+            transfer.rate = limit
+            transfer.due = now + transfer.left / limit
+            self._schedule(transfer)
+            direction.slower.put(transfer, -limit)
 
 
 def simultaneous_s(rate: float, others: Floats, size: int) -> Floats:

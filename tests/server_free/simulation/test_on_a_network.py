@@ -135,6 +135,12 @@ def test_a_training_ends_with_the_last_round_that_fits() -> None:
     assert not run(strategy, 0, network=slow, max_seconds=1.0).history
 
 
+def test_all_models_pass_the_relay() -> None:
+    # Each exchange has N models of 24 bytes.
+    result = run(Gossip("one-peer-exponential"), 3, network=Network(relay_bytes_per_s=12.0 * N))
+    assert [record["seconds"] for record in result.history] == pytest.approx([3, 6, 9])
+
+
 @pytest.mark.parametrize("codec", ["bf16", "block-int8:lossy"])
 def test_compressed_models_are_mixed_and_sent(codec: str) -> None:
     strategy = Gossip("ring", codec=codec, seed=4)

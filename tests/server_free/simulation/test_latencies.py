@@ -1,0 +1,106 @@
+"""Matrices of latencies, in the forms that public data sets and spreadsheets have."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.simulation import Network, read_latencies
+
+RTT_MS = np.array([[0, 20, 41.5], [22, 0, 60], [40, 62, 0]])
+PLAIN = "0\t20\t41.5\n22\t0\t60\n40\t62\t0\n"
+NAMED = "Oslo,0,20,41.5\nLima,22,0,60\nNew York,40,62,0\n"
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(text, unit="rtt-ms"):
+        (tmp_path / "file").write_text(text, newline="")
+        return read_latencies(tmp_path / "file", unit)
+
+    return read
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        PLAIN,
+        "  0  20 41.5\r\n 22 7 60 \r\n\r\n40 62 0",  # the diagonal is ignored
+        "0 20 41,5\n22 0 60\n40 62 0\n",
+        "0,20,41.5,\n22,0,60,\n40,62,0,\n",
+        ",20,41.5\n22,,60\n40,62,\n",
+        "Measured in 2024;;\n;;\n0;20;41,5\n22;0;60\n40;62;0\n",
+        NAMED,
+        ",Oslo,Lima,New York\n" + NAMED,
+        "OSLO,Lima,new york\n" + NAMED,
+        "Oslo\tLima\tNew York\n" + PLAIN,
+        "0\t1\t2\n" + PLAIN,
+        ",0,1,2\n0,0,20,41.5\n1,22,0,60\n2,40,62,0\n",
+        "id,7,3,12\n7,0,20,41.5\n3,22,0,60\n12,40,62,0\n",
+        ",Lima,Rome,Oslo\nOslo,20ms,41.5 ms,—\nLima,—,60ms,22ms\nRome,62ms,—,40ms\n",
+    ],
+)
+def test_all_forms_give_the_seconds_for_one_way(read, text, caplog):
+    np.testing.assert_allclose(read(text), RTT_MS / 2000)
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("text", "unit", "factor"),
+    [
+        (PLAIN, "one-way-ms", 1e-3),
+        (PLAIN, "one-way-s", 1),
+        ("RTT (ms),Oslo,Lima,New York\n" + NAMED, None, 0.5e-3),
+        ("one_way_ms,Oslo,Lima,New York\n" + NAMED, None, 1e-3),
+        ("# Seattle's round-trip times in seconds\n" + PLAIN, None, 0.5),
+    ],
+)
+def test_the_user_or_the_file_states_the_unit(read, text, unit, factor, caplog):
+    np.testing.assert_allclose(read(text, unit), RTT_MS * factor)
+    assert ("Check the unit" in caplog.text) == (factor >= 0.5)
+
+
+@pytest.mark.parametrize("gap", ["0", "-1", "", "NaN"])
+def test_a_gap_gets_the_opposite_direction_or_the_median(read, gap, caplog):
+    found = read(f"0,{gap},{gap}\n10,0,30\n{gap},80,0\n", "one-way-ms")
+    np.testing.assert_allclose(1000 * found, [[0, 10, 30], [10, 0, 30], [30, 80, 0]])
+    assert "lacks 3 of 6 latencies: 1 are taken from the opposite direction, and 2" in caplog.text
+
+
+def test_a_triangle_is_mirrored(read):
+    found = read(",a,b,c\na,,,\nb,10,,\nc,20,30,\n", "one-way-ms")
+    np.testing.assert_allclose(1000 * found, [[0, 10, 20], [10, 0, 30], [20, 30, 0]])
+
+
+@pytest.mark.parametrize(
+    ("text", "unit", "says"),
+    [
+        (PLAIN, None, "does not say whether it has round-trip or one-way times"),
+        ("# latency (ms)\n" + PLAIN, None, "does not say"),
+        ("# Seattle's RTTs\n" + PLAIN, None, "does not say"),
+        ("# RTT in s\n" + PLAIN, "rtt-ms", "the unit is rtt-ms, but .* says rtt and s"),
+        (PLAIN, "ms", "'ms', allowed are rtt-ms"),
+        ("0 5ms\n5ms 0\n", "rtt-s", "line 1, latency to node 1: '5ms'"),
+        ("0 1 2\n3 0 4\n", "rtt-ms", "line 1: 3 values, but the matrix has 2 rows"),
+        ("0 1 2\n3 0\n5 6 0\n", "rtt-ms", "line 2: 2 values"),
+        ("0,1,2\n3,0,#REF!\n5,6,0\n", "rtt-ms", "line 2, latency to node 2: '#REF!'"),
+        ("#REF!,1,2\n1,0,4\n2,4,0\n", "rtt-ms", "line 1, latency to node 0: '#REF!'"),
+        ("0 inf\n1 0\n", "rtt-ms", "allowed: a finite number"),
+        ("0;1.250\n7;0\n", "rtt-ms", "an unambiguous number: 1250"),
+        (",20,40\n20,,60\n40,60,\n", "rtt-ms", "may be the numbers of the nodes, or latencies"),
+        (",Oslo,Lima,Rome\n" + NAMED, "rtt-ms", "differ in 'new york'"),
+        ("0 0\n0 0\n", "rtt-ms", "no latency above 0"),
+        ("", "rtt-ms", "no line of numbers"),
+    ],
+)
+def test_whatever_is_unclear_is_refused(read, text, unit, says):
+    with pytest.raises(PlanError, match=says):
+        read(text, unit)
+
+
+def test_a_run_needs_a_row_for_each_node(read):
+    network = Network(latency_s=read(PLAIN))
+    network.check(2)
+    with pytest.raises(PlanError, match="values for 3 nodes, but there are 4; give a row and a"):
+        network.check(4)
