@@ -116,7 +116,7 @@ def test_losers_run_on_one_draw_and_the_leader_of_each_side_on_all(tmp_path):
 
     finished = [row.name for row in found.rows if row.status == "finished"]
     assert finished == ["serverless(FedAvg)", "FedAvg"]
-    assert len(runner.trials) == len(found.rows) + 4
+    assert len(runner.trials) == sum(row.status != "skipped" for row in found.rows) + 4
     assert found.target.value == pytest.approx(0.95, abs=0.051)
 
 

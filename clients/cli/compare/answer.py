@@ -37,20 +37,22 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     through_server, between_clients : int
         The median bytes of its runs.
     status : str
-        "finished", "dropped" before the last draw, or "failed" with the ``error``.
+        "finished", "dropped" before the last draw, "skipped" since ``predicted_seconds`` left no
+        hope, or "failed" with the ``error``.
     """
 
     name: str
     has_server: bool
     settings: Entrant
-    status: Literal["finished", "dropped", "failed"]
-    seconds: list[float]
-    median_seconds: float
-    rounds: list[int | None]
-    limit_seconds: float
-    through_server: int
-    between_clients: int
-    error: str
+    status: Literal["finished", "dropped", "skipped", "failed"]
+    seconds: list[float] = []
+    median_seconds: float = inf
+    predicted_seconds: float | None = None
+    rounds: list[int | None] = []
+    limit_seconds: float = 0.0
+    through_server: int = 0
+    between_clients: int = 0
+    error: str = ""
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,7 +111,7 @@ def answer_of(standings: Standings, was_scripts: bool) -> Answer:
     rows = {one: _row(standings, one) for one in [*finalists, *others]}
     common: dict[str, Any] = {
         "target": standings.goal,
-        "rows": list(rows.values()),
+        "rows": [*rows.values(), *(_skipped_row(standings, one) for one in standings.skipped)],
         "assumptions": _assumptions(standings),
         "cpu_seconds": sum(one.result.cpu_s for own in standings.results.values() for one in own),
     }
@@ -173,6 +175,16 @@ def _row(standings: Standings, entrant: Entrant) -> Row:
         through_server=int(median(one.result.through_server for one in runs)),
         between_clients=int(median(one.result.between_clients for one in runs)),
         error=failure.result.error if failure else "",
+    )
+
+
+def _skipped_row(standings: Standings, entrant: Entrant) -> Row:
+    return Row(
+        name=name_of(entrant, _strategy(standings), standings.forecast.num_nodes),
+        has_server=entrant.has_server,
+        settings=entrant,
+        status="skipped",
+        predicted_seconds=standings.forecast.seconds(entrant),
     )
 
 

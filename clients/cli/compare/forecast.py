@@ -65,6 +65,17 @@ class Forecast:
         except PlanError:
             return inf
 
+    def hopeful_seconds(self, entrant: Entrant) -> float:
+        """Return the time if momentum and ``wait_for``, of which the theory knows nothing, pay."""
+        mixing, count = entrant.mixing or Mixing(), self.active(entrant)
+        seconds = self.seconds(entrant)
+        if mixing.wait_for < 1:
+            times = self._reply_times(count, self.server_bytes_per_s)
+            saved_s = times.max(axis=1).mean() - np.quantile(times, mixing.wait_for)
+            pace_s = self._pace_s(mixing.topology, count, mixing.codec, mixing.overlap)
+            seconds = self.rounds(entrant) * max(0.0, pace_s - float(saved_s))
+        return seconds * (1 - (mixing.momentum or entrant.server_momentum))
+
     def rounds(self, entrant: Entrant) -> float:
         """Return the rounds to the target, without the gain of momentum."""
         mixing, count = entrant.mixing or Mixing(), self.active(entrant)

@@ -148,6 +148,8 @@ def _table(answer: Answer) -> Table:
 def _cells(row: Row) -> list[str]:
     if row.status == "failed":
         return [row.name, "-", "cannot run", "", ""]
+    if row.predicted_seconds is not None:
+        return [row.name, f"~ {time_text(row.predicted_seconds)}", "only predicted", "", ""]
     spread = range_text(row.seconds)
     if row.status == "dropped":
         spread = f"dropped after {len(row.seconds)}"

@@ -140,7 +140,7 @@ def _write_report(standings: Standings, answer: Answer) -> None:
     named = [
         (folder, row.name)
         for row in answer.rows
-        for one in standings.results[row.settings]
+        for one in standings.results.get(row.settings, ())
         if (folder := one.run_folder)
     ]
     readings = read_all([folder for folder, _ in named])

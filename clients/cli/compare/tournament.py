@@ -2,12 +2,14 @@
 
 1. The project's own strategy runs its rounds on all three draws. That gives the target, and the
    simulated time that the others get: twice as much as it has needed.
-2. The other entrants run on the first draw, and then a variation of each side's leader.
-3. Those that are close to the fastest run on the second draw, and then on the third. The leader
-   of each side, with and without a server, always does.
+2. The same strategy without a server, and the favourite of each side, run on the first draw.
+3. So do the other entrants, and then a variation of each side's leader, unless the forecast leaves
+   them no hope. They are ended once they are well behind the fastest so far.
+4. The leader of each side runs on the second draw, and then on the third. So do those that chance
+   may have put behind the fastest, judging by the spread of the project's own runs.
 
-A run ends when it has reached the target. It also ends when it is far behind an earlier one of its
-side. Only completed stages set that limit, so the number of workers changes no result.
+A run ends when it has reached the target. Only completed stages set limits, so the number of
+workers changes no result.
 """
 
 from __future__ import annotations
@@ -31,11 +33,12 @@ NUM_DRAWS = 3
 
 _MORE_TIME = 2.0
 _MORE_ROUNDS = 4
-_FAR_BEHIND = 1.5
-_CLOSE = ((1.3, 3), (1.15, 2))
-"""After each draw: the factor on the best time within which entrants go on, and their number."""
+_BEHIND = 1.3
+_EQUALLY_GOOD = 1.1
+_MOST_CLOSE = (3, 2)
+"""The number of the fastest entrants that may go on after the first and the second draw."""
 
-_STAGES = (3, 3, 4, 2, 4, 3)
+_STAGES = (3, 3, 2, 1, 3, 2)
 """The usual number of trials in each stage, to estimate the remaining time."""
 
 
@@ -47,7 +50,12 @@ class Standings:
     forecast: Forecast
     horizon_s: float
     results: dict[Entrant, list[Finished]] = field(default_factory=dict)
+    skipped: list[Entrant] = field(default_factory=list)
     is_complete: bool = False
+
+    def best_s(self) -> float:
+        """Return the best time in the first draw."""
+        return self.score(self.ranked(1)[0], 1)
 
     def times(self, entrant: Entrant) -> list[float]:
         """Return the seconds to the target in each draw; infinite if it was not reached."""
@@ -95,21 +103,22 @@ class Tournament:
         # The first stage sets the limits of the second, so it has each side's favourite.
         favourites = {one.has_server: one for one in reversed(others) if one != CONVERTED}
         first = [CONVERTED, *favourites.values()]
-        stages: list[tuple[int, Callable[[], list[Entrant]]]] = [
-            (0, lambda: first),
-            (0, lambda: [one for one in others if one not in first]),
-            (0, lambda: self._variations(standings)),
-            (1, lambda: _survivors(standings, 1)),
-            (2, lambda: _survivors(standings, 2)),
+        stages: list[Callable[[], list[Trial]]] = [
+            lambda: [self._trial(standings, one, 0) for one in first],
+            lambda: self._challenges(standings, [one for one in others if one not in first]),
+            lambda: self._variations(standings),
+            lambda: [self._trial(standings, one, 1) for one in _survivors(standings, 1)],
+            lambda: [self._trial(standings, one, 2) for one in _survivors(standings, 2)],
         ]
-        for number, (draw, choose) in enumerate(stages, start=1):
+        for number, choose in enumerate(stages, start=1):
             self.on_stage(sum(_STAGES[number + 1 :]), standings.goal)
-            trials = [self._trial(standings, one, draw) for one in choose() if one != OWN]
+            trials = choose()
             finished = self.trials.run(trials)
             for one in finished:
                 standings.results.setdefault(one.trial.entrant, []).append(one)
             if len(finished) < len(trials):
                 return standings
+        standings.skipped = [one for one in others if one not in standings.results]
         standings.is_complete = True
         return standings
 
@@ -141,12 +150,9 @@ class Tournament:
         horizon_s = self.max_seconds or _MORE_TIME * max(point.seconds for point in arrivals)
         return Standings(goal, forecast, horizon_s, {OWN: runs})
 
-    def _trial(self, standings: Standings, entrant: Entrant, draw: int) -> Trial:
-        limit_s = standings.horizon_s
-        if draw == 0 and entrant != CONVERTED:
-            side = [one for one in standings.results if one.has_server == entrant.has_server]
-            best_s = min((standings.times(one)[0] for one in side), default=inf)
-            limit_s = min(limit_s, _FAR_BEHIND * best_s)
+    def _trial(
+        self, standings: Standings, entrant: Entrant, draw: int, limit_s: float = inf
+    ) -> Trial:
         own_rounds = max(one.result.curve[-1].round for one in standings.results[OWN])
         return Trial(
             setup=self.setup,
@@ -154,32 +160,36 @@ class Tournament:
             seed=self.network.seed + draw,
             goal=standings.goal,
             num_rounds=_MORE_ROUNDS * own_rounds,
-            max_seconds=limit_s,
+            max_seconds=min(limit_s, standings.horizon_s),
         )
 
-    def _variations(self, standings: Standings) -> list[Entrant]:
+    def _challenges(self, standings: Standings, entrants: Iterable[Entrant]) -> list[Trial]:
+        """Return first trials for those of the entrants that may come close to the fastest."""
+        limit_s = _BEHIND * standings.best_s()
+        hopeful = (one for one in entrants if standings.forecast.hopeful_seconds(one) < limit_s)
+        return [self._trial(standings, one, 0, limit_s) for one in hopeful]
+
+    def _variations(self, standings: Standings) -> list[Trial]:
         """Return variations of the leaders that are in the running, if the budget allows them."""
-        leaders = standings.leaders(1)
-        best_s = standings.score(leaders[0], 1)
-        found = [
-            other
-            for one in leaders
-            if standings.score(one, 1) <= _FAR_BEHIND * best_s
-            and (other := variation(standings.forecast, one, standings.results))
-        ]
+        limit_s = _BEHIND**2 * standings.best_s()
+        leaders = [one for one in standings.leaders(1) if standings.score(one, 1) <= limit_s]
+        found = (variation(standings.forecast, one, standings.results) for one in leaders)
+        trials = self._challenges(standings, filter(None, found))
         trial_s = fmean(one.result.wall_s for own in standings.results.values() for one in own)
         num_turns = sum(ceil(count / self.trials.width) for count in _STAGES[-3:])
         if num_turns * trial_s < self.trials.seconds_left():
-            return found
-        return [one for one in found if self.trials.stored(self._trial(standings, one, 0))]
+            return trials
+        return [one for one in trials if self.trials.stored(one)]
 
 
 def _survivors(standings: Standings, num_draws: int) -> list[Entrant]:
-    factor, most = _CLOSE[num_draws - 1]
-    ranked = standings.ranked(num_draws)
-    limit_s = factor * standings.score(ranked[0], num_draws)
-    close = [one for one in ranked[:most] if standings.score(one, num_draws) <= limit_s]
-    return list(dict.fromkeys([*close, *standings.leaders(num_draws)]))
+    """Return the entrants that run on the next draw; the project's own has done so."""
+    own = standings.times(OWN)
+    chance = min(_BEHIND, max(own) / min(own) / _EQUALLY_GOOD)
+    ranked = standings.ranked(num_draws)[: _MOST_CLOSE[num_draws - 1]]
+    limit_s = chance * standings.score(ranked[0], num_draws)
+    close = [one for one in ranked if standings.score(one, num_draws) < limit_s]
+    return [one for one in dict.fromkeys([*close, *standings.leaders(num_draws)]) if one != OWN]
 
 
 def _check(runs: Sequence[Finished], budget_s: float | None) -> None:
@@ -189,9 +199,7 @@ def _check(runs: Sequence[Finished], budget_s: float | None) -> None:
             raise RunError(f"with a server, {one.result.error}{log}")
         if len(one.result.curve) < 2:
             reason = one.result.client_error or "no trained model was evaluated"
-            raise RunError(
-                f"with a server, the app does not train: {reason}\nSee {one.log}"
-            )
+            raise RunError(f"with a server, the app does not train: {reason}\nSee {one.log}")
     if len(runs) < NUM_DRAWS:
         raise RunError(
             f"--budget-seconds is {budget_s:g}, in which the app's own strategy has finished "
