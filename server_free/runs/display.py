@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, TextIO
 
 from ..support.logs import counted, printable, size_text
 from ..support.logs import time_text as time_text
-from .log_table import metric_text, metric_texts
+from .log_table import metric_text, metric_texts, weighted
 from .reader import RunConfig
 from .rows import (
     EndRow,
@@ -88,7 +88,7 @@ class RunProgress:
             elif isinstance(row, SegmentRow):
                 self._segment(row)
             elif isinstance(row, EvaluationRow):
-                self.evaluated, self.evaluated_after = row.metrics, row.round
+                self.evaluated, self.evaluated_after = self._as_logged(row.metrics), row.round
             elif isinstance(row, ServerEvaluationRow):
                 self.on_server = row
             elif isinstance(row, SimulatedRow):
@@ -96,8 +96,13 @@ class RunProgress:
             elif isinstance(row, EndRow):
                 self.seconds, self.end = row.seconds, row
 
+    def _as_logged(self, metrics: Metrics) -> Metrics:
+        """Return the means that the run's log has. A run without a plan has a server."""
+        return metrics if self.config.plan_json else weighted(metrics)
+
     def _round(self, row: RoundRow) -> None:
-        self.round, self.seconds, self.train = row.round, row.seconds, row.train
+        self.round, self.seconds = row.round, row.seconds
+        self.train = self._as_logged(row.train)
         if row.active is not None:  # nodes may have joined or returned since the last segment
             self.active = row.active
             self._count_live(max(self.live, row.active))

@@ -62,6 +62,11 @@ def finished_text(seconds: float, simulated_seconds: float | None) -> str:
     return f"Finished in {simulated} of simulated time ({real} of real time)"
 
 
+def weighted(metrics: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the metrics of a row with their means weighted by examples, as Flower logs them."""
+    return {name: metrics.get(f"{name}-weighted", value) for name, value in metrics.items()}
+
+
 def training_cells(metrics: Mapping[str, Any]) -> Cells:
     """Return the train loss, for a round without an evaluation."""
     cells = metric_cells(metrics)

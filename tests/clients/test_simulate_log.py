@@ -132,7 +132,7 @@ def table(lines: list[str]) -> list[str]:
 )
 @pytest.mark.slow_but_first
 def test_each_round_is_a_row_with_the_simulated_time(
-    api: str, strategy: str, simulate: Simulate, caplog: pytest.LogCaptureFixture
+    api: str, strategy: str, simulate: Simulate, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
     done = simulate(f"strategy='{strategy}'", "--network", "lan", "--train-seconds", "50", api=api)
     assert done.exit_code == 0, done.output
@@ -148,6 +148,9 @@ def test_each_round_is_a_row_with_the_simulated_time(
     last = "loss 0.500, auc 0.750" if api == "old" else "accuracy 13.3%"
     assert f"{last} on the nodes." in caplog.text
     assert not re.search(r"ROUND|configure_|aggregate_|History|Final results", caplog.text)
+    (folder,) = (tmp_path / "runs").iterdir()
+    watched = CliRunner().invoke(app, ["watch", str(folder)]).stdout
+    assert "accuracy: mean 13.3%" in watched and "simulated time: 2 min 30 s" in watched
 
 
 def test_the_table_needs_no_run_folder(

@@ -33,6 +33,7 @@ import math
 from dataclasses import dataclass, field
 
 from ...arrays.serialization import CHUNK_BYTES
+from ...support.logs import time_text
 from ..types import FetchTimeouts, Missing, ModelId, NotComing, NotReady, RunContext
 
 MIN_PATIENCE, MAX_PATIENCE = 2.0, 3.0
@@ -183,7 +184,7 @@ class FetchDeadline:
         as_before = NotReady(self.was_at_work, 0, {})  # it says nothing about its client
         if now < max(self.give_up_at(as_before), self.began + self.timeouts.silence_s):
             return None
-        return self.missing("late", f"was overloaded for {now - self.began:.0f} s: {detail}")
+        return self.missing("late", f"was overloaded for {time_text(now - self.began)}: {detail}")
 
     def _how_late(self, answer: NotReady, now: float) -> str:
         waited_s = self.timeouts.ceiling_s if not answer.waiting else now - self.began

@@ -27,7 +27,7 @@ from dataclasses import dataclass, replace
 from logging import INFO, WARNING
 
 from ...errors import MailboxFull
-from ...support.logs import RateLimitedLog, log
+from ...support.logs import RateLimitedLog, log, time_text
 from ..types import Kind, ModelId
 from .trainings import Trainings
 
@@ -95,8 +95,8 @@ class PeerMemory:
                     if one.name in self._states:
                         self.load(one.name, make_room=False)
                         count = len(self._states[one.name].ids())
-                        text = "store: loaded %d models from %s, last used %.0f days ago"
-                        log(INFO, text, count, one.folder, one.age_s / 86400)
+                        text = "store: loaded %d models from %s, last used %s ago"
+                        log(INFO, text, count, one.folder, time_text(one.age_s))
                 self._disk.flush()
             except BaseException:
                 self._states.clear()

@@ -24,6 +24,7 @@ from ...runs.log_table import (
     metric_text,
     time_cell,
     training_cells,
+    weighted,
 )
 from ...runs.reader import RunConfig
 from ...runs.rows import (
@@ -94,9 +95,9 @@ class ServerLog:
         segment = None
         for row in rows:
             if isinstance(row, RoundRow):
-                trained = _weighted(row.train)
+                trained = weighted(row.train)
             elif isinstance(row, EvaluationRow):
-                on_nodes = _weighted(row.metrics)
+                on_nodes = weighted(row.metrics)
             elif isinstance(row, ServerEvaluationRow):
                 on_server = row.metrics
             elif isinstance(row, SegmentRow):
@@ -116,11 +117,6 @@ class ServerLog:
         if row.status == "finished":
             log(INFO, "%s.", finished_text(row.seconds, row.simulated_seconds))
             log(INFO, "%s went through the server.", size_text(self._bytes))
-
-
-def _weighted(metrics: Metrics) -> Metrics:
-    """Return the metrics with their means weighted by examples, as Flower's strategies log them."""
-    return {name: metrics.get(f"{name}-weighted", value) for name, value in metrics.items()}
 
 
 def log_last_metrics(result: object) -> None:

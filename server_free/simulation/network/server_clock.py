@@ -12,7 +12,7 @@ from typing import NoReturn
 import numpy as np
 
 from ...errors import NoNodesLeft
-from ...support.logs import log
+from ...support.logs import log, time_text
 from .clock import Clock
 from .distributions import Bools, Ints
 from .jobs import Job, Node, Round, Transfer
@@ -128,7 +128,7 @@ class WaitingClock(Clock):
                 self.waited_s += (time - began) * (wanted > 1)
                 return
             time = max(time + 1.0, self._presence.next_change())  # Flower looks once a second
-        how_long = "again" if time == inf else f"in the next {time - self.now:,.0f} s"
+        how_long = "again" if time == inf else f"in the next {time_text(time - self.now)}"
         raise NoNodesLeft(
             f"after {self.now:,.0f} simulated seconds the server waits for more nodes, but "
             f"{wanted} of {len(self._devices)} are never online at once {how_long}. Lower the "
