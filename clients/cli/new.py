@@ -22,6 +22,7 @@ Created {name}/. Its data and its model are in {name}/{package}/task.py. Next:
 {install}    flwr-gossip simulate . --nodes 8
     flwr-gossip simulate . --nodes 8 --run-config serverless=false   # Flower's FedAvg
     flwr-gossip report runs/* --open
+    flwr-gossip compare . --nodes 50 --network home   # is it faster without a server?
 
 Or with Flower's own simulation, which needs flwr[simulation]:
 

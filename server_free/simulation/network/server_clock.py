@@ -130,7 +130,7 @@ class WaitingClock(Clock):
             time = max(time + 1.0, self._presence.next_change())  # Flower looks once a second
         how_long = "again" if time == inf else f"in the next {time_text(time - self.now)}"
         raise NoNodesLeft(
-            f"after {self.now:,.0f} simulated seconds the server waits for more nodes, but "
+            f"after {time_text(self.now)} of simulated time the server waits for more nodes, but "
             f"{wanted} of {len(self._devices)} are never online at once {how_long}. Lower the "
             "strategy's minimum numbers of nodes."
         )

@@ -32,6 +32,7 @@ from ...compat.members import OldStep
 from ...errors import NoNodesLeft, PlanError
 from ...plans import VACANT, Plan
 from ...runs.devices import DeviceStates
+from ...support.logs import time_text
 from ...support.validation import check_int
 from ...topologies import Topology
 from .clock import Clock
@@ -361,7 +362,7 @@ class Timeline:
         if self._least_nodes == 1:
             raise NoNodesLeft(f"from round {first} on every node is offline for good.")
         raise NoNodesLeft(
-            f"after {time_s:,.0f} simulated seconds, round {first} waits for more nodes, but "
+            f"after {time_text(time_s)} of simulated time, round {first} waits for more nodes, but "
             f"{self._least_nodes} of {len(self._candidates)} are never online at once again. Lower "
             "the strategy's minimum numbers of nodes."
         )
