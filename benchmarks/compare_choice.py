@@ -23,6 +23,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import product
@@ -180,6 +181,7 @@ def main() -> int:
     share = sum(one.cpu_s for one in checked) / sum(one.exhaustive_cpu_s for one in checked)
     worst = max(one.cpu_s / one.exhaustive_cpu_s for one in checked)
     print(f"Within 15 % of the best: {good} of {len(checked)}. False answers: {false}.")
+    print(f"Answers: {dict(Counter(one.verdict for one in checked))}")
     print(f"CPU: {share:.2f} of the exhaustive runs, and at most {worst:.2f} in one case.")
     return int(good < 7 / 8 * len(checked) or false > 0 or share > 0.5)
 

@@ -134,6 +134,8 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
         Values that are no numbers or texts are given as True.
     kept_code : list of str
         The same as arguments in Python.
+    stand_in_code : list of str
+        The arguments that FedAvg takes over from Gossip or Teleportation.
     """
 
     name: str
@@ -147,6 +149,7 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
     has_optimizer: bool
     kept: dict[str, Any]
     kept_code: list[str]
+    stand_in_code: list[str] = []
 
     @property
     def is_stand_in(self) -> bool:
@@ -184,6 +187,8 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
     ----------
     is_too_slow : bool
         True if the error is that not even one round fits into ``max_seconds``.
+    is_lost : bool
+        True if the error is that its process has died, which says nothing of the entrant.
     judge : str
         How the models were evaluated, in words.
     seconds : float
@@ -202,6 +207,7 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
 
     error: str = ""
     is_too_slow: bool = False
+    is_lost: bool = False
     strategy: StrategyFacts | None = None
     work: Work | None = None
     judge: str = ""

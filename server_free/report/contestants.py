@@ -173,17 +173,24 @@ def _shapes(model: Path | None) -> list[list[int]]:
 def isolation(contestant: Contestant) -> str:
     """Return how a contestant's devices failed to train together until it arrived, or ""."""
     for one in contestant.arrivals:
-        reading, run = one.reading, one.reading.run
-        if reading.has_server or not one.round:
-            continue
-        turns = _turns(reading, one.round)
-        lone_rounds = sum(len(nodes) < 2 for nodes in turns) if run.config.num_slots > 1 else 0
-        is_one = len(set[int]().union(*turns)) == 1 or len(reading.verdict.few_trainers) == 1
-        if is_one or 2 * lone_rounds > one.round:
-            return f"In {reading.name}, a device trained alone."
-        totals = [row.bytes_between_clients for row in run.segments if row.last >= one.round]
-        if reading.verdict.no_exchange or totals[:1] == [0]:
-            return f"In {reading.name}, the devices exchanged no model."
+        if reason := how_isolated(one.reading, one.round):
+            return f"In {one.reading.name}, {reason}."
+    return ""
+
+
+def how_isolated(reading: Reading, round: int) -> str:
+    """Return how the devices of a run failed to train together up to a round, as a clause."""
+    run = reading.run
+    if reading.has_server or not round:
+        return ""
+    turns = _turns(reading, round)
+    lone_rounds = sum(len(nodes) < 2 for nodes in turns) if run.config.num_slots > 1 else 0
+    is_one = len(set[int]().union(*turns)) == 1 or len(reading.verdict.few_trainers) == 1
+    if is_one or 2 * lone_rounds > round:
+        return "a device trained alone"
+    totals = [row.bytes_between_clients for row in run.segments if row.last >= round]
+    if reading.verdict.no_exchange or totals[:1] == [0]:
+        return "the devices exchanged no model"
     return ""
 
 

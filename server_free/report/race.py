@@ -124,7 +124,7 @@ def race_of(readings: Sequence[Reading], wanted: str | None = None) -> Race | No
 
     fair = [one for one in contestants if not obstacles[one]]
     is_fair = not any(obstacles[one] for one in finalists)
-    headline, facts, advice = _answer(finalists, _goal(metric, target), is_fair, len(fair))
+    headline, facts, advice = _answer(finalists, target_text(metric, target), is_fair, len(fair))
     facts = " ".join(filter(None, [facts, _further(finalists[0], fair, metric)]))
     warnings = [text for one in contestants for text in obstacles[one]]
     warnings += _warnings(readings, finalists, others, metric)
@@ -187,7 +187,7 @@ def _fastest(contestants: Sequence[Contestant], metric: str) -> Contestant:
     return best
 
 
-def _goal(metric: str, target: float) -> str:
+def target_text(metric: str, target: float) -> str:
     """Return a target as in "90.0 % accuracy" or "loss 0.3 (mean model)"."""
     name, value = metric.removesuffix(SERVED), as_text(metric, target)
     goal = f"{value} {name}" if value.endswith("%") else f"{name} {value}"

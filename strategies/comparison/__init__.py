@@ -3,5 +3,6 @@
 - :mod:`.takeover` catches the call with which the app starts its strategy;
 - :mod:`.entrants` makes the strategy of the trial from that one;
 - :mod:`.probe` observes the mean model of each round, and :mod:`.judges` evaluate it;
-- :mod:`.trial` runs all this, and gives the evaluations their simulated times.
+- :mod:`.curves` gives the evaluations their simulated times;
+- :mod:`.trial` runs all this.
 """

@@ -18,7 +18,7 @@ from ..adapted.traits import Setting, Traits
 from ..strategy import Decentralized
 from .takeover import with_server
 
-_KEYS = ("weighted_by_key", "arrayrecord_key", "configrecord_key")
+_SHARED_ARGUMENTS = ("fraction_evaluate", "weighted_by_key", "arrayrecord_key", "configrecord_key")
 
 _MINIMUMS = (
     *("min_train_nodes", "min_evaluate_nodes", "min_available_nodes"),
@@ -29,14 +29,14 @@ _KEPT = (
     "secure",
     "site_metrics",
     "robust",
-    "private",
-    "travelling",
     "unreturned",
     "roles",
     "max_epsilon",
     "weighting",
 )
 """The options that are about what a project computes or reveals, and not about its speed."""
+
+_WITHOUT_SERVER_ONLY = ("private", "travelling")
 
 _NO_RECORDS: dict[str, Any] = {
     "folder": None,
@@ -69,6 +69,11 @@ class Project:
             self.plain = _stand_in(written, num_nodes)
             self._options = dict(written.settings.changed())
             kind = type(written).__name__
+        for name in filter(self._options.get, _WITHOUT_SERVER_ONLY):
+            raise PlanError(
+                f"the project's option {name} has no counterpart, so its runs cannot be compared. "
+                f"Leave {name} out for the comparison, or race your own runs with simulate."
+            )
         self._kept = {name: self._options[name] for name in _KEPT if name in self._options}
         self.facts = self._facts(kind, num_rounds)
 
@@ -114,6 +119,11 @@ class Project:
             can_add_momentum=_is_plain_fedavg(self.plain),
             has_optimizer=has_optimizer,
             kept=kept | ({"secure": True} if is_central_dp(self.plain) else {}),
+            stand_in_code=[
+                f"{name}={self._options[name]!r}"
+                for name in _SHARED_ARGUMENTS
+                if name in self._options
+            ],
             kept_code=[f"{name}={value!r}" for name, value in self._kept.items()],
         )
 
@@ -122,8 +132,8 @@ def _stand_in(written: Decentralized, num_nodes: int) -> FedAvg:
     settings = written.settings
     active = getattr(written, "num_active", None)
     share = fraction_for(min(active, num_nodes), num_nodes) if isinstance(active, int) else 1.0
-    keys = {name: getattr(settings, name) for name in _KEYS}
-    return FedAvg(fraction_train=share, fraction_evaluate=0.0, **keys)
+    shared = {name: getattr(settings, name) for name in _SHARED_ARGUMENTS}
+    return FedAvg(fraction_train=share, **shared)
 
 
 def _is_plain_fedavg(strategy: Any) -> bool:

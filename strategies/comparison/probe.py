@@ -11,12 +11,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from threading import Lock
 from time import perf_counter
+from typing import Any, NamedTuple
 
 import numpy as np
 from flwr.app import Context, Message, MessageType, RecordDict
 
 from ...server_free.arrays.models import Model
 from ...server_free.comparison import Work
+from ...server_free.errors import PlanError
 from ...server_free.flower_internals import from_record, metrics_of
 
 
@@ -88,16 +90,23 @@ class _Updates:
         return max(1.0, self.squares / max(self.expected_squares, 1e-6 * self.squares))
 
 
-class Probe:
-    """A Flower mod that sees each call of the app's train function.
+class _Call(NamedTuple):
+    """A training: its round if the message tells it, its records, and its reply's."""
 
-    ``examples_key`` names the metric that weights the mean; with None, all nodes count alike.
-    """
+    node_id: int
+    round: int | None
+    given: dict[str, Model]
+    returned: dict[str, Model]
+    metrics: dict[str, Any]
+    seconds: float
+
+
+class Probe:
+    """A Flower mod that sees each call of the app's train function."""
 
     def __init__(self) -> None:
-        self.examples_key: str | None = "num-examples"
-        self.measures_updates = False
         self._lock = Lock()
+        self._new: list[_Call] = []
         self._round = 0
         self._is_open = False
         self._sum = _Sum()
@@ -105,29 +114,52 @@ class Probe:
         self._updates = _Updates()
         self._calls: dict[int, tuple[float, float]] = {}  # node id -> examples and seconds
         self._sizes = (0, 0)
+        self._unclear: list[str] = []
+        self.begin("arrays", "num-examples", is_weighted=True, measures_updates=False)
+
+    def begin(
+        self, arrays_key: str, examples_key: str, is_weighted: bool, measures_updates: bool
+    ) -> None:
+        """Take the keys of the strategy, and whether its mean is weighted by examples."""
+        self._arrays_key = arrays_key
+        self._examples_key = examples_key
+        self._is_weighted = is_weighted
+        self._measures_updates = measures_updates
 
     def __call__(
         self, msg: Message, ctxt: Context, call_next: Callable[[Message, Context], Message]
     ) -> Message:
-        """Pass a message on, and note its model if it is for a training."""
+        """Pass a message on, and keep its arrays for :meth:`add_calls` if it is for a training."""
         is_training = msg.metadata.message_type.partition(".")[0] == MessageType.TRAIN
-        before = _model_in(msg.content) if is_training and msg.has_content() else {}
-        if not before:
+        given = _models_in(msg.content) if is_training and msg.has_content() else {}
+        if not given:
             return call_next(msg, ctxt)
         round = _round_of(msg)
         began = perf_counter()
         reply = call_next(msg, ctxt)
         seconds = perf_counter() - began
         if isinstance(reply, Message) and reply.has_content():
+            returned, metrics = _models_in(reply.content), metrics_of(reply.content)
             with self._lock:
-                examples = self._add(round, before, reply.content)
-                self._calls[ctxt.node_id] = examples, seconds
+                self._new.append(_Call(ctxt.node_id, round, given, returned, metrics, seconds))
         return reply
 
+    def add_calls(self) -> None:
+        """Add the models of the latest trainings to their round's sum."""
+        with self._lock:
+            calls, self._new = self._new, []
+            for call in calls:
+                self._add(call)
+
     def end_round(self) -> None:
-        """Complete the mean of the trainings since the last call, if there were any."""
+        """Complete the mean of the trainings so far; raise ``PlanError`` if they had no model."""
         with self._lock:
             self._end_round()
+        if self._unclear:
+            raise PlanError(
+                f"a train message has the ArrayRecords {self._unclear}, and none is named "
+                f"{self._arrays_key!r}. Give the strategy the model's name as arrayrecord_key."
+            )
 
     def take(self) -> list[tuple[int, Model]]:
         """Return the new means, each with the round that has led to it."""
@@ -148,22 +180,30 @@ class Probe:
             noise_ratio=self._updates.noise_ratio(),
         )
 
-    def _add(self, round: int | None, before: Model, reply: RecordDict) -> float:
-        """Add a training, and return its number of examples."""
+    def _add(self, call: _Call) -> None:
+        before = self._model_among(call.given)
+        if not before:
+            self._unclear = list(call.given)
+            return
+        round = call.round
         if round is None:  # a strategy of the project need not tell it
             round = self._round + (not self._is_open)
         if round != self._round:
             self._end_round()
         self._round, self._is_open = round, True
-        metrics = metrics_of(reply)
-        found = metrics.get(self.examples_key or "num-examples", metrics.get("num_examples"))
+        found = call.metrics.get(self._examples_key, call.metrics.get("num_examples"))
         examples = float(found) if isinstance(found, int | float) and found >= 0 else 1.0
-        self._sum.add(before, examples if self.examples_key else 1.0)
-        after = _model_in(reply) or before
+        self._sum.add(before, examples if self._is_weighted else 1.0)
+        self._calls[call.node_id] = examples, call.seconds
+        after = self._model_among(call.returned) or before
         self._sizes = sum(one.nbytes for one in after.values()), sum(a.size for a in after.values())
-        if self.measures_updates:
+        if self._measures_updates:
             self._updates.add(before, after)
-        return examples
+
+    def _model_among(self, records: dict[str, Model]) -> Model:
+        if len(records) == 1:
+            return next(iter(records.values()))
+        return records.get(self._arrays_key, {})
 
     def _end_round(self) -> None:
         if self._sum.weight:
@@ -172,10 +212,10 @@ class Probe:
         self._sum, self._is_open = _Sum(), False
 
 
-def _model_in(content: RecordDict) -> Model:
-    """Return the arrays of the first record; {} if there is none, or they are not numpy's."""
+def _models_in(content: RecordDict) -> dict[str, Model]:
+    """Return the arrays of each record that has any; {} if they are not numpy's."""
     try:
-        return next((from_record(record) for record in content.array_records.values()), {})
+        return {name: from_record(one) for name, one in content.array_records.items() if one}
     except (TypeError, ValueError):
         return {}
 

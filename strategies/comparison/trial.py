@@ -15,17 +15,12 @@ from safetensors.numpy import load_file
 
 from ...server_free.arrays.models import Model
 from ...server_free.arrays.weighting import EQUAL
-from ...server_free.comparison import Point, Trial, TrialResult
+from ...server_free.comparison import Trial, TrialResult
 from ...server_free.errors import PlanError
-from ...server_free.files import write_whole
 from ...server_free.flower_internals import Mod, with_first_mods
-from ...server_free.runs.reader import CONFIG, METRICS, MODEL, STOP, Run, read_run
-from ...server_free.runs.rows import (
-    EvaluationRow,
-    ServerEvaluationRow,
-    parse_row,
-    to_line,
-)
+from ...server_free.report import read_all
+from ...server_free.report.contestants import how_isolated
+from ...server_free.runs.reader import CONFIG, MODEL, STOP, Run, read_run
 from ...server_free.runs.writer import RUNS_VARIABLE
 from ...server_free.simulation.app_folder import load_flower_app
 from ...server_free.simulation.baselines.timing import timing_of
@@ -34,6 +29,7 @@ from ...server_free.simulation.network.networks import Network
 from ...server_free.support.generators import global_generators
 from ..adapted.central_dp import unwrapped
 from ..strategy import Decentralized
+from .curves import curve_of, replace_evaluations
 from .entrants import Project
 from .judges import Judge, Judges, Metrics
 from .probe import Probe
@@ -60,6 +56,12 @@ class _WatchedGrid(InProcessGrid):
     """
 
     on_pause: Callable[[], None] = staticmethod(lambda: None)
+    after_call: Callable[[], None] = staticmethod(lambda: None)
+
+    def call(self, message: Message) -> Message:
+        reply = super().call(message)
+        self.after_call()  # only now, since a network may take the call's time from this machine
+        return reply
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         ids = super().push_messages(messages)
@@ -107,7 +109,7 @@ def run_trial(
     def take(start: Start) -> NoReturn:
         project = Project(start.strategy, start.num_rounds, grid.num_nodes)
         judges = Judges(project.plain, project.facts.is_old, start.arguments, grid.num_nodes, ask)
-        raise _Finished(_Race(trial, folder, grid, probe, judges).run(project, start))
+        raise _Finished(_Race(trial, folder, grid, probe, judges).run(project, start, network))
 
     try:
         with grid, taking_over(take):
@@ -136,14 +138,19 @@ class _Race:
         self._was_cut = False
         self._error: Exception | None = None
 
-    def run(self, project: Project, start: Start) -> TrialResult:
+    def run(self, project: Project, start: Start, network: Network) -> TrialResult:
         """Train as the entrant does, and return the result."""
         trial = self._trial
         strategy = project.strategy_for(trial.entrant, trial.num_rounds or start.num_rounds)
-        key = getattr(unwrapped(project.plain), "weighted_by_key", "num-examples")
-        self._probe.examples_key = None if _has_equal_weights(strategy) else key
-        self._probe.measures_updates = trial.goal is None
+        plain = unwrapped(project.plain)
+        self._probe.begin(
+            arrays_key=getattr(plain, "arrayrecord_key", "arrays"),
+            examples_key=getattr(plain, "weighted_by_key", "num-examples"),
+            is_weighted=not _has_equal_weights(strategy),
+            measures_updates=trial.goal is None,
+        )
         self._grid.on_pause = self._on_pause
+        self._grid.after_call = self._probe.add_calls
         start.run(strategy, trial.num_rounds, trial.entrant.deadline_s)
         self._probe.end_round()
         self._evaluate_new()
@@ -151,12 +158,15 @@ class _Race:
             raise self._error
         run = read_run(self._run_folder())
         self._evaluate_final(run)
-        curve = _timed(run, self._metrics)
-        _replace_evaluations(run, curve)
+        work = self._probe.work()
+        curve = curve_of(run, self._metrics, network, work.model_bytes if work else 0)
+        replace_evaluations(run, curve)
+        if trial.goal and (arrival := TrialResult(curve=curve).arrival(trial.goal)):
+            _check_together(run, arrival.round)
         last = run.segments[-1] if run.segments else None
         return TrialResult(
             strategy=project.facts,
-            work=self._probe.work(),
+            work=work,
             judge=self._judge.description if self._judge else "",
             curve=curve,
             seconds=(run.end.simulated_seconds or 0.0) if run.end else 0.0,
@@ -170,8 +180,8 @@ class _Race:
     def _on_pause(self) -> None:
         if get_ident() != self._thread:  # a round is under way
             return
-        self._probe.end_round()
         try:
+            self._probe.end_round()
             self._evaluate_new()
         except Exception as error:  # the strategy might swallow it
             self._error = self._error or error
@@ -221,32 +231,11 @@ def _has_equal_weights(strategy: Any) -> bool:
     return bool(options.get("weighting") == EQUAL or options.get("robust"))
 
 
-def _timed(run: Run, metrics: dict[int, Metrics]) -> list[Point]:
-    """Return the evaluations at the times at which a run that ended there would have its model."""
-    ends = {row.round: row.simulated_seconds or 0.0 for row in run.rounds}
-    delivery_s = 0.0
-    if run.config.plan_json and ends and run.end and run.end.simulated_seconds:
-        delivery_s = max(0.0, run.end.simulated_seconds - max(ends.values()))
-    times = {0: 0.0} | {round: end_s + delivery_s for round, end_s in ends.items()}
-    return [
-        Point(round, times[round], found)
-        for round, found in sorted(metrics.items())
-        if found and round in times
-    ]
-
-
-def _replace_evaluations(run: Run, curve: list[Point]) -> None:
-    """Give the run folder the judge's evaluations in place of the app's, for the report."""
-    file = run.folder / METRICS
-    lines = file.read_bytes().splitlines(keepends=True)
-    replaced = EvaluationRow | ServerEvaluationRow
-    *rows, end = (one for one in lines if not isinstance(parse_row(one, str(file)), replaced))
-    real = {row.round: row.seconds for row in run.rounds}
-    evaluations = [
-        ServerEvaluationRow(one.round, real.get(one.round, 0.0), one.metrics, one.seconds)
-        for one in curve
-    ]
-    write_whole(file, [*rows, *(to_line(row).encode() for row in evaluations), end], mode=0o666)
+def _check_together(run: Run, round: int) -> None:
+    """Raise ``PlanError`` if the model of a round is not the work of several devices."""
+    [reading] = read_all([run.folder])
+    if reason := how_isolated(reading, round):
+        raise PlanError(f"{reason}.")
 
 
 def _doubts(run: Run) -> str:

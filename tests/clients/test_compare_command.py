@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from contextlib import closing, contextmanager
+from math import inf
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,7 @@ from source_tree import ROOT
 
 COMMAND = [sys.executable, "-m", "flwr_gossip.clients.cli"]
 NODES = 6
+SLOW_SERVER = NetworkFlags("home", server_mbits=2.0)  # so that the way of the mean to it shows
 
 PROJECT = """\
 [project]
@@ -88,11 +90,11 @@ def compare(project, *flags):
 
 
 @contextmanager
-def trials_of(project, scratch, server=None):
+def trials_of(project, scratch, server=None, network=SLOW_SERVER):
     """Yield a function that runs one trial of a project."""
     (scratch / "copy").mkdir()
     flags = AppFlags(NODES, [], [], server, [])
-    copy = copy_project(project, scratch / "copy", flags, NetworkFlags("home"), scratch)
+    copy = copy_project(project, scratch / "copy", flags, network, scratch)
     with closing(LocalRunner(copy.folder, copy.libraries, 1)) as runner:
         trials = Trials(scratch, copy.digest, runner, ProgressLine(NODES, 1, None))
 
@@ -104,7 +106,7 @@ def trials_of(project, scratch, server=None):
 
 
 def simulated(project):
-    words = ["simulate", ".", "--nodes", str(NODES), "--network", "home"]
+    words = ["simulate", ".", "--nodes", str(NODES), "--network", "home", "--server-mbits", "2"]
     environment = os.environ | {"FLWR_GOSSIP_RUNS": "runs"}
     subprocess.run([*COMMAND, *words], cwd=project, env=environment, check=True)
     return read_run(next((project / "runs").iterdir()))
@@ -149,8 +151,9 @@ def test_a_trial_has_the_losses_and_the_times_of_flowers_own_run(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(tmp_path):
-    entrant = Entrant(mixing=Mixing(topology="base-graph:1", momentum=0.5))
+@pytest.mark.parametrize("mixing", [Mixing(), Mixing(topology="base-graph:1", momentum=0.5)])
+def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(tmp_path, mixing):
+    entrant = Entrant(mixing=mixing)
     goal = Goal("loss", 0.15, is_loss=True)
     with trials_of(write_app(tmp_path / "pull"), tmp_path) as run:
         result = run(entrant, goal=goal, num_rounds=50)
@@ -161,7 +164,7 @@ def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(tmp_
 
     assert result.curve[-1].round <= arrival.round + 2
     assert pasted.server_evaluations[-1].metrics == pytest.approx(arrival.metrics)
-    assert pasted.end.simulated_seconds == pytest.approx(arrival.seconds, rel=0.05)
+    assert pasted.end.simulated_seconds == pytest.approx(arrival.seconds, rel=0.02)
 
 
 @pytest.mark.slow
@@ -187,7 +190,7 @@ def test_a_converted_project_also_runs_with_a_server(tmp_path, code, written):
 def test_the_old_api_and_scripts_run_with_and_without_a_server(tmp_path, name):
     project = ROOT / "benchmarks" / "compare_apps" / name
     server = f"calibrate.py --num-clients {NODES}" if name == "sensors" else None
-    with trials_of(project, tmp_path, server) as run:
+    with trials_of(project, tmp_path, server, NetworkFlags("home", server_mbits=inf)) as run:
         late = run(Entrant(deadline_s=5.0, active=NODES), num_rounds=2)
         exact = run(Entrant(mixing=Mixing(), active=NODES), num_rounds=2)
 
@@ -197,6 +200,34 @@ def test_the_old_api_and_scripts_run_with_and_without_a_server(tmp_path, name):
     first, *_, last = (point.metrics["loss"] for point in late.curve)
     assert last < first
     assert exact.curve[-1].metrics["loss"] == pytest.approx(last, abs=0.1 * (first - last))
+
+
+@pytest.mark.slow
+def test_a_device_that_trains_alone_does_not_arrive(tmp_path):
+    rows = ["node,from_s,to_s", "0,0,inf", *(f"{node},600,inf" for node in range(1, NODES))]
+    (tmp_path / "online.csv").write_text("\n".join(rows))
+    network = NetworkFlags("home", availability=tmp_path / "online.csv")
+    code = ["strategy = Gossip('ring', fraction_evaluate=0.0)"]
+    project = write_app(tmp_path / "pull", code, is_converted=True)
+    with trials_of(project, tmp_path, network=network) as run:
+        result = run(CONVERTED, goal=Goal("loss", 0.15, is_loss=True))
+
+    assert result.error == "a device trained alone."
+
+
+@pytest.mark.slow
+def test_the_model_is_judged_and_not_a_record_beside_it(tmp_path):
+    code = [
+        "plain = strategy.configure_train",
+        "zeros = {'control': ArrayRecord([np.zeros(20_000)])}",
+        "strategy.configure_train = lambda *given: [",
+        "    Message(RecordDict(zeros | dict(one.content)), one.metadata.dst_node_id, 'train')",
+        "    for one in plain(*given)]",
+    ]
+    with trials_of(write_app(tmp_path / "pull", code), tmp_path) as run:
+        losses = [point.metrics["loss"] for point in run(OWN).curve]
+
+    assert losses[:3] == pytest.approx([1.0, 0.64, 0.41], abs=0.01)
 
 
 @pytest.mark.slow
@@ -243,6 +274,7 @@ def test_a_wrong_flag_is_refused_before_anything_runs(tmp_path, flags, text):
 def test_the_copy_finds_data_beside_the_project_and_notices_changes(tmp_path):
     project = write_app(tmp_path / "pull")
     (tmp_path / "data.csv").write_text("1")
+    (project / "outputs").mkdir()
     (project / ".venv").mkdir()
     (project / ".venv" / "pyvenv.cfg").touch()
 
@@ -255,5 +287,7 @@ def test_the_copy_finds_data_beside_the_project_and_notices_changes(tmp_path):
     (project / "pull.py").write_text("")
 
     assert (first.folder / ".." / "data.csv").read_text() == "1"
+    assert (first.folder / "outputs").is_dir()
+    assert not (first.folder / "outputs").is_symlink()
     assert not (first.folder / ".venv").exists()
     assert first.digest == same.digest != copied("c").digest

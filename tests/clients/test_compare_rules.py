@@ -57,6 +57,8 @@ class MadeUp:
     def run(self, trial, folder):
         self.trials.append(trial)
         seconds = self.round_s(trial)
+        if seconds is None:
+            return "its process has died."
         result = TrialResult(error=seconds)
         if not isinstance(seconds, str):
             curve = [Point(t, t * seconds, {"accuracy": t * self.gain}) for t in range(11)]
@@ -93,6 +95,9 @@ def sides(with_server, without):
         ((0.9, 0.9, 0.9), "no-clear-difference"),  # within the clock's error
         ((0.5, 0.5, 1.1), "no-clear-difference"),  # one draw says the opposite
         ((0.5, 0.5, 9.0), "no-clear-difference"),
+        ((0.5, 0.5, "no node is left"), "no-clear-difference"),
+        ((0.5, 0.5, None), "incomplete"),
+        ((None, 0.5, 0.5), "incomplete"),
     ],
 )
 def test_a_side_wins_only_clearly_and_in_every_draw(tmp_path, without, verdict):
@@ -107,6 +112,13 @@ def test_the_server_is_as_fast_as_its_best_settings(tmp_path):
 
     assert found.verdict == "keep-server"
     assert any("timeout=" in line for line in found.code)
+
+
+def test_a_lucky_draw_of_a_dropped_entrant_does_not_turn_the_answer(tmp_path):
+    found = answer(tmp_path, MadeUp(sides((0.6, 2.0, 2.0), (0.5, 1.0, 1.0))))
+
+    assert found.verdict == "drop-server"
+    assert "would not turn the answer" in found.turning
 
 
 def test_losers_run_on_one_draw_and_the_leader_of_each_side_on_all(tmp_path):
@@ -137,7 +149,7 @@ def test_an_app_that_needs_its_server_keeps_it_and_is_told_why(tmp_path, capsys)
 
     text = " ".join(capsys.readouterr().out.split())
     assert found.verdict == "keep-server"
-    assert "does not run without a server" in text
+    assert "No run without a server" in text
     assert text.count("[bold]single") == 1
     assert "\x1b" not in text
 

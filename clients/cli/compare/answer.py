@@ -9,15 +9,17 @@ from typing import Any, Literal
 
 import msgspec
 
-from ....server_free.comparison import CONVERTED, OWN, Entrant, Goal, StrategyFacts
+from ....server_free.comparison import OWN, Entrant, Goal, StrategyFacts
+from ....server_free.report.race import target_text
 from ....server_free.report.race_rules import faster
-from ....server_free.report.verdicts import as_text
 from ....server_free.support.logs import BYTES_PER_MBIT, brief, listed, time_text
 from .entrants import PEER_TIMEOUT_S
 from .tournament import NUM_DRAWS, Standings
+from .trials import Finished
 from .wording import code_of, name_of
 
 Verdict = Literal["drop-server", "keep-server", "no-clear-difference", "incomplete"]
+Status = Literal["finished", "dropped", "skipped", "failed"]
 
 CLEAR = 1.15
 """The factor by which a winner has to be faster: the clock's own error, at most."""
@@ -44,7 +46,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     has_server: bool
     settings: Entrant
-    status: Literal["finished", "dropped", "skipped", "failed"]
+    status: Status
     seconds: list[float] = []
     median_seconds: float = inf
     predicted_seconds: float | None = None
@@ -91,8 +93,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
 
 def goal_text(goal: Goal) -> str:
     """Return a target in words, such as "90.0 % accuracy" or "loss 0.3"."""
-    value = as_text(goal.metric, goal.value)
-    return f"{value} {goal.metric}" if value.endswith("%") else f"{goal.metric} {value}"
+    return target_text(goal.metric, goal.value)
 
 
 def range_text(seconds: Sequence[float]) -> str:
@@ -107,7 +108,7 @@ def answer_of(standings: Standings, was_scripts: bool) -> Answer:
     """Return the conclusion, without the flags' assumptions. The project may be plain scripts."""
     finalists = standings.ranked(NUM_DRAWS)
     others = [one for one in standings.results if one not in finalists]
-    others.sort(key=lambda one: (bool(standings.failure(one)), median(standings.times(one))))
+    others.sort(key=lambda one: (standings.cannot_run(one), median(standings.times(one))))
     rows = {one: _row(standings, one) for one in [*finalists, *others]}
     common: dict[str, Any] = {
         "target": standings.goal,
@@ -116,7 +117,9 @@ def answer_of(standings: Standings, was_scripts: bool) -> Answer:
         "cpu_seconds": sum(one.result.cpu_s for own in standings.results.values() for one in own),
     }
     if not standings.is_complete:
-        reason = "The budget has run out. Run the same command again to go on."
+        is_lost = any(one.result.is_lost for own in standings.results.values() for one in own)
+        reason = "A run has died." if is_lost else "The budget has run out."
+        reason += " Run the same command again to go on."
         warnings = _warnings(standings, None)
         headline = "Not clear yet."
         return Answer(
@@ -153,8 +156,10 @@ def _strategy(standings: Standings) -> StrategyFacts:
 
 
 def _where(winner: Entrant, written: str) -> str:
-    if written:
+    if written and winner.has_server:
         return f"in place of {written}(...)"
+    if written:
+        return f"in place of {written}(...), whose relay, checkpoint and the like you can keep"
     if winner.has_server:
         return "in your app"
     return "in place of the serverless(...) that flwr-gossip convert writes"
@@ -163,19 +168,28 @@ def _where(winner: Entrant, written: str) -> str:
 def _row(standings: Standings, entrant: Entrant) -> Row:
     runs, failure = standings.results[entrant], standings.failure(entrant)
     arrivals = [one.result.arrival(standings.goal) for one in runs]
+    status: Status = "finished" if len(runs) == NUM_DRAWS else "dropped"
     return Row(
         name=name_of(entrant, _strategy(standings), standings.forecast.num_nodes),
         has_server=entrant.has_server,
         settings=entrant,
-        status="failed" if failure else "finished" if len(runs) == NUM_DRAWS else "dropped",
+        status="failed" if standings.cannot_run(entrant) else status,
         seconds=standings.times(entrant),
         median_seconds=median(standings.times(entrant)),
         rounds=[point.round if point else None for point in arrivals],
-        limit_seconds=runs[-1].trial.max_seconds or standings.horizon_s,
+        limit_seconds=_limit_s(runs[-1], standings.horizon_s),
         through_server=int(median(one.result.through_server for one in runs)),
         between_clients=int(median(one.result.between_clients for one in runs)),
         error=failure.result.error if failure else "",
     )
+
+
+def _limit_s(run: Finished, horizon_s: float) -> float:
+    """Return the simulated time that a run had, which is less if its rounds have run out."""
+    curve = run.result.curve
+    if curve and curve[-1].round == run.trial.num_rounds:
+        return run.result.seconds
+    return run.trial.max_seconds or horizon_s
 
 
 def _skipped_row(standings: Standings, entrant: Entrant) -> Row:
@@ -204,7 +218,7 @@ def _reason(goal: Goal, rows: Sequence[Row]) -> str:
     winner, *others = rows
     text = f"{winner.name} reaches {goal_text(goal)} in {_time(winner)}."
     if all(row.has_server for row in rows):
-        text += " The app does not run without a server."
+        text += " No run without a server has succeeded."
     for row in others:
         if row.has_server == winner.has_server or (row.settings == OWN and row is not others[0]):
             subject = f"{row.name} as it is"
@@ -252,7 +266,10 @@ def _seconds_at(standings: Standings, entrant: Entrant, bytes_per_s: float) -> f
     if not entrant.has_server:
         return row.median_seconds + row.through_server * (1 / bytes_per_s - 1 / now)
     change_s = forecast.server_round_s(entrant, bytes_per_s) - forecast.server_round_s(entrant, now)
-    return row.median_seconds + change_s * median(filter(None, row.rounds))
+    # One lucky draw must not put an entrant that was dropped ahead of its side's leader.
+    leader = next(one for one in standings.leaders(NUM_DRAWS) if one.has_server)
+    seconds = max(row.median_seconds, standings.score(leader, NUM_DRAWS))
+    return seconds + change_s * median(filter(None, row.rounds))
 
 
 def _bisect(is_above: Callable[[float], bool], low: float, high: float) -> float:
@@ -272,7 +289,7 @@ def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
         if failure := standings.failure(entrant):
             name = name_of(entrant, strategy, standings.forecast.num_nodes)
             failed.setdefault(brief(failure.result.error, 400), []).append(name)
-    found = [f"{listed(names)} cannot run: {error}" for error, names in failed.items()]
+    found = [f"{listed(names)} failed: {error}" for error, names in failed.items()]
     if broken := next((one for one in standings.results[OWN] if one.result.client_error), None):
         error = brief(broken.result.client_error, 200)
         found.append(f"Some clients fail, also with a server: {error}. See {broken.log}")
@@ -281,8 +298,10 @@ def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
             f"The budget has ended {strategy.name} after {min(cut)} of its {strategy.num_rounds} "
             "rounds, so the target is an early one."
         )
-    if winner is None or winner in (OWN, CONVERTED):
+    if winner is None:
         return found
+    if winner.has_server and strategy.kept.get("secure"):
+        found.append("These runs with a server have no secure aggregation: it sees each update.")
     if winner.deadline_s:
         found.append("With a deadline, the data of devices that are always slow hardly count.")
     if winner.mixing and winner.mixing.momentum and not strategy.can_add_momentum:

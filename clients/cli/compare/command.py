@@ -35,7 +35,7 @@ def compare_app(
     ] = None,
     workers: Annotated[
         int | None,
-        typer.Option(metavar="W", help="Runs at the same time; by default one per core."),
+        typer.Option(metavar="W", help="Runs at the same time; by default one per core, up to 4."),
     ] = None,
     ray: Annotated[
         bool, typer.Option("--ray", help="Run on Ray; with RAY_ADDRESS, on its cluster.")

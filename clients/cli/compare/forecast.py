@@ -47,16 +47,12 @@ class Forecast:
         self.own_rounds = rounds
         self.server_bytes_per_s = network.server_bytes_per_s or inf
         self._work = work
+        self.has_outages = network.availability is not None
         self._leaving_per_s = _leaving_per_s(network, num_nodes)
         self._network = _without_chance(network, num_nodes, work)
         self._noise_ratio, self._learning_rate = _fitted(work, strategy.num_active, rounds)
         self._reply_times = cache(self._played_replies)
         self._pace_s = cache(self._played_pace_s)
-
-    @property
-    def has_outages(self) -> bool:
-        """True if devices go offline."""
-        return self._leaving_per_s > 0
 
     def seconds(self, entrant: Entrant) -> float:
         """Return the time to the target; infinite if the entrant diverges or cannot be planned."""

@@ -129,7 +129,7 @@ def advice_lines(answer: Answer) -> list[str]:
         winner = next(row for row in answer.rows if row.name == answer.winner)
         if winner.has_server:
             return [f"For the fastest, train {rounds} with your strategy and a server."]
-        return [f"For the fastest, train {rounds} with the app as flwr-gossip convert leaves it."]
+        return [f"For the fastest, train {rounds} with the converted app as it is."]
     text = f"For the fastest, train {rounds} with this {answer.where}:"
     return [text, *(f"    {line}" for line in answer.code)]
 
@@ -147,7 +147,7 @@ def _table(answer: Answer) -> Table:
 
 def _cells(row: Row) -> list[str]:
     if row.status == "failed":
-        return [row.name, "-", "cannot run", "", ""]
+        return [row.name, "-", "failed", "", ""]
     if row.predicted_seconds is not None:
         return [row.name, f"~ {time_text(row.predicted_seconds)}", "only predicted", "", ""]
     spread = range_text(row.seconds)

@@ -9,6 +9,7 @@ import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -96,9 +97,9 @@ def copy_project(
         node_config=list(flags.node_config),
         network={name: inputs.add(value) for name, value in asdict(network).items()},
     )
-    code = [(source / file).read_bytes() for file in files if file.suffix == ".py"]
+    code = [(source / one).read_bytes() for one in files if _is_code(source / one)]
     libraries = {name.decode() for text in code for name in _LIBRARY.findall(text)}
-    others = [(str(file), *_stamp(source / file)) for file in files if file.suffix != ".py"]
+    others = [(str(file), *_stamp(source / file)) for file in files if not _is_code(source / file)]
     described = repr((code, others, inputs.contents, flags.server, flags.clients))
     digest = hashlib.sha256(described.encode()).hexdigest()
     was_scripts = not _is_app(source / folder.relative_to(root))
@@ -114,6 +115,8 @@ class _Inputs:
 
     def add(self, value: Any) -> Any:
         """Return the value of a flag for the trials."""
+        if value == inf:
+            return "inf"  # JSON has no such number
         is_file = isinstance(value, Path) or (isinstance(value, str) and value not in PRESETS)
         if not is_file or not Path(value).expanduser().is_file():
             return value
@@ -132,7 +135,7 @@ def _is_app(folder: Path) -> bool:
 
 
 def _files(source: Path, results: Path) -> Iterator[Path]:
-    """Yield the project's files and links, without environments and the folders of runs."""
+    """Yield the project's files, links and empty folders, without environments and runs."""
     for parent, folders, names in os.walk(source):
         place = Path(parent)
         is_left_out = "pyvenv.cfg" in names or "conda-meta" in folders or place == results
@@ -143,6 +146,12 @@ def _files(source: Path, results: Path) -> Iterator[Path]:
         links = [name for name in folders if (place / name).is_symlink()]
         kept = [name for name in names if (place / name).is_file()]
         yield from ((place / name).relative_to(source) for name in [*kept, *links])
+        if place != source and not (names or folders):
+            yield place.relative_to(source)
+
+
+def _is_code(file: Path) -> bool:
+    return file.suffix == ".py" and file.is_file()
 
 
 def _stamp(file: Path) -> tuple[int, int]:
@@ -159,11 +168,13 @@ def _copy(source: Path, files: Sequence[Path], root: Path) -> list[str]:
         original, copy = source / file, root / file
         copy.parent.mkdir(parents=True, exist_ok=True)
         total += original.stat().st_size
-        if original.is_dir() or total > _MOST_COPIED:
+        if original.is_dir() and not original.is_symlink():
+            copy.mkdir()
+        elif original.is_dir() or total > _MOST_COPIED:
             copy.symlink_to(original)
             linked.append(str(file))
         else:
-            shutil.copyfile(original, copy)
+            shutil.copy(original, copy)
     if not linked:
         return []
     return [

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import signal
 import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
@@ -72,7 +73,8 @@ class Request:
 def compare(request: Request, as_json: bool) -> int:
     """Run a comparison, print its answer, and return the exit code."""
     try:
-        answer = answer_to(request)
+        with _ending_on_sigterm():
+            answer = answer_to(request)
     except KeyboardInterrupt:
         print("Interrupted. The same command goes on from the finished runs.", file=sys.stderr)
         return INTERRUPTED
@@ -112,6 +114,16 @@ def answer_to(request: Request) -> Answer:
         )
         _write_report(standings, answer)
     return answer
+
+
+@contextmanager
+def _ending_on_sigterm() -> Iterator[None]:
+    """Treat SIGTERM like Ctrl-C in the block, so that the copy of the project is deleted."""
+    with ExitStack() as stack:
+        with suppress(ValueError):  # only the main thread may
+            before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+            stack.callback(signal.signal, signal.SIGTERM, before)
+        yield
 
 
 @contextmanager

@@ -32,7 +32,7 @@ from .trials import Finished, Trials
 NUM_DRAWS = 3
 
 _MORE_TIME = 2.0
-_MORE_ROUNDS = 4
+_MORE_ROUNDS = 8
 _BEHIND = 1.3
 _EQUALLY_GOOD = 1.1
 _MOST_CLOSE = (3, 2)
@@ -64,7 +64,7 @@ class Standings:
     def ranked(self, num_draws: int) -> list[Entrant]:
         """Return the entrants that have so many draws, the fastest in these first."""
         able = [one for one, own in self.results.items() if len(own) >= num_draws]
-        able = [one for one in able if not self.failure(one)]
+        able = [one for one in able if not self.cannot_run(one)]
         return sorted(able, key=lambda one: self.score(one, num_draws))
 
     def score(self, entrant: Entrant, num_draws: int) -> float:
@@ -77,6 +77,10 @@ class Standings:
         for one in self.ranked(num_draws):
             sides.setdefault(one.has_server, one)
         return list(sides.values())
+
+    def cannot_run(self, entrant: Entrant) -> bool:
+        """Return True if an entrant fails in the first draw; in a later one, that is too late."""
+        return self.failure(entrant) is self.results[entrant][0]
 
     def failure(self, entrant: Entrant) -> Finished | None:
         """Return the first trial of an entrant that has ended with an error."""
@@ -116,7 +120,7 @@ class Tournament:
             finished = self.trials.run(trials)
             for one in finished:
                 standings.results.setdefault(one.trial.entrant, []).append(one)
-            if len(finished) < len(trials):
+            if len(finished) < len(trials) or any(one.result.is_lost for one in finished):
                 return standings
         standings.skipped = [one for one in others if one not in standings.results]
         standings.is_complete = True

@@ -21,7 +21,7 @@ from ....server_free.runs.reader import CONFIG
 from .runners import Runner
 
 _TICK_S = 0.5
-_UNFINISHED = "unfinished-"
+_UNFINISHED = "unfinished-trial-"
 
 
 @dataclass(frozen=True)
@@ -116,7 +116,7 @@ class Trials:
     def _run(self, trial: Trial) -> Finished:
         unfinished = Path(tempfile.mkdtemp(prefix=_UNFINISHED, dir=self._folder))
         failure = self._runner.run(trial, unfinished)
-        result = TrialResult(error=failure) if failure else _read(unfinished)
+        result = TrialResult(error=failure, is_lost=True) if failure else _read(unfinished)
         folder = self._place(trial, result.was_cut)
         shutil.rmtree(folder, ignore_errors=True)
         unfinished.rename(folder)

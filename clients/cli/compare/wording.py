@@ -8,9 +8,9 @@ from ....server_free.comparison import Entrant, StrategyFacts, fraction_for, sam
 def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
     """Return a short name, such as "Gossip (groups:8, momentum 0.9)"."""
     if entrant.is_converted:
-        return (
-            f"your {strategy.written}" if strategy.is_stand_in else f"serverless({strategy.name})"
-        )
+        if strategy.is_stand_in:
+            return f"{strategy.written} (yours)"
+        return f"serverless({strategy.name})"
     mixing, count = entrant.mixing, entrant.active or strategy.num_active
     if mixing is None:
         name = "FedAvgM" if entrant.server_momentum else strategy.name
@@ -40,6 +40,7 @@ def code_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int, rounds: i
     lines = []
     if strategy.is_stand_in:
         arguments = [f"fraction_train={fraction_for(strategy.num_active, num_nodes)}"]
+        arguments += strategy.stand_in_code
         if entrant.server_momentum:
             arguments.append(f"server_momentum={entrant.server_momentum}")
         name = "FedAvgM" if entrant.server_momentum else "FedAvg"

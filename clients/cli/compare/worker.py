@@ -7,6 +7,8 @@ seconds in which Flower and torch are imported. Without ``fork``, the process ru
 from __future__ import annotations
 
 import os
+import select
+import signal
 import sys
 import time
 import traceback
@@ -36,6 +38,7 @@ serve(run_trial, sys.argv[1:])
 
 RunTrial = Callable[..., TrialResult]
 
+_POLL_S = 0.05
 _ALWAYS = ("flwr.server", "flwr_gossip.strategies.adapted.old_api")
 
 
@@ -60,7 +63,15 @@ def serve(run_trial: RunTrial, libraries: list[str]) -> None:
         child = os.fork() if hasattr(os, "fork") else 0
         if not child:
             _work(run_trial, job)
-        print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), file=answers, flush=True)
+        print(_exit_code(child), file=answers, flush=True)
+
+
+def _exit_code(child: int) -> int:
+    """Wait for a trial. If the command has died meanwhile, end the trial and this process."""
+    while not (ended := os.waitpid(child, os.WNOHANG))[0]:
+        if select.select([sys.stdin], [], [], _POLL_S)[0]:  # during a job, only its end can come
+            os.killpg(0, signal.SIGKILL)
+    return os.waitstatus_to_exitcode(ended[1])
 
 
 def _work(run_trial: RunTrial, job: Job) -> NoReturn:
@@ -90,7 +101,7 @@ def _result(run_trial: RunTrial, trial: Trial, folder: Path) -> TrialResult:
     sys.path[:0] = [str(Path.cwd()), *(str(one) for one in Path.cwd().glob("src"))]
     try:
         flags = msgspec.convert(
-            setup.network | {"network_seed": trial.seed}, NetworkFlags, dec_hook=_path
+            setup.network | {"network_seed": trial.seed}, NetworkFlags, strict=False, dec_hook=_path
         )
         configs = node_configs(setup.node_config, setup.nodes) if setup.node_config else None
         return run_trial(trial, folder, flags.build(), configs and configs.__getitem__, gossip_mod)
