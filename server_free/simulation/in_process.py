@@ -280,7 +280,7 @@ class InProcessGrid(Grid):
         set_message_id(reply, str(next(self._message_ids)))
         return reply
 
-    def call_aside(self, app: ClientApp, message: Message) -> Message:
+    def _call_aside(self, app: ClientApp, message: Message) -> Message:
         """Return the reply of another app at a node, whose state and clock stay as they are."""
         node_id = message.metadata.dst_node_id
         context = self._new_context(node_id)

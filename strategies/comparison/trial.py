@@ -6,11 +6,13 @@ import os
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from threading import get_ident
 from typing import Any, NoReturn
 
 from flwr.app import Message, MessageType, RecordDict
+from flwr.clientapp import ClientApp
 from safetensors.numpy import load_file
 
 from ...server_free.arrays.models import Model
@@ -72,6 +74,10 @@ class _WatchedGrid(InProcessGrid):
         self.on_pause()
         return super().get_node_ids()
 
+    def evaluate_aside(self, app: ClientApp, node: int, content: RecordDict) -> Message:
+        """Return a node's evaluation, of which the run knows nothing."""
+        return self._call_aside(app, Message(content, FIRST_NODE_ID + node, MessageType.EVALUATE))
+
     def client_error(self) -> str:
         """Return one of the exceptions that clients have raised to a server; "" if none did."""
         return min(self._errors, default="").rpartition("\n")[2]
@@ -101,10 +107,7 @@ def run_trial(
         network=network,
         max_seconds=trial.max_seconds,
     )
-
-    def ask(node: int, content: RecordDict) -> Message:
-        message = Message(content, FIRST_NODE_ID + node, MessageType.EVALUATE)
-        return grid.call_aside(plain, message)
+    ask = partial(grid.evaluate_aside, plain)
 
     def take(start: Start) -> NoReturn:
         project = Project(start.strategy, start.num_rounds, grid.num_nodes)
