@@ -50,6 +50,7 @@ class MadeUp:
     """A runner whose runs gain a tenth of accuracy in each round of ``round_s(trial)`` seconds."""
 
     width = 2
+    strategy = FEDAVG
 
     def __init__(self, round_s, gain=0.1):
         self.round_s, self.gain, self.trials = round_s, gain, []
@@ -63,7 +64,7 @@ class MadeUp:
         if not isinstance(seconds, str):
             curve = [Point(t, t * seconds, {"accuracy": t * self.gain}) for t in range(11)]
             curve = [one for one in curve if one.seconds <= (trial.max_seconds or math.inf)]
-            result = TrialResult(strategy=FEDAVG, work=WORK, judge="a test", curve=curve)
+            result = TrialResult(strategy=self.strategy, work=WORK, judge="a test", curve=curve)
             (folder / "run").mkdir()
             (folder / "run" / "config.json").touch()
         (folder / RESULT).write_bytes(msgspec.json.encode(result))
@@ -118,7 +119,7 @@ def test_a_lucky_draw_of_a_dropped_entrant_does_not_turn_the_answer(tmp_path):
     found = answer(tmp_path, MadeUp(sides((0.6, 2.0, 2.0), (0.5, 1.0, 1.0))))
 
     assert found.verdict == "drop-server"
-    assert "would not turn the answer" in found.turning
+    assert "would hardly turn the answer" in found.turning
 
 
 def test_losers_run_on_one_draw_and_the_leader_of_each_side_on_all(tmp_path):
@@ -233,4 +234,17 @@ def test_the_code_keeps_the_options_that_protect_the_project():
     strategy = msgspec.structs.replace(FEDAVG, kept={"secure": True}, kept_code=["secure=True"])
     entrant = next(one for one in entrants(kept={"secure": True}) if one.mixing)
 
-    assert code_of(entrant, strategy, NODES, 5)[-1].endswith("evaluate_every=5, secure=True)")
+    assert "evaluate_every=5, secure=True" in "".join(code_of(entrant, strategy, NODES, 5))
+
+
+@pytest.mark.parametrize(("without", "is_given_up"), [(1.05, False), (1.5, True)])
+def test_protection_is_given_up_only_for_a_clear_gain_and_with_a_word(
+    tmp_path, without, is_given_up
+):
+    runner = MadeUp(sides([1.0] * 3, [without] * 3))
+    runner.strategy = msgspec.structs.replace(FEDAVG, kept={"secure": 1}, kept_code=["secure=True"])
+
+    found = answer(tmp_path, runner)
+
+    assert found.winner.startswith("FedAvg") == is_given_up
+    assert any("gives up secure=True" in one for one in found.cautions) == is_given_up

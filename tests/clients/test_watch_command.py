@@ -186,10 +186,10 @@ def test_a_report_without_a_folder_is_about_the_newest_run(
     monkeypatch.setattr("webbrowser.open", lambda page: opened.append(page) or True)
     done = CliRunner().invoke(app, ["report", "--open"])
     answer = "Teleportation reaches 85.0 % accuracy in 3.6 s of simulated time."
-    first, warning, advice, last = done.output.splitlines()
+    first, warning, *advice, last = done.output.splitlines()
     assert (done.exit_code, first, last) == (0, answer, f"report: {newer / 'report.html'}")
     assert "the time to collect the mean model is unknown" in warning
-    assert advice.startswith("To see if the app is faster")
+    assert advice[0].startswith("To see if the app is faster")
     assert opened == [(newer / "report.html").as_uri()]
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path / "none"))
     done = CliRunner().invoke(app, ["report"])

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from math import inf, isfinite, sqrt
+from collections.abc import Sequence
+from math import inf, isfinite
 from statistics import median
 from typing import Any, Literal
 
@@ -12,10 +12,11 @@ import msgspec
 from ....server_free.comparison import OWN, Entrant, Goal, StrategyFacts
 from ....server_free.report.race import target_text
 from ....server_free.report.race_rules import faster
-from ....server_free.support.logs import BYTES_PER_MBIT, brief, listed, time_text
+from ....server_free.support.logs import brief, listed, time_text
 from .entrants import PEER_TIMEOUT_S
 from .tournament import NUM_DRAWS, Standings
 from .trials import Finished
+from .turning import turning_point
 from .wording import code_of, name_of
 
 Verdict = Literal["drop-server", "keep-server", "no-clear-difference", "incomplete"]
@@ -24,7 +25,7 @@ Status = Literal["finished", "dropped", "skipped", "failed"]
 CLEAR = 1.15
 """The factor by which a winner has to be faster: the clock's own error, at most."""
 
-_SLOWEST_MBITS, _FASTEST_MBITS = 1.0, 100_000.0
+_PROTECTING = ("secure", "robust", "max_epsilon")
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,6 +71,8 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
         The lines that make the project's ``strategy`` the winner, which needs ``num_rounds``.
     where : str
         The place for these lines, as the end of a sentence.
+    cautions : list of str
+        What these lines give up, or need.
     turning_mbits : float, optional
         The computed bandwidth of the server above which it wins; None if the answer never turns.
     """
@@ -85,6 +88,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     num_rounds: int | None = None
     turning_mbits: float | None = None
     turning: str = ""
+    cautions: list[str] = []
     warnings: list[str] = []
     assumptions: list[str] = []
     report: str = ""
@@ -127,8 +131,12 @@ def answer_of(standings: Standings, was_scripts: bool) -> Answer:
         )
     winner, *rival = standings.leaders(NUM_DRAWS)
     verdict = _verdict(standings, winner)
+    protection = [one for one in _strategy(standings).kept_code if one.startswith(_PROTECTING)]
+    is_tie = verdict == "no-clear-difference" and isfinite(rows[rival[0]].median_seconds)
+    if protection and winner.has_server and is_tie:
+        winner, rival = rival[0], [winner]
     rounds = max(count for count in rows[winner].rounds if count is not None)
-    turning_mbits, turning = _turning(standings) if rival else (None, "")
+    turning_mbits, turning = turning_point(standings)
     return Answer(
         verdict=verdict,
         headline=_HEADLINES[verdict],
@@ -139,6 +147,7 @@ def answer_of(standings: Standings, was_scripts: bool) -> Answer:
         num_rounds=rounds,
         turning_mbits=turning_mbits,
         turning=turning,
+        cautions=_cautions(winner, protection),
         warnings=_warnings(standings, winner),
         **common,
     )
@@ -236,50 +245,19 @@ def _time(row: Row) -> str:
     return typical if spread == typical else f"{typical} ({spread})"
 
 
-def _turning(standings: Standings) -> tuple[float | None, str]:
-    """Return the server's bandwidth at which both sides take equally long, and a sentence."""
-    leader = next(one for one in standings.leaders(NUM_DRAWS) if not one.has_server)
-    if standings.score(leader, NUM_DRAWS) == inf:
-        return None, ""
-    servers = [one for one in standings.ranked(1) if one.has_server]
-    servers = [one for one in servers if isfinite(median(standings.times(one)))]
-
-    def server_wins(mbits: float) -> bool:
-        times = [_seconds_at(standings, one, mbits * BYTES_PER_MBIT) for one in (leader, *servers)]
-        return min(times[1:]) <= times[0]
-
-    if not server_wins(_FASTEST_MBITS):
-        return None, "A faster link at the server would not turn the answer (computed)."
-    if server_wins(_SLOWEST_MBITS):
-        return None, f"The server is faster even with {_SLOWEST_MBITS:g} Mbit/s (computed)."
-    mbits = float(f"{_bisect(server_wins, _SLOWEST_MBITS, _FASTEST_MBITS):.2g}")
-    return mbits, (
-        f"The answer turns at about {mbits:,g} Mbit/s at the server (computed): with more, the "
-        "server is faster, and with less it is slower."
-    )
-
-
-def _seconds_at(standings: Standings, entrant: Entrant, bytes_per_s: float) -> float:
-    """Return the median time to the target if the server had another link."""
-    forecast, row = standings.forecast, _row(standings, entrant)
-    now = forecast.server_bytes_per_s
-    if not entrant.has_server:
-        return row.median_seconds + row.through_server * (1 / bytes_per_s - 1 / now)
-    change_s = forecast.server_round_s(entrant, bytes_per_s) - forecast.server_round_s(entrant, now)
-    # One lucky draw must not put an entrant that was dropped ahead of its side's leader.
-    leader = next(one for one in standings.leaders(NUM_DRAWS) if one.has_server)
-    seconds = max(row.median_seconds, standings.score(leader, NUM_DRAWS))
-    return seconds + change_s * median(filter(None, row.rounds))
-
-
-def _bisect(is_above: Callable[[float], bool], low: float, high: float) -> float:
-    while high > 1.1 * low:
-        middle = sqrt(low * high)
-        if is_above(middle):
-            high = middle
-        else:
-            low = middle
-    return sqrt(low * high)
+def _cautions(winner: Entrant, protection: Sequence[str]) -> list[str]:
+    found = []
+    if winner.has_server and protection:
+        found.append(f"This gives up {' and '.join(protection)}, which no run with a server has.")
+    if winner.deadline_s:
+        found.append(
+            "That deadline fits only the simulated devices, and a real Flower message takes "
+            "seconds. Set it from the times of a real run, or nothing may be trained. The data of "
+            "devices that always miss it do not count."
+        )
+    if winner.mixing:
+        found.append("With this evaluate_every, your evaluations run only at the end.")
+    return found
 
 
 def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
@@ -300,10 +278,6 @@ def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
         )
     if winner is None:
         return found
-    if winner.has_server and strategy.kept.get("secure"):
-        found.append("These runs with a server have no secure aggregation: it sees each update.")
-    if winner.deadline_s:
-        found.append("With a deadline, the data of devices that are always slow hardly count.")
     if winner.mixing and winner.mixing.momentum and not strategy.can_add_momentum:
         found.append(
             "The gain may come from momentum alone, which a server can have too. That was not "
@@ -325,7 +299,7 @@ def _assumptions(standings: Standings) -> list[str]:
     if strategy.is_stand_in:
         found.append(f"FedAvg stands in for the project's {strategy.written} with a server.")
     if strategy.kept.get("secure"):
-        found.append("Only the runs without a server pay for secure aggregation.")
+        found.append("Only the runs without a server have secure aggregation, and pay for it.")
     if standings.forecast.has_outages:
         found.append(f"Gossip and Teleportation give up a device after {PEER_TIMEOUT_S:g} s.")
     if any(one.least for one in standings.results):

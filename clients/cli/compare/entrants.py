@@ -70,14 +70,22 @@ def variation(forecast: Forecast, leader: Entrant, tried: Collection[Entrant]) -
         return None
     count = forecast.active(leader)
     is_sparse = leader.mixing is not None and leader.mixing.topology != COMPLETE
-    counts = [one for one in _counts(forecast) if count / 3 < one < count * 3 and not is_sparse]
-    found = [_sampled(forecast, leader, one) for one in counts if one != count]
+    others = [] if is_sparse else resampled(forecast, leader)
+    found = [one for one in others if count / 3 < forecast.active(one) < count * 3]
     if leader.deadline_s:
-        found = [_with_deadline(forecast, one, forecast.share_in_time(leader)) for one in found]
         found += [_with_deadline(forecast, leader, share) for share in _SHARES]
     # The theory says nothing of momentum, so only a trial can tell.
     found = [_with_momentum(forecast, leader), *sorted(found, key=forecast.seconds)]
     return next((one for one in found if one not in tried and _is_allowed(forecast, one)), None)
+
+
+def resampled(forecast: Forecast, entrant: Entrant) -> list[Entrant]:
+    """Return the entrant with other numbers of active nodes, of which as many meet a deadline."""
+    counts = [one for one in _counts(forecast) if one != forecast.active(entrant)]
+    found = [_sampled(forecast, entrant, one) for one in counts]
+    if not entrant.deadline_s:
+        return found
+    return [_with_deadline(forecast, one, forecast.share_in_time(entrant)) for one in found]
 
 
 def _counts(forecast: Forecast) -> list[int]:
@@ -150,8 +158,11 @@ def _is_allowed(forecast: Forecast, entrant: Entrant) -> bool:
         return True
     if strategy.has_optimizer and mixing.arguments().keys() - {"peer_timeout"}:
         return False
-    if mixing.overlap and forecast.active(entrant) < forecast.num_nodes:
+    is_sampled = forecast.active(entrant) < forecast.num_nodes
+    if mixing.overlap and is_sampled:
         return False
+    if strategy.kept.get("robust") and (is_sampled or mixing.topology != COMPLETE):
+        return False  # it needs more neighbours than these have, and always the same
     try:
         refuse(strategy.kept | mixing.arguments())
     except PlanError:

@@ -70,7 +70,7 @@ class ProgressLine:
             text += f", about {time_text(self._left_s(num_open, now))} left"
         text += self._leader()
         if self._status:
-            self._status.update(Text(printable(text), no_wrap=True, overflow="ellipsis"))
+            self._status.update(Text(printable(text)[: self._console.width - 3]))
         elif now - self._printed > _LINE_EVERY_S:
             self._printed = now
             print(printable(text), file=sys.stderr, flush=True)
@@ -112,6 +112,8 @@ def print_answer(answer: Answer) -> None:
         else:
             console.print()
             say(line)
+    for caution in answer.cautions:
+        say(caution, "yellow")
     console.print()
     for warning in answer.warnings:
         say(warning, "yellow")
@@ -124,13 +126,13 @@ def advice_lines(answer: Answer) -> list[str]:
     """Return what to do in the project; code is indented by four spaces."""
     if not answer.winner:
         return []
-    rounds = counted(answer.num_rounds or 0, "round")
+    rounds = f"about {counted(answer.num_rounds or 0, 'round')}"
     if not answer.code:
         winner = next(row for row in answer.rows if row.name == answer.winner)
         if winner.has_server:
-            return [f"For the fastest, train {rounds} with your strategy and a server."]
-        return [f"For the fastest, train {rounds} with the converted app as it is."]
-    text = f"For the fastest, train {rounds} with this {answer.where}:"
+            return [f"For {answer.winner}, train {rounds} with your strategy and a server."]
+        return [f"For {answer.winner}, train {rounds} with the converted app as it is."]
+    text = f"For {answer.winner}, train {rounds} with this {answer.where}:"
     return [text, *(f"    {line}" for line in answer.code)]
 
 
@@ -141,18 +143,19 @@ def _table(answer: Answer) -> Table:
         table.add_column(name, justify="right", no_wrap=True)
     for row in answer.rows:
         style = "bold" if row.name == answer.winner else "" if row.status == "finished" else "dim"
-        table.add_row(*(Text(printable(cell)) for cell in _cells(row)), style=style)
+        table.add_row(*(Text(printable(cell)) for cell in _cells(row, answer)), style=style)
     return table
 
 
-def _cells(row: Row) -> list[str]:
+def _cells(row: Row, answer: Answer) -> list[str]:
     if row.status == "failed":
         return [row.name, "-", "failed", "", ""]
     if row.predicted_seconds is not None:
         return [row.name, f"~ {time_text(row.predicted_seconds)}", "only predicted", "", ""]
     spread = range_text(row.seconds)
     if row.status == "dropped":
-        spread = f"dropped after {len(row.seconds)}"
+        count = len(row.seconds)
+        spread = f"{count} so far" if answer.verdict == "incomplete" else f"dropped after {count}"
     if not isfinite(row.median_seconds):
         return [row.name, f"> {time_text(row.limit_seconds)}", spread, "", ""]
     rounds = f"{median(filter(None, row.rounds)):.0f}"

@@ -159,6 +159,6 @@ def _write_report(standings: Standings, answer: Answer) -> None:
     readings = [replace(one, name=name) for one, (_, name) in zip(readings, named, strict=True)]
     goal = standings.goal
     lines = [answer.headline, answer.reason, answer.turning, *advice_lines(answer)]
-    lines += [*answer.warnings, *answer.assumptions[1:]]
+    lines += [*answer.cautions, *answer.warnings, *answer.assumptions[1:]]
     target = f"{goal.metric}={goal.value!r}"
     write_report(readings, Path(answer.report), target, answer=[one for one in lines if one])

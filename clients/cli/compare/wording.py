@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from ....server_free.comparison import Entrant, StrategyFacts, fraction_for, sampling
+from ....server_free.comparison import COMPLETE, Entrant, StrategyFacts, fraction_for, sampling
+
+_WIDTH = 76
 
 
 def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
@@ -20,10 +22,12 @@ def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
             f"at least {entrant.least}": bool(entrant.least) and not entrant.deadline_s,
         }
     else:
+        is_exact = mixing.topology == COMPLETE and not (mixing.momentum or mixing.overlap)
         name = "Teleportation" if count < num_nodes else "Gossip"
+        name = "serverless" if is_exact else name
         details = {
-            f"{count} active": count < num_nodes,
-            mixing.topology: count == num_nodes or "topology" in mixing.arguments(),
+            f"{count} active": count < num_nodes or is_exact,
+            mixing.topology: count == num_nodes and not is_exact,
             "momentum": bool(mixing.momentum),
             mixing.codec.removeprefix("update:"): mixing.codec != "none",
             "overlap": mixing.overlap,
@@ -54,7 +58,8 @@ def code_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int, rounds: i
         options = entrant.mixing.arguments() | {"evaluate_every": rounds}
         arguments = [f"{name}={value!r}".replace("'", '"') for name, value in options.items()]
         text = ", ".join(["strategy", *arguments, *strategy.kept_code])
-        lines.append(f"strategy = serverless({text})")
+        call = f"strategy = serverless({text})"
+        lines += [call] if len(call) <= _WIDTH else ["strategy = serverless(", f"    {text}", ")"]
     elif entrant.deadline_s and strategy.is_old:
         timeout = f"round_timeout={entrant.deadline_s:g}"
         lines.append(f"config = ServerConfig(num_rounds={rounds}, {timeout})")

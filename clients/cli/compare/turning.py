@@ -1,0 +1,77 @@
+"""Computes the bandwidth of the server at which the answer of a comparison turns.
+
+The trials have run with one bandwidth, and the entrants were chosen for it. For another one, the
+clock plays a round of the best server again, also with other numbers of active nodes, whose rounds
+follow from the theory. The side without a server pays more or less for the bytes that pass it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf, sqrt
+from statistics import median
+
+from ....server_free.comparison import Entrant
+from ....server_free.support.logs import BYTES_PER_MBIT
+from .entrants import resampled
+from .tournament import NUM_DRAWS, Standings
+
+_SLOWEST_MBITS, _FASTEST_MBITS = 1.0, 100_000.0
+_CHECK = "That is computed; --server-mbits checks it."
+
+
+def turning_point(standings: Standings) -> tuple[float | None, str]:
+    """Return the Mbit/s at which both sides take equally long, if there are any, and a sentence."""
+    sides = {one.has_server: one for one in standings.leaders(NUM_DRAWS)}
+    if len(sides) < 2 or inf in (standings.score(one, NUM_DRAWS) for one in sides.values()):
+        return None, ""
+
+    def server_wins(mbits: float) -> bool:
+        rate = mbits * BYTES_PER_MBIT
+        return _with_server_s(standings, sides[True], rate) <= _without_s(
+            standings, sides[False], rate
+        )
+
+    if not server_wins(_FASTEST_MBITS):
+        return None, f"A faster link at the server would hardly turn the answer. {_CHECK}"
+    if server_wins(_SLOWEST_MBITS):
+        return None, f"The server stays ahead even with {_SLOWEST_MBITS:g} Mbit/s. {_CHECK}"
+    mbits = float(f"{_bisect(server_wins, _SLOWEST_MBITS, _FASTEST_MBITS):.2g}")
+    text = f"The server is ahead with more than about {mbits:,g} Mbit/s, and behind with less."
+    return mbits, f"{text} {_CHECK}"
+
+
+def _without_s(standings: Standings, leader: Entrant, bytes_per_s: float) -> float:
+    through = median(one.result.through_server for one in standings.results[leader])
+    change_s = through * (1 / bytes_per_s - 1 / standings.forecast.server_bytes_per_s)
+    return standings.score(leader, NUM_DRAWS) + change_s
+
+
+def _with_server_s(standings: Standings, leader: Entrant, bytes_per_s: float) -> float:
+    forecast = standings.forecast
+    arrivals = (one.result.arrival(standings.goal) for one in standings.results[leader])
+    rounds = median(point.round for point in arrivals if point)
+    now_s = rounds * forecast.server_round_s(leader, forecast.server_bytes_per_s)
+    scale = rounds / forecast.rounds(leader)
+    others = resampled(forecast, leader) if forecast.rounds(leader) < inf else []
+    needed = {one: scale * forecast.rounds(one) for one in others} | {leader: rounds}
+    then_s = {
+        one: count * forecast.server_round_s(one, bytes_per_s) for one, count in needed.items()
+    }
+    measured_s = standings.score(leader, NUM_DRAWS)
+    # With the bandwidth of the trials, the leader is the best that is known.
+    gain_s = now_s - min(
+        count * forecast.server_round_s(one, forecast.server_bytes_per_s)
+        for one, count in needed.items()
+    )
+    return measured_s + min(then_s[leader], min(then_s.values()) + gain_s) - now_s
+
+
+def _bisect(is_above: Callable[[float], bool], low: float, high: float) -> float:
+    while high > 1.1 * low:
+        middle = sqrt(low * high)
+        if is_above(middle):
+            high = middle
+        else:
+            low = middle
+    return sqrt(low * high)
