@@ -85,6 +85,7 @@ nav:
       - Public names: reference/imports.md
   - Understand:
       - How a round works: how-a-round-works.md
+      - Glossary: glossary.md
       - When not to use this: when-not.md
       - Security model: security-model.md
       - Architecture: architecture.md
