@@ -51,20 +51,18 @@ def _with_server_s(standings: Standings, leader: Entrant, bytes_per_s: float) ->
     forecast = standings.forecast
     arrivals = (one.result.arrival(standings.goal) for one in standings.results[leader])
     rounds = median(point.round for point in arrivals if point)
-    now_s = rounds * forecast.server_round_s(leader, forecast.server_bytes_per_s)
     scale = rounds / forecast.rounds(leader)
     others = resampled(forecast, leader) if forecast.rounds(leader) < inf else []
     needed = {one: scale * forecast.rounds(one) for one in others} | {leader: rounds}
-    then_s = {
-        one: count * forecast.server_round_s(one, bytes_per_s) for one, count in needed.items()
-    }
-    measured_s = standings.score(leader, NUM_DRAWS)
-    # With the bandwidth of the trials, the leader is the best that is known.
-    gain_s = now_s - min(
-        count * forecast.server_round_s(one, forecast.server_bytes_per_s)
-        for one, count in needed.items()
-    )
-    return measured_s + min(then_s[leader], min(then_s.values()) + gain_s) - now_s
+
+    def predicted(rate: float) -> dict[Entrant, float]:
+        return {one: count * forecast.server_round_s(one, rate) for one, count in needed.items()}
+
+    now, then = predicted(forecast.server_bytes_per_s), predicted(bytes_per_s)
+    # No trial has confirmed a gain that is predicted for the bandwidth of the trials too.
+    unconfirmed_s = now[leader] - min(now.values())
+    best_s = min(then[leader], min(then.values()) + unconfirmed_s)
+    return standings.score(leader, NUM_DRAWS) + best_s - now[leader]
 
 
 def _bisect(is_above: Callable[[float], bool], low: float, high: float) -> float:
