@@ -60,9 +60,7 @@ nav:
       - Hide each site's update: secure-aggregation.md
       - Add noise for privacy: privacy.md
   - Choose:
-      - Gossip or Teleportation?: teleportation.md
-      - A topology: choose-topology.md
-      - An algorithm: algorithms.md
+      - Choose a strategy: choose.md
       - Go faster: go-faster.md
   - Operate:
       - Coordinator: coordinator.md

@@ -192,7 +192,7 @@ class Settings:
     algorithm : str or Algorithm (default: "d-sgd")
         What the nodes exchange. "exact-diffusion" and "gradient-tracking" correct the drift that
         comes from different data at the nodes, and "push-sum" is a published baseline;
-        docs/algorithms.md compares them. An object of your own subclass of
+        docs/choose.md compares them. An object of your own subclass of
         :class:`flwr_gossip.server_free.algorithms.Algorithm` works too.
     momentum : float (default: 0.0)
         Quasi-global momentum, from 0 to 0.999, in addition to that of your optimizer. It follows

@@ -4,6 +4,15 @@ The nodes' states must have the same bits, since an adaptive step amplifies any 
 nodes add the models in the same order. They may still differ if a model is lost on one link. Each
 model therefore carries a digest of the x from which it was trained, and a node continues from the
 state that most nodes have. It fetches that state only if it does not have it.
+
+- The run reports a model that is lost on one link as missing.
+- A node whose own training failed may differ in the last bits if the models are averaged in parts.
+  It recovers in the same way.
+- If all nodes of a round crash, their successors recompute the state from one of the two rounds
+  before.
+- If no node delivers a state, the step is left out, the moments begin at zero, and the run reports
+  a missing model.
+- A resumed run continues with the moments.
 """
 
 from __future__ import annotations

@@ -1,5 +1,26 @@
 """Decentralized algorithms: what a slot publishes after its local training, and what it remembers.
 
+Without one, a slot publishes the model that it has trained (D-SGD). Algorithms change only arrays
+with the role "weights". They are told the rounding error of a codec, so that it does not add up in
+the momentum or the corrections. All but exact diffusion work on directed graphs, because the
+ServerApp chooses weights with which all nodes count alike.
+
+When something fails:
+
+- A training fails, or ``configure_train`` leaves a node out. With exact diffusion and gradient
+  tracking, the round counts as one in which the node's training changed nothing. No model is
+  missing, so no error stays. The same holds for your own algorithm if it has ``mixed`` arrays or
+  ``needs_same_node``. With the others, the node's model is missing.
+- A neighbour's model is missing. Its weight goes to the node's own model. With exact diffusion and
+  gradient tracking, this shifts the model that the nodes agree on, as does a node that leaves. Such
+  a run warns once. Exact diffusion recovers in a few hundred rounds. With gradient tracking the
+  errors add up, unless you pass ``algorithm=GradientTracking(keep=0.99)``, from this package.
+- A slot's own model is missing, because its node was away or a hand-over in Teleportation failed.
+  The slot continues from the models of its neighbours. Its momentum, the correction of exact
+  diffusion and the previous update of gradient tracking start again at 0.
+- A run is resumed. It continues with the momentum and the corrections, which the peers store with
+  the models.
+
 To add one, write a module with a subclass of :class:`Algorithm`, and list it in ``registry.py``.
 All runtimes then know it, and users choose it by its name.
 """

@@ -57,7 +57,11 @@ class Algorithm(ABC):
 
     The two functions are separate so that a runtime holds no model during the training except those
     that the algorithm keeps. A subclass with parameters is a frozen dataclass; they travel to the
-    clients as JSON.
+    clients as JSON. Define it in a module of your Flower app, since the clients import it.
+
+    A :class:`State` can have further arrays, which are averaged like the model (``mixed``) or
+    belong to the slot (``own``). The class names them, as in ``own = ("velocity",)``. With such
+    arrays and a codec other than "choco", also write :meth:`after_rounding`, or the run warns.
 
     Attributes
     ----------

@@ -9,6 +9,8 @@ Plain D-SGD stops at a point where the nodes disagree, since each is pulled to t
 own data. Here the corrections c cancel this pull. With keep = 1, as published, they sum to zero
 over the nodes as long as no model is missing. Each missing model changes the sum for good, and the
 nodes drift away from the optimum. With keep < 1 such errors fade, but a small pull remains.
+
+The default is keep = 0.99. If W has an eigenvalue below -1/3, (I + W) / 2 is used instead.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ trains h and publishes p::
 
 Local momentum follows the data of one node. This one follows the average of the neighbours, which
 is why it helps most when the data of the nodes differs.
+
+It is independent of a momentum in the user's own optimizer. It sends nothing more in Gossip, and in
+Teleportation one more model each time a slot changes its node.
 """
 
 from __future__ import annotations

@@ -12,6 +12,13 @@ Here every node knows the graph, so it computes w instead of receiving it. The s
 
 The rows of this W sum to 1, so the usual rules for missing models, integers and BatchNorm apply. If
 w were sent, each missing model would reduce it for good, and the steps would grow without bound.
+
+- Push-sum uses the edges of a topology, and ignores its weights. So Base-(K+1) graphs may no longer
+  average exactly.
+- On a ring and on the one-peer exponential graph, w stays 1, and push-sum is plain averaging.
+- A node with a small mass takes larger steps. On a very uneven graph they can be thousands of times
+  as large, so that the training diverges.
+- While a node is away, the others use plain averaging.
 """
 
 from __future__ import annotations

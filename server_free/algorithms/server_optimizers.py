@@ -3,6 +3,31 @@
 T.-M. H. Hsu, H. Qi, M. Brown, arXiv:1909.06335 (FedAvgM), and S. Reddi et al., "Adaptive Federated
 Optimization", ICLR 2021, arXiv:2003.00295. The formulas are those of Flower's strategies, with the
 model x from which a round began, and d = mean - x. All slots have the same state.
+
+``serverless`` runs ``FedAvgM``, ``FedAdam``, ``FedYogi`` and ``FedAdagrad`` of either API this way.
+The result of the step is the model that is trained next, evaluated and saved. For a subclass that
+overrides a method, Flower's own code takes the step in the ServerApp instead, which costs the
+server two models in each round. With a checkpoint, the nodes always take it.
+
+All nodes need the same exact average. So topologies other than "complete", ``weighting="equal"``,
+codecs, ``robust`` and ``max_staleness`` are refused, and so is the vectorized simulation.
+
+If the nodes take the step, these points matter in a comparison with Flower:
+
+- As in Flower, all arrays take the step, which can make a variance of BatchNorm negative. The run
+  then warns; ``roles={"*.running_*": "statistics"}`` only averages these arrays. Unlike in Flower,
+  arrays that no training changes keep their bits.
+- Arrays keep their dtype. With NumPy 2, Flower's FedAdam turns float32 into float64.
+- The hyperparameters cannot change during a run, and the moments begin at zero. Your code can
+  neither read them nor change the model.
+- Sums are added in another order than at a server. With Flower's default ``tau=1e-9``, the adaptive
+  optimizers can amplify this rounding, as they do between two runs of Flower whose replies arrive
+  in different orders.
+
+The state is x and the moments: two models' worth for FedAvgM, and three for the others. Each node
+puts it into its own peer in every round, which needs that much more memory. A node that was active
+in the previous round fetches nothing but the average. One that is newly sampled, or returns, also
+fetches the state from any node of the previous round.
 """
 
 from __future__ import annotations
