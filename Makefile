@@ -54,7 +54,7 @@ help:
 	@echo "make format       format the code and fix simple problems"
 	@echo "make bench        run the benchmarks (ARGS=--quick: small ones)"
 	@echo "make reproduce    repeat the experiments of both papers; figures in runs/"
-	@echo "make docs         build the documentation in site/"
+	@echo "make docs         renew docs/reference/, and build the documentation in site/"
 	@echo "make release      build and check the files for PyPI in dist/; uploads nothing"
 	@echo "make clean        remove build results, but not runs/ (make distclean: also .venv)"
 
@@ -102,6 +102,7 @@ reproduce: $(STAMP)
 	@$(BIN)/python benchmarks/reproduce_teleportation.py clocks $(ARGS)
 
 docs: $(STAMP)
+	@$(BIN)/python docs/generate.py
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build
 	@echo "site/index.html"
 

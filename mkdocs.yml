@@ -1,6 +1,7 @@
 site_name: flwr-gossip
 site_description: Decentralized training for Flower
 docs_dir: docs
+exclude_docs: /generate.py
 site_dir: site
 strict: true
 use_directory_urls: false   # readable from a folder too, without a server
@@ -69,14 +70,15 @@ nav:
       - Run and upgrade: run.md
       - Troubleshooting: troubleshooting.md
   - Look up:
-      - Strategies and options: strategies.md
-      - Which options work together: options.md
+      - Options: reference/options.md
       - Roles of arrays: arrays.md
       - Topologies: topologies.md
       - Simulated time: clock.md
       - Input files and limits: files.md
       - Ports, keys and files: security.md
-      - Stored data: upgrade.md
+      - Metrics: reference/metrics.md
+      - Limits: reference/limits.md
+      - Stored formats: reference/formats.md
       - Python API: reference/api.md
       - Command line: reference/command-line.md
       - Rules for rare cases: reference/details.md

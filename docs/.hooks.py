@@ -1,15 +1,8 @@
-"""Hooks for mkdocs: the generated pages of the reference, and the markup of docstrings."""
+"""Hooks for mkdocs: the docstrings of details.md, and the markup of docstrings."""
 
 import ast
 import re
-from html import unescape
 from pathlib import Path
-
-from click import Context
-from typer.cli import get_docs_for_click
-from typer.main import get_command
-
-from flwr_gossip.clients.cli.app import app
 
 ROOT = Path(__file__).parents[1]
 SOURCE_FILE = re.compile(r"^`([\w/]+\.py)`$", re.MULTILINE)
@@ -24,14 +17,10 @@ def with_docstring(line: re.Match[str]) -> str:
 
 
 def on_page_markdown(markdown: str, page: object, **_: object) -> str:
-    """Add the help texts of all commands, and the docstrings with rules, to their pages."""
+    """Add the docstrings with rules to their page."""
     if str(page.file.src_uri).endswith("details.md"):
         return SOURCE_FILE.sub(with_docstring, markdown)
-    if not str(page.file.src_uri).endswith("command-line.md"):
-        return markdown
-    command = get_command(app)
-    texts = get_docs_for_click(obj=command, ctx=Context(command), name="flwr-gossip")
-    return markdown + unescape(texts).partition("\n")[2]  # without its heading
+    return markdown
 
 
 def on_page_content(html: str, **_: object) -> str:

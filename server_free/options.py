@@ -1,6 +1,6 @@
 """The table of which option works with which strategy, runtime and other option.
 
-An option is applied wherever its row has no rule. ``docs/options.md`` shows the same table.
+An option is applied wherever its row has no rule. docs/reference/options.md shows the rules.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Place(Enum):
     SHARDED = "a simulation on Ray"
     IN_PROCESS = "a simulation in one process"
     FEW_WORKERS = "a simulation with fewer workers than nodes"
-    CLOCK = "a grid with a network"
+    CLOCK = "a run on a simulated network"
     SIMULATE = "simulate()"
     NO_NETWORK = "simulate() without a network"
     NETWORK = "simulate() with a network"

@@ -35,7 +35,7 @@ class Gossip(Decentralized):
         neighbours. With ``weighting="examples"`` it is "complete", which is FedAvg, and above 32
         nodes "base-graph:3". With a codec "update:...", ``wait_for`` or ``secure`` it is always
         "complete", as it is with ``overlap`` in place of a ring. With ``resume``, it is that of the
-        checkpoint.
+        checkpoint. Some algorithms need a fixed or a symmetric graph, and refuse others.
     **options
         See :class:`flwr_gossip.strategies.Settings`.
 

@@ -147,15 +147,90 @@ class Options(TypedDict, total=False):
 class Settings:
     """Options of a decentralized strategy.
 
-    docs/options.md shows which of them work with which strategy, runtime and other option.
+    The first eight are the common ones. docs/reference/options.md also shows which of them work
+    with which strategy, runtime and other option.
 
     Parameters
     ----------
-    seed : int (default: 0)
-        Seed of all random choices: active nodes, evaluation samples, sketches.
     evaluate_every : int, optional
         Evaluate after every multiple of this number of rounds, and after the last round. Default:
-        about ten evaluations per run.
+        about ten evaluations per run, and with :func:`serverless` one in every round.
+    secure : bool (default: False)
+        Secure aggregation: the nodes add up masked updates and metrics, so that nobody sees those
+        of a single node. It needs three or more nodes in a round, the topology "complete", and
+        peers with mutual TLS; docs/secure-aggregation.md says what it protects.
+    relay : str or sequence of str, optional
+        ``"HOST:PORT"`` of a ``flwr-gossip relay``, or several: a list, or separated by commas.
+        Pairs of nodes that cannot connect directly exchange their models through it, encrypted from
+        end to end. Its token comes from the environment variable ``FLWR_GOSSIP_RELAY_TOKEN``,
+        unless it runs as the same user on the ServerApp's machine. None or "" uses no relay.
+    codec : str (default: "none")
+        Compression of the models that clients exchange. "none" sends them unchanged, "fp16" and
+        "bf16" use two bytes per number, and "block-int8:lossy" uses one. The last one leaves an
+        error that further rounds do not reduce, hence the name. "choco:fp16", "choco:bf16" and
+        "choco:block-int8" send compressed differences with error feedback, which avoids that
+        error. They work only with :class:`Gossip` over a fixed topology. "update:int8" and
+        "update:int4" send a byte or half a byte for each number of a training's update, and need
+        the topology "complete". "auto" compresses only when transfers take longer than the
+        training: to "bf16", or further if needed.
+    wait_for : float (default: 1.0)
+        The share of the nodes that a round waits for, rounded down and at least one. The others get
+        a quarter of that time more. Only for exact averages; docs/go-faster.md says when to use it.
+
+        A late node goes on training, and its data keep their weight: the mean gets the round's
+        starting model plus the change that the node's newest training has made (Gu et al. 2021,
+        arXiv:2106.04159). That update is used until 20 rounds after its arrival. Statistics such as
+        BatchNorm's come from the nodes that were on time. An optimizer that a node keeps in
+        ``context.state`` is fine.
+
+        - If the strategy samples, late nodes are left out. A node whose training fails, or begins
+          when the others are two rounds ahead, is left out until its next update.
+        - Evaluations close by the same rule, except in round ``num_rounds``.
+        - Your strategy gets a late reply in the round in which it arrives. It is stopped if it
+          changes the mean, as central differential privacy does, weights replies by anything but
+          their examples, or sends the nodes different models.
+        - The run ends, also after a stop, only when a late node's training has, so that this node
+          gets the final model. A node that misses ``timeout`` is given up, and the verdict names
+          it. The simulated clock leaves that wait out.
+        - The timing decides which updates are used, so two real runs differ.
+          ``result.late_updates`` lists them, which is enough to recompute a run without failures.
+          The report shows how old they were.
+        - With differential privacy at the nodes, a late node's epsilon counts as infinite unless
+          ``max_epsilon`` is set.
+        - Each peer holds three more models. A late node sends its update again in each round.
+        - A rehearsal waits for all nodes, and so does a simulation without a network.
+    checkpoint : str or Path or bool, optional
+        A folder at the ServerApp for checkpoints, saved after every segment. Each run needs its
+        own. True stands for ``checkpoints`` in the run folder. In a deployment the nodes' models
+        stay in the peers, which keep them on disk only with ``--store``. In a simulation they are
+        in this folder too.
+    weighting : str (default: "equal")
+        With "equal", a node with 12 examples counts as much as one with 2,000. With "examples",
+        each model counts by the metric ``weighted_by_key`` of the training that made it, in the
+        rounds and in the final model. That is the default of :func:`serverless`. If the option is
+        left out elsewhere, and the sizes differ by more than a factor of three, the run warns once.
+
+        With "examples":
+
+        - Up to 32 nodes, the default topology of :class:`Gossip` is "complete". The result is
+          FedAvg's model up to rounding, also if a node's training fails in any number of rounds.
+        - With more nodes it is "base-graph:3": the same objective, with at most three neighbours in
+          a round.
+        - :class:`Teleportation` uses "complete", and is FedAvg with ``num_active`` sampled nodes.
+        - Gossip takes any symmetric topology. Outside a group that averages exactly, node s gives
+          its neighbour r the weight W[s, r] min(1, q_r / q_s), where q is the number of examples,
+          and keeps the rest. Small nodes therefore pass little on, and a fixed sparse graph such as
+          a ring mixes slowly through them.
+        - A node with 0 examples counts as absent. If all have 0, the model stays.
+        - Each node keeps its own integer counters, which FedAvg averages, and the final model has
+          those of node 0. That matters for BatchNorm with ``momentum=None``.
+        - The vectorized simulation weights by the number of samples that a node has.
+    momentum : float (default: 0.0)
+        Quasi-global momentum, from 0 to 0.999, in addition to that of your optimizer. Try 0.9 if
+        the nodes' data differ. It follows the movement of the averaged models, and works with any
+        topology. Only for "d-sgd".
+    seed : int (default: 0)
+        Seed of all random choices: active nodes, evaluation samples, sketches.
     fraction_evaluate : float (default: 1.0)
         Fraction of the nodes that evaluate; 0 turns evaluation at the nodes off. During a run, a
         node evaluates the newest mixed model that it has. Idle nodes have older ones.
@@ -184,75 +259,54 @@ class Settings:
         Seconds without a heartbeat after which a node's model counts as missing.
     join_timeout : float (default: 300.0)
         Seconds to wait for ``min_available_nodes``; up to three times as long for busy SuperNodes.
-    weighting : str (default: "equal")
-        With "examples", each model counts by the metric ``weighted_by_key`` of its training, and
-        ``Gossip("complete")`` is FedAvg. It needs a symmetric topology, in Teleportation
-        "complete", and has such a default. If the option is left out and the nodes' sizes differ by
-        more than a factor of three, the run warns once.
     algorithm : str or Algorithm (default: "d-sgd")
         What the nodes exchange. "exact-diffusion" and "gradient-tracking" correct the drift that
         comes from different data at the nodes, and "push-sum" is a published baseline;
         docs/choose.md compares them. An object of your own subclass of
         :class:`flwr_gossip.server_free.algorithms.Algorithm` works too.
-    momentum : float (default: 0.0)
-        Quasi-global momentum, from 0 to 0.999, in addition to that of your optimizer. It follows
-        the movement of the averaged models, and works with any topology. Only for "d-sgd".
     overlap : bool (default: False)
         Exchange the models of a round during the next training. If a transfer takes as long as a
         training, a round takes about half the time, but achieves a little less, and a node holds
         two more models; see docs/go-faster.md. Only for :class:`Gossip`, and not on most rings.
     robust : int (default: 0)
-        Number of neighbours of a node that may send false models without ruining its own. Each
-        node limits the influence of models that are far from its own (clipped gossip, Gaucher et
-        al., ICML 2025, arXiv:2410.10418), for which it keeps all its neighbours' models in memory
-        at the same time. Only for :class:`Gossip`, with ``2 * robust + 1`` neighbours or more.
+        Number of neighbours of a node that may send false models without ruining its own. By
+        default, one node with a bug, mixed-up labels or bad intentions can ruin the models of all.
+        With this option, each node limits the influence of the models that are farthest from its
+        own (clipped gossip, Gaucher et al., ICML 2025, arXiv:2410.10418). Only for :class:`Gossip`.
+
+        - Each node needs ``2 * robust + 1`` neighbours; other topologies are refused. The default
+          one gives it ``2 * robust + 2``, or all other nodes if there are fewer.
+        - A node holds the models of all its neighbours in memory at the same time.
+        - It costs accuracy if the nodes have very different data; see docs/accuracy.md.
+        - The report and the last lines of the log name a node if its neighbours clipped most of its
+          models by more than half.
+        - ``result.arrays`` is the elementwise median of the nodes' models. Each node keeps its own
+          model in the end, since a single node could falsify the mean.
+        - Metrics still include those that the false nodes report.
     max_staleness : int (default: 0)
-        By how many rounds a neighbour's model may be older than a node's own. Within this limit,
-        nodes mix the newest model that a slow neighbour has, instead of waiting for the next one. A
-        node that has fallen behind skips rounds. Its data therefore count less. 0 waits for every
-        model. Only for :class:`Gossip`, in a deployment or in :func:`simulate` on a network.
-    wait_for : float (default: 1.0)
-        The share of the nodes that a round waits for, rounded down and at least one. The others get
-        a quarter of that time more. Only for exact averages; docs/go-faster.md says when to use it.
+        By how many rounds a neighbour's model may be older than a node's own. With 0, each node
+        waits for every model, so all become as slow as the slowest. Within the limit, a node mixes
+        the newest model that a slow neighbour has. The slow node skips rounds: after each training
+        it joins the newest round of its neighbours. Only for :class:`Gossip`, in a deployment or on
+        a simulated network, where you can try it on your data. On "complete", use ``wait_for``.
 
-        A late node goes on training, and its data keep their weight: the mean gets the round's
-        starting model plus the change that the node's newest training has made (Gu et al. 2021,
-        arXiv:2106.04159). That update is used until 20 rounds after its arrival. Statistics such as
-        BatchNorm's come from the nodes that were on time. An optimizer that a node keeps in
-        ``context.state`` is fine.
+        - If a node is r times slower than the others, ``2 * r`` is enough for nobody to wait. With
+          a lower value s, the others train about ``s / 2 + 1`` rounds or more while it trains once.
+        - The data of a slow node count less, because it trains less often. If they differ much from
+          those of the others, the final model suits them less; see docs/accuracy.md.
+        - All nodes train the last round of each segment, so the final model has no old parts. The
+          others wait for the slow node there, once in each segment.
+        - A node does wait while a model is being sent. On a slow link, use ``codec``.
+        - ``result.stale_models`` lists which models were used, so that the run can be recomputed.
+          If a node fails, its part of the list is lost.
 
-        - If the strategy samples, late nodes are left out. A node whose training fails, or begins
-          when the others are two rounds ahead, is left out until its next update.
-        - Evaluations close by the same rule, except in round ``num_rounds``.
-        - Your strategy gets a late reply in the round in which it arrives. It is stopped if it
-          changes the mean, as central differential privacy does, weights replies by anything but
-          their examples, or sends the nodes different models.
-        - The run ends, also after a stop, only when a late node's training has, so that this node
-          gets the final model. A node that misses ``timeout`` is given up, and the verdict names
-          it. The simulated clock leaves that wait out.
-        - The timing decides which updates are used, so two real runs differ.
-          ``result.late_updates`` lists them, which is enough to recompute a run without failures.
-          The report shows how old they were.
-        - With differential privacy at the nodes, a late node's epsilon counts as infinite unless
-          ``max_epsilon`` is set.
-        - Each peer holds three more models. A late node sends its update again in each round.
-        - A rehearsal waits for all nodes, and so does a simulation without a network.
-    secure : bool (default: False)
-        Secure aggregation: the nodes add up masked updates and metrics, so that nobody sees those
-        of a single node. It needs three or more nodes in a round, the topology "complete", and
-        peers with mutual TLS; docs/secure-aggregation.md says what it protects.
+        :class:`Teleportation` must wait for each slot's newest model. Nor can it prefer nodes that
+        are ready: every node computes the active nodes from the seed, without asking anybody, and
+        the data of fast nodes would count more. A slow node delays only the rounds in which it is
+        active.
     site_metrics : bool (default: False)
         With ``secure``, each node reports its own metrics and number of examples, and not the
         means of its group.
-    codec : str (default: "none")
-        Compression of the models that clients exchange. "none" sends them unchanged, "fp16" and
-        "bf16" use two bytes per number, and "block-int8:lossy" uses one. The last one leaves an
-        error that further rounds do not reduce, hence the name. "choco:fp16", "choco:bf16" and
-        "choco:block-int8" send compressed differences with error feedback, which avoids that
-        error. They work only with :class:`Gossip` over a fixed topology. "update:int8" and
-        "update:int4" send a byte or half a byte for each number of a training's update, and need
-        the topology "complete". "auto" compresses only when transfers take longer than the
-        training: to "bf16", or further if needed.
     unreachable : str (default: "report")
         What to do about pairs of nodes whose peers cannot connect. The nodes test this before
         their first round. ``"report"`` lists the pairs in the log and in ``result.unreachable``,
@@ -260,11 +314,6 @@ class Settings:
         round 1. ``"relay"`` sends the models through the peer of a third node that both can reach,
         and which sees them. The last two need an additional message per node, and
         ``"relay"`` tests all pairs. For sites without an open port, use the option ``relay``.
-    relay : str or sequence of str, optional
-        ``"HOST:PORT"`` of a ``flwr-gossip relay``, or several: a list, or separated by commas.
-        Pairs of nodes that cannot connect directly exchange their models through it, encrypted from
-        end to end. Its token comes from the environment variable ``FLWR_GOSSIP_RELAY_TOKEN``,
-        unless it runs as the same user on the ServerApp's machine. None or "" uses no relay.
     compare : str (default: "none")
         With ``"alone"``, each node also trains alone after the run, from the same initial arrays
         and for as many rounds as it has trained in this run. The report then shows what each site
@@ -277,11 +326,6 @@ class Settings:
         else in ``./runs``. If this option or the variable is "", nothing is written.
     tensorboard : bool (default: False)
         Also write the metrics as TensorBoard event files, to ``tensorboard`` in the run folder.
-    checkpoint : str or Path or bool, optional
-        A folder at the ServerApp for checkpoints, saved after every segment. Each run needs its
-        own. True stands for ``checkpoints`` in the run folder. In a deployment the nodes' models
-        stay in the peers, which keep them on disk only with ``--store``. In a simulation they are
-        in this folder too.
     resume : str or Path, optional
         The ``checkpoint`` folder of an interrupted run. The new run continues after its last
         segment, with the same numbers as without the interruption, and saves its checkpoints in
@@ -291,14 +335,56 @@ class Settings:
         and memory of each node, and what would make it slow or stop it. The forecast is in the log
         and in ``result.forecast``. A rehearsal writes no run folder and no checkpoints, saves no
         models at the nodes, and does not call ``should_stop`` and ``on_round``.
+
+        It forecasts a run with the same options, so it accepts ``folder``, ``tensorboard``,
+        ``checkpoint``, ``compare`` and ``codec="auto"`` without using them.
     travelling : sequence of str (default: ())
-        Names of further ArrayRecords, such as the optimizer state, that clients exchange together
-        with the model. The train function returns them under these names and finds them in its
-        next message. In a slot's first round they are absent.
+        Names of further ArrayRecords, such as the optimizer state, that go from client to client
+        with the model, and are averaged like it. State in ``Context.state`` stays at its node, and
+        in :class:`Teleportation` it is many rounds old when that node trains again.
+
+        The train function returns the records under these names and finds them in its next
+        message. In a slot's first round they are absent. If no train function returns one of them
+        in the first rounds, the log warns. Here the velocity of SGD with momentum travels::
+
+            import numpy as np
+            from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+            from flwr.clientapp import ClientApp
+
+            from flwr_gossip.clients import gossip_mod
+            from flwr_gossip.server_free.simulation import InProcessGrid
+
+            app = ClientApp(mods=[gossip_mod])
+
+            @app.train()
+            def train(msg, context):
+                (weights,) = msg.content["arrays"].to_numpy_ndarrays()
+                velocity = weights - 1.0  # the gradient of a loss whose minimum is at 1
+                if "velocity" in msg.content:  # absent in the first round
+                    velocity += 0.5 * msg.content["velocity"].to_numpy_ndarrays()[0]
+                records = {
+                    "arrays": ArrayRecord([weights - 0.5 * velocity]),
+                    "velocity": ArrayRecord([velocity]),
+                    "metrics": MetricRecord({"num-examples": 1}),
+                }
+                return Message(RecordDict(records), reply_to=msg)
+
+            strategy = Teleportation(2, travelling=["velocity"], fraction_evaluate=0.0)
+            with InProcessGrid(app, num_nodes=8) as nodes:
+                result = strategy.start(nodes, ArrayRecord([np.zeros(1)]), num_rounds=2)
+            assert result.arrays.to_numpy_ndarrays()[0] == 1.0  # 0.75 if the velocity were lost
     private : sequence of str (default: ())
-        Arrays that stay at their node, by name or pattern: ``["head.*"]``. They are neither sent
-        nor averaged, so each node has its own and evaluates with it. In ``result.arrays`` they have
-        their initial values.
+        Arrays that stay at their node, by name or pattern. They are neither sent nor averaged, so
+        each node trains and evaluates with its own. The train function still gets and returns the
+        whole model. In ``result.arrays`` they have their initial values; a node's own are in the
+        final model that its site saves, see docs/site.md. Here the nodes share the body of a
+        network, and each has its own head::
+
+            import numpy as np
+            from flwr.app import Array, ArrayRecord
+
+            model = ArrayRecord({name: Array(np.zeros(3)) for name in ("body.w", "head.w")})
+            result = Gossip(private=["head.*"]).start(grid, model, num_rounds=2)
     unreturned : str, optional
         What becomes of arrays that the train function does not return. With ``"drop"`` they leave
         the model, as with FedAvg, so that a node's own layers are not overwritten. That is the
@@ -313,13 +399,17 @@ class Settings:
         The privacy budget of each node, for models with noise from ``LocalDpMod`` or Opacus. A node
         whose next round would exceed it trains no more, and the others go on without it. It still
         gets the final model. The run ends when fewer than 75 % of the nodes have a budget left.
-    weighted_by_key, arrayrecord_key, configrecord_key : str
-        As in Flower's ``FedAvg``: "num-examples", "arrays", "config".
-    train_metrics_aggr_fn, evaluate_metrics_aggr_fn : callable, optional
-        ``(list[RecordDict], weighted_by_key) -> MetricRecord`` over the nodes of one round.
-        Default: mean over the nodes; also ``-weighted`` by examples, and in evaluations
-        ``-min`` and ``-max`` over the nodes, and ``-active``, the mean without idle nodes. With
-        ``weighting="examples"``, all means are weighted.
+    weighted_by_key : str (default: "num-examples")
+        The metric with a node's number of examples, as in Flower's ``FedAvg``.
+    arrayrecord_key : str (default: "arrays")
+        The name of the model in a message, as in ``FedAvg``.
+    configrecord_key : str (default: "config")
+        The name of the config in a message, as in ``FedAvg``.
+    train_metrics_aggr_fn : callable, optional
+        ``(list[RecordDict], weighted_by_key) -> MetricRecord`` over the nodes of one round, as in
+        ``FedAvg``. Default: the means that docs/reference/metrics.md lists.
+    evaluate_metrics_aggr_fn : callable, optional
+        The same for the nodes' evaluations.
     """
 
     seed: int = 0

@@ -43,7 +43,8 @@ class Teleportation(Decentralized):
         The number k of slots, from 1 to the number of nodes n. With k = 1 a single model moves
         from node to node. With "auto", ``start`` runs a :class:`TeleportationSearch` with the
         same topology and options: it trains for up to twice ``num_rounds`` and returns the models
-        of the best candidate.
+        of the best candidate. A search needs an evaluation, at the nodes or with ``evaluate_fn``,
+        and a spec that exists for any number of slots. It refuses ``should_stop`` and ``on_round``.
     topology : str or Topology (default: "one-peer-exponential")
         The topology over the k slots. With ``weighting="examples"``, ``secure`` or a codec
         "update:..." it is "complete".

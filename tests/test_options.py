@@ -1,10 +1,10 @@
-"""The table of options has every option, the runtimes follow it, and the docs show it."""
+"""The table of options has every option, and the runtimes follow it."""
 
 from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, fields
 from functools import cache
 from pathlib import Path
@@ -22,13 +22,21 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.compression import Codec
 from flwr_gossip.server_free.errors import GossipError, PlanError
-from flwr_gossip.server_free.options import TABLE, Ignored, Limited, Option, Refused, check_run
+from flwr_gossip.server_free.options import (
+    TABLE,
+    Ignored,
+    Limited,
+    Option,
+    Place,
+    Refused,
+    Rule,
+    check_run,
+)
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Settings, Teleportation, TeleportationSearch, serverless
 from flwr_gossip.strategies.runtimes.shared_peer import SharedPeer
 from flwr_gossip.strategies.settings import Options
-from options_page import PAGE, RUNTIMES, page, rules_in
 
 NODES, ROUNDS = 4, 3
 NETWORK = Network(upload_bytes_per_s=100, latency_s=0.1, message_s=1.0)
@@ -220,15 +228,24 @@ def test_rules_name_only_options_that_exist() -> None:
         assert others <= {*OPTIONS, "topology", "Teleportation's topology", f"simulate's {name}"}
 
 
-def test_the_page_shows_the_table() -> None:
-    assert PAGE.read_text("utf-8") == page(), "run: python tests/options_page.py"
+RUNTIMES = {
+    "deployment": (Place.DEPLOYMENT,),
+    "Flower's simulation": (Place.SIMULATION,),
+    "in-process": (Place.IN_PROCESS, Place.FEW_WORKERS),
+    "threads": (Place.IN_PROCESS,),
+    "sharded": (Place.SHARDED,),
+    "grid with a network": (Place.IN_PROCESS, Place.FEW_WORKERS, Place.CLOCK),
+    "vectorized": (Place.SIMULATE, Place.NO_NETWORK),
+    "vectorized with a network": (Place.SIMULATE, Place.NETWORK),
+}
 
 
-def test_no_cell_of_the_page_has_two_results_for_a_value() -> None:
-    tables = page().partition("## Other options")[0]
-    for cell in tables.split("|"):
-        values = [entry.rpartition(": ")[0] for entry in cell.strip().split("; ") if ": " in entry]
-        assert len(values) == len(set(values)), cell
+def rules_in(option: str, places: Sequence[Place]) -> list[Rule]:
+    """Return the rules for an option that hold in one of the places."""
+    in_places = (rule for rule in TABLE[option] if not isinstance(rule.where, Option))
+    return [
+        rule for rule in in_places if set(rule.where) & set(places) and rule.unless not in places
+    ]
 
 
 CHEAP = [name for name in RUNTIMES if name not in ("Flower's simulation", "sharded")]

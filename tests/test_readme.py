@@ -22,7 +22,7 @@ from flwr_gossip.clients.cli.app import app
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.reachability import Unreachable, pairs_table
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Settings, Teleportation
+from flwr_gossip.strategies import Teleportation
 
 ROOT = Path(__file__).parent.parent
 DEADLINE_S = 250.0
@@ -173,14 +173,3 @@ def test_the_topologies_are_those_that_exist() -> None:
     text = (ROOT / "docs" / "topologies.md").read_text()
     listed = re.findall(r"^\| `([a-zA-Z:,-]+)` \|", text, flags=re.MULTILINE)
     assert sorted(listed) == sorted(topologies.SPECS)
-
-
-def test_the_options_are_those_that_exist() -> None:
-    text = (ROOT / "docs" / "strategies.md").read_text()
-    table = text[text.index("## Options") : text.index("## What you get back")]
-    cells = " ".join(re.findall(r"^\| (`.*?) \|", table, re.MULTILINE))
-    named = set(re.findall(r"`([a-z_]+)`", cells))
-    fields = set(Settings.__dataclass_fields__)
-    assert named <= fields
-    described = {name for name in fields if not name.endswith(("_key", "_fn"))}
-    assert named >= described

@@ -32,7 +32,6 @@ from flwr_gossip.server_free.peers.late_models import AwaitedModel
 from flwr_gossip.server_free.peers.server import host
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.saved_models import FORMAT_KEY, list_models
-from source_tree import ROOT
 from stored_data import numbers, recorded, train, unpack, write_samples
 
 VERSION = flwr_gossip.__version__
@@ -125,13 +124,6 @@ def test_each_change_has_a_new_number_and_a_migration(earlier, later, tmp_path):
                 assert before[one.name] <= after[one.name], WHAT_TO_DO
             else:
                 assert number in one.steps, WHAT_TO_DO
-
-
-def test_the_manual_lists_the_formats():
-    page = (ROOT / "docs/upgrade.md").read_text().replace("| |", "|  |")
-    for one in vars(formats).values():
-        if isinstance(one, formats.Format):
-            assert f"| {one.name} | {one.number} | {', '.join(map(str, one.steps))} |" in page
 
 
 # ----- data of a newer release

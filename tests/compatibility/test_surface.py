@@ -62,12 +62,6 @@ def test_recording_removes_nothing(tmp_path: Path) -> None:
     assert surface.read(path) == {".f(a)", ".f(a, b=1)"}
 
 
-def test_the_reference_lists_the_public_names() -> None:
-    rows = re.findall(rf"(?m)^\| `{PACKAGE}([\w.]*)` \|(.*)", PAGE.read_text("utf-8"))
-    listed = {path: set(re.findall(r"`(\w+)`", names)) for path, names in rows}
-    assert listed == {path: set(surface.public_names(path)) for path in PUBLIC}
-
-
 def test_the_reference_lists_the_old_names() -> None:
     source = "".join(file.read_text("utf-8") for file in ROOT.glob("server_free/compat/*.py"))
     classes = "".join(re.findall(r"class Old\w+.*\n(?: .*\n|\n)*", source))

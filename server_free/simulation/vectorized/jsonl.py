@@ -15,6 +15,8 @@ from ...migrations.formats import HISTORY
 Record = dict[str, float]
 """The measurements of one round: name -> value."""
 
+MAX_BYTES = 1 << 30
+
 
 def write_jsonl(history: Sequence[Record], path: str | os.PathLike[str]) -> None:
     """Write one JSON object for each round; values that are not finite become null.
@@ -41,7 +43,7 @@ def read_jsonl(path: str | os.PathLike[str]) -> list[Record]:
     PlanError
         If the file cannot be read or a line is not a record; the message names the line.
     """
-    lines = read_text(path, 1 << 30).splitlines()
+    lines = read_text(path, MAX_BYTES).splitlines()
     history = []
     for number, line in enumerate(lines, start=1):
         if not line.strip():

@@ -109,7 +109,8 @@ def simulate(
         first axis. Floats are cast to the model's dtype, integer targets to int64.
     strategy : Gossip, Teleportation, another object with ``plan``, or Plan
         Decides which nodes are active and which slots exchange models. Each of its options that has
-        no effect here gets a warning, ``max_epsilon`` for example; see docs/options.md.
+        no effect here gets a warning, ``max_epsilon`` for example; see
+        docs/reference/options.md.
     num_rounds : int
         Rounds T, 0 or more.
     learning_rate : float or callable
