@@ -17,10 +17,11 @@ INSTALL := $(PIP) install -qq --disable-pip-version-check
 NEW_ENOUGH := 'import sys; sys.exit(sys.version_info < (3, 11))'
 ARGS ?=
 
-BENCHMARKS := codecs deployment edge_crossover edge_scale exact_average faults fuzz_peer \
-    fuzz_relay hospitals hostile import_time in_process late_updates peer_throughput relay robust \
-    segment_round shared_noise simulator site_memory slow_site soak stragglers topology_scale \
-    typical_app typical_simulation
+# compare_choice runs the projects in benchmarks/compare_apps/.
+BENCHMARKS := codecs compare_choice deployment edge_crossover edge_scale exact_average faults \
+    fuzz_peer fuzz_relay hospitals hostile import_time in_process late_updates peer_throughput \
+    relay robust segment_round shared_noise simulator site_memory slow_site soak stragglers \
+    topology_scale typical_app typical_simulation
 
 # More processes than two cores, since many tests wait. tests/conftest.py groups and orders them.
 PYTEST := -m pytest -q --durations=10 -n 4 --dist loadgroup --no-loadscope-reorder
@@ -91,8 +92,11 @@ $(FLOWER)/.installed: $(STAMP)
 	    echo "$$said" | tail -n 1 >&2; rm -rf $(FLOWER); exit 1; }
 	@touch $@
 
+# A benchmark that misses its aim fails, which must not keep the others from running.
 bench: $(STAMP)
-	@set -e; for name in $(BENCHMARKS); do $(BIN)/python benchmarks/$$name.py $(ARGS); done
+	@failed=; for name in $(BENCHMARKS); do \
+	    $(BIN)/python benchmarks/$$name.py $(ARGS) || failed="$$failed $$name"; done; \
+	test -z "$$failed" || { echo "Failed:$$failed" >&2; exit 1; }
 
 reproduce: $(STAMP)
 	@$(BIN)/python benchmarks/reproduce_beyond_spectral_gap.py $(ARGS)

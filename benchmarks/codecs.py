@@ -6,8 +6,15 @@ at 0, where small numbers would be rounded without error. The second part has no
 nodes, so that exact models reach the optimum: the remaining error is the error floor of the codec.
 Models are float32, compressed by the package's own code, and mixed densely.
 
+There, the mean squared distance from the optimum starts at 10. It ends at 2e-12 without a codec and
+with the "choco" codecs, at 5e-07 with "fp16", and at 3e-05 with "bf16".
+
 ``--updates`` prints another table instead: the accuracy and the traffic of a ClientApp that trains
-a network on MNIST-1D, without a codec and with those that send updates.
+a network on MNIST-1D, without a codec and with those that send updates. The bytes are all between
+the clients, with those of the uncompressed final mean, so shorter runs save a little less.
+docs/accuracy.md has the results for whole models. Averaged in parts, one seed reaches 54.2 %
+without a codec, 54.2 % with "update:int8" and 53.9 % with "update:int4", for 3.8 and 7.3 times
+fewer bytes.
 
 With ``--quick``, one core compresses 0.4 GB of float32 per second with int4, and decompresses 0.9
 GB. With int8, these are 0.3 and 0.6 GB.

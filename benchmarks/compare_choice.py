@@ -170,7 +170,10 @@ def main() -> int:
     parser.add_argument("--networks", nargs="+", default=["home", "mobile"])
     parser.add_argument("--nodes", nargs="+", type=int, default=[20, 100])
     parser.add_argument("--starter", action="store_true")
+    parser.add_argument("--quick", action="store_true", help="one project, with 20 devices at home")
     arguments = parser.parse_args()
+    if arguments.quick:
+        arguments.apps, arguments.networks, arguments.nodes = ["sensors"], ["home"], [20]
     if arguments.starter:
         time_starter()
         return 0

@@ -7,11 +7,18 @@ All strategies have the same data, links and cost of a Flower message. For each,
 rates are tried to find the first round in which it can reach the target. The timed run ends with
 that round, so it includes the way of the first model from the server and of the last one back.
 
-The results are in docs/accuracy.md, for trainings of 0.2 s. Gossip wins with 4 devices only because
-it happens to need three rounds fewer. A slower server widens the gap: with ``--server-rate 150``,
-FedAvg needs 8.7, 5.4, 9.3 and 17.0 s for 4, 8, 16 and 24 devices, and ``serverless(FedAvg)`` 9.5,
-5.5, 6.0 and 9.3 s. Sampling relieves the server too. With an ``evaluate_fn``, ``serverless`` would
-also upload the mean in each round. The longer a round, the less messages matter.
+The results are in docs/accuracy.md, for trainings of 0.2 s. With one seed, the rounds are noisy:
+Gossip wins with 4 devices only because it happens to need three rounds fewer.
+
+    rounds for so many devices       4    8   16   24
+    FedAvg, serverless(FedAvg)      14    7    7    9
+    Gossip                          11    8    8    7
+    FedAvg, 4 active                14   11   12   12
+    Teleportation, 4 active         11   10   13   13
+
+A slower server (``--server-rate``) favours ``serverless``, and sampling relieves the server. With
+an ``evaluate_fn``, ``serverless`` would also upload the mean in each round. The longer a round, the
+less messages matter.
 
     python benchmarks/edge_crossover.py [--nodes 4 8 16 32] [--server-rate 250] [--seeds 3]
 """
@@ -128,7 +135,10 @@ def main() -> None:
     parser.add_argument("--message-seconds", type=float, nargs="+", default=[0.0, 6.0])
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
     parser.add_argument("--seeds", type=int, default=1)
+    parser.add_argument("--quick", action="store_true", help="only four devices")
     options = parser.parse_args()
+    if options.quick:
+        options.nodes = [4]
     networks = [links(options.server_rate, seconds) for seconds in options.message_seconds]
     title = f"simulated seconds (and rounds) to {TARGET:.0%}; a message costs {{:g}} s"
     tables = [Table("devices", *options.methods, title=title.format(n.message_s)) for n in networks]

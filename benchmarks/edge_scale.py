@@ -11,7 +11,7 @@ imports and a run with a few devices. The speed of shared cores drifts, so the s
 repeated for as long as the large ones take, and their mean counts.
 
 It fails if the clock adds over 20 %, or if ten times the devices cost over twelve times as much.
-The results, with the growth of time and memory in the last column:
+The results of an earlier version, with the growth of time and memory in the last column:
 
                     devices   CPU s   the clock adds   MB with the clock   growth
     FedAvg            1,000    15.4              2 %                  57
@@ -109,7 +109,10 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=1000, help="and ten times as many")
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--strategies", nargs="+", choices=STRATEGIES, default=STRATEGIES)
+    parser.add_argument("--quick", action="store_true", help="100 and 1,000 devices")
     options = parser.parse_args()
+    if options.quick:
+        options.nodes = 100
     table = Table("strategy", "devices", "CPU s", "with clock", "added", "MB", "with clock")
     passed = True
     for strategy in options.strategies:

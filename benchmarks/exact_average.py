@@ -171,7 +171,10 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=10, help="for the simulated time")
     parser.add_argument("--seeds", type=int, default=3, help="draws of each network")
     parser.add_argument("--devices", nargs="+", type=int, default=(500, 2000, 10_000))
+    parser.add_argument("--quick", action="store_true", help="only the traffic")
     options = parser.parse_args()
+    if options.quick:
+        options.tables = ["traffic"]
     logging.getLogger("flwr").setLevel(logging.ERROR)
     tables = {
         "traffic": traffic_table,

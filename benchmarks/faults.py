@@ -15,8 +15,8 @@ The delay is the median time by which a run took longer than the median run with
 ``--silent`` repeats each run without Flower's error replies for machines that are down, as from
 Flower 1.43 on. The last column is then the ratio of the median times, without replies to with them.
 
-With 20 seeds, exactly the failed nodes were reported in 717 runs. In the other three, a cut of 0.3
-s also counted. A selection of the scenarios:
+With 20 seeds and an earlier version, exactly the failed nodes were reported in 717 runs. In the
+other three, a cut of 0.3 s also counted. A selection of the scenarios:
 
                                                    models missing   median delay
     client killed while it trains                               8          0.0 s

@@ -13,8 +13,8 @@ stores models. FedAvg in this process shows the cost of Flower's messages and re
 train function. The models have 650 parameters in 2 tensors, or 50,826 in 6. A round of FedAvg uses
 only some of the nodes, which hardly changes the cost per update.
 
-Two runs on two idle cores gave these results. With 650 parameters, Gossip made 27 and 49 times as
-many updates per second as in Flower's simulation (with 48 and 66 times less CPU time),
+Two runs of an earlier version gave these results. With 650 parameters, Gossip made 27 and 49 times
+as many updates per second as in Flower's simulation (with 48 and 66 times less CPU time),
 Teleportation 23 and 21 times as many (31 and 24), and FedAvg 11 and 20 times as many (12 and 24).
 With 50,826 parameters it was 20, 15 and 14 times, and with a torch training of these 8, 5 and 7
 times, since the training takes most of the time then. Compared with Flower's FedAvg, Gossip and

@@ -13,14 +13,17 @@ its start and its final mean.
 long as a training, 60 rounds with overlap take the time of 30 without. The learning rate of each
 row is tuned on training data that are held out from all nodes.
 
-The shares of ``time --rounds 8``, in rounds 3 to 7 and with the codecs of version 0.8, are:
+docs/accuracy.md sums up the results of ``accuracy --rates 0.8``, with MNIST-1D, alpha 0.1 and five
+steps in a round. They are the test accuracies of the mean model, over three seeds whose deviation
+is 1 to 5 points:
 
-                                                             without overlap   with overlap
-    "one-peer-exponential"                                              50 %           98 %
-    "complete", averaged in parts                                       50 %           96 %
-    the same with "update:int4", on a slower link                       49 %           91 %
-    without a codec, with a DataLoader that forks each epoch            48 %           90 %
-    all four, over the whole run                                  34 to 45 %     47 to 70 %
+    topology                 momentum   60 rounds   60 rounds with overlap   30 rounds
+    "complete"                      0      45.2 %                   39.5 %      34.5 %
+    "complete"                    0.9      52.6 %                   47.9 %      41.7 %
+    "one-peer-exponential"          0      37.4 %                   36.7 %      30.8 %
+    "one-peer-exponential"        0.9      47.5 %                   45.2 %      35.9 %
+
+At that rate, overlap needs about 1.1 to 1.45 times the rounds for the same accuracy.
 """
 
 from __future__ import annotations

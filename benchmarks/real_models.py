@@ -2,10 +2,15 @@
 
     python benchmarks/real_models.py [MODEL ...] [--rounds R] [--quick]
 
-Four nodes on a ring classify handwritten digits. Each table has the test accuracy of the final
-model. The exit code is 1 if a codec costs more than two points against the same algorithm without
-one, or if an algorithm is more than five points below FedAvg. The Keras model needs
-``pip install keras``.
+Four nodes on a ring classify handwritten digits (alpha 1, one seed), with each of the five
+algorithms and seven codecs. The models are a PyTorch CNN with BatchNorm and Dropout, the same as a
+``NumPyClient``, a Keras model with BatchNormalization, scikit-learn's ``SGDClassifier``, and a
+transformer with tied weights and a mask. Each table has the test accuracy of the final model; one
+test image is 0.3 points. FedAvg has no momentum here, unlike some of the algorithms.
+
+The exit code is 1 if a codec costs more than two points against the same algorithm without one, or
+if an algorithm is more than five points below FedAvg. All models take ten minutes. The Keras model
+needs ``pip install keras``.
 """
 
 from __future__ import annotations

@@ -12,13 +12,66 @@ Y. Takezawa, S. U. Stich, ICLR 2025, arXiv:2501.15259. Prints the tables and wri
   methods are tuned in the same way, and judged by the models of all nodes.
 - ``clocks``: the same in equal simulated time, with slow and fast nodes and links.
 
-In ``clocks``, the learning rates are chosen as in ``networks``, and all nodes have equally many
-examples, which are split at random if they are "similar". A run lasts 200 s with equal nodes, 1,000
-s with slow links, and 2,000 s otherwise, and is evaluated about 20 times. A slow link receives a
-model in half a second. Teleportation on "complete" makes the updates of FedAvg with four nodes, but
-its traffic and transfer times are not those of a server.
+Each takes minutes. The experiments ``quadratics`` and ``networks`` follow those of the paper, on
+other data. ``--data`` selects these, such as ``mnist5k``, or ``fashion-mnist`` with ``--data-dir``.
+The main results are in docs/accuracy.md, and the others below. "one-peer" is the one-peer
+exponential graph.
 
-Each takes minutes.
+**Quadratics.** Node i minimizes |x - b_i|^2 / 2 in 16 dimensions. The variance of the gradient
+noise is 1, and so is the mean of |b_i - mean b|^2. That mean is 0 in the column "equal", which has
+1600 nodes. The squared distance at the start is 10. The table has the rounds until the mean squared
+error of the active nodes' models is below 0.01, so only the rows with all nodes active count every
+node. The first number is computed by ``theory.rounds_to_reach``, with the best learning rate. The
+one in brackets is the median of ten simulated runs.
+
+                             active      n = 25           100        400          1600    equal
+    Gossip, ring                all  488 (508)*  2456 (2300)*  6412 (-)*  8966 (8944)*  48 (48)
+    Gossip, one-peer            all     79 (77)       83 (83)    86 (86)       87 (87)  42 (42)
+    Teleportation, ring         all     73 (69)       78 (79)    80 (81)       80 (80)  48 (48)
+    Teleportation, one-peer     all     63 (60)       61 (60)    61 (62)       62 (62)  42 (42)
+    FedAvg                      all     11 (10)        1 (1)*      1 (1)         1 (1)    1 (1)
+    Teleportation, ring          16     74 (70)       79 (72)    80 (78)       80 (76)  48 (46)
+    Teleportation, one-peer      16     66 (65)       70 (66)    72 (69)       72 (69)  46 (44)
+    FedAvg                       16     22 (22)       30 (29)    32 (27)       32 (28)  16 (16)
+
+A star means that some runs had not reached the target after twice the computed rounds: 1, 2, 6 and
+4 of the ten on the ring, and 3 with FedAvg. The best learning rate lets the expected error settle
+just below the target, and a single run may stay above it. The problem favours exact averages: with
+enough nodes, one step with a learning rate of 1 solves it.
+
+**Networks.** The MLP has 128 hidden units. Each node has 34 examples; if its classes run out, it
+gets some of others. A local update is one step of SGD with 16 examples. The learning rates (lr)
+tried are 0.25, 0.5, 1, 2 and 4. The final model is the mean of at most 16 slots, as with
+``fetch_models=16``. FedAvg is computed with the topology "complete": the active nodes are drawn at
+random, and start from the mean of the models of the round before. Since all nodes have equally many
+examples, that is FedAvg's weighted mean. In the table of docs/accuracy.md, the learning rate is 1
+for Teleportation and for Gossip with 375 rounds, and otherwise 2.
+
+    alpha 0.1             active   rounds   lr   final model   worst node
+    Gossip, ring             100       60    2    34.0 ± 1.3   13.9 ± 1.2
+    Teleportation, ring       16      375    2    63.5 ± 0.7   42.9 ± 6.8
+    Teleportation, ring        4    1,500    2    60.5 ± 1.4   54.4 ± 6.1
+
+    alpha 10                  active   rounds   lr   final model   worst node
+    Gossip, ring                 100       60    2    37.3 ± 1.4   19.6 ± 1.7
+    Gossip, one-peer             100       60    1    40.0 ± 1.7   24.1 ± 0.5
+    FedAvg                       100       60    1    38.2 ± 1.5   38.2 ± 1.5
+    Teleportation, ring           16      375    2    63.9 ± 2.0   49.3 ± 0.7
+    Teleportation, one-peer       16      375    2    63.3 ± 1.1   42.2 ± 2.0
+    FedAvg                        16      375    2    58.2 ± 0.9   54.6 ± 0.6
+    Teleportation, ring            4    1,500    2    61.6 ± 1.5   56.7 ± 1.0
+    Teleportation, one-peer        4    1,500    2    62.9 ± 0.9   56.2 ± 0.6
+    FedAvg                         4    1,500    2    62.4 ± 1.3   58.1 ± 1.6
+    Gossip, one-peer             100      375    2    60.6 ± 1.4   42.0 ± 3.0
+    FedAvg                       100      375    2    56.8 ± 0.9   56.8 ± 0.9
+
+**Clocks.** The learning rates are chosen as in ``networks``, and all nodes have equally many
+examples, which are split at random if they are "similar", and otherwise with alpha 0.1. A step
+takes one second. Three slow nodes take ten; with "slow at times", every node does in a tenth of its
+rounds. A slow link sends a model in two seconds, and receives one in half a second. A run lasts 200
+s with equal nodes, 1,000 s with slow links, and 2,000 s otherwise, and is evaluated about 20 times.
+Teleportation on "complete" makes the updates of FedAvg with four nodes, but its traffic and
+transfer times are not those of a server.
 """
 
 from __future__ import annotations

@@ -2,8 +2,11 @@
 
     python benchmarks/robust.py [--rounds R] [--seeds S] [--quick]
 
-All nodes train a small network on handwritten digits. The table shows the test accuracy of the
-models that the honest nodes have in the end. Each node has four neighbours.
+All nodes train a small network on handwritten digits, with a fixed learning rate. The table shows
+the test accuracy of the models that the honest nodes have in the end. Each node has four
+neighbours. docs/accuracy.md has the main results. With alpha 1 and only honest nodes, the accuracy
+is 99.0 % without ``robust`` and 98.7 % with it. If the two have mixed-up labels, it is 97.9 % and
+98.5 %.
 """
 
 from __future__ import annotations

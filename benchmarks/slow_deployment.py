@@ -5,9 +5,14 @@ network namespaces, as in ``examples/multi_machine``. Each node sends and receiv
 the model has 10 million parameters, so that an exchange takes much longer than the five local steps
 before it.
 
+The data are 4,000 handwritten digits, of which a node has few classes (Dirichlet(0.1)). In a round,
+a node fetches one model with one-peer Gossip, and two with the ring and with Teleportation.
+
 The nodes save the models that they receive. After each run, the latest ones of every minute are
-evaluated. The time starts with the call of ``Strategy.start``. It includes the first contact with
-the nodes, and the start of their processes for each Flower message. Needs root.
+evaluated, and the table has their mean test accuracy. The time starts with the call of
+``Strategy.start``. It includes the first contact with the nodes and the start of their processes,
+which take most of a minute on two cores. Each method runs once, so differences of two or three
+points may be chance. Needs root, and 45 minutes.
 
     sudo python benchmarks/slow_deployment.py [--quick] [--seconds 300] [--rate 50]
 """

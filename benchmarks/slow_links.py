@@ -2,10 +2,10 @@
 
     python benchmarks/slow_links.py [--quick] [--folder runs/slow-links]
 
-64 nodes train a network of about 85,000 parameters for 15 simulated minutes. Each sends and
-receives 100 kB/s, and needs 20 ms for a local step. A round has five of these, and then the
-exchange, which takes much longer. So the methods make between 37 and 556 rounds. In Teleportation,
-16 nodes are active.
+64 nodes with very different data (alpha 0.1) train a network of about 85,000 parameters for 15
+simulated minutes. Each sends and receives 100 kB/s, and needs 20 ms for a local step. A round has
+five of these, and then the exchange, which takes much longer. In Teleportation, 16 nodes are
+active. "int8" is the codec "block-int8:lossy".
 
 The learning rate of each row is tuned on training data that are held out from all nodes. The table
 shows the accuracy of the mean model, and of the models that all 64 nodes have at the end. With
@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import argparse
 import math
+import re
 import sys
 from collections.abc import Sequence
 from contextlib import nullcontext
@@ -187,6 +188,10 @@ def compare(
 def main() -> None:
     """Print a table for each data set."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--data", nargs="+", choices=DATA, default=DATA)
+    parser.add_argument("--methods", default="", metavar="REGEX", help="only rows that match")
+    parser.add_argument("--seconds", type=float, default=SECONDS, help="simulated, of a training")
+    parser.add_argument("--rates", type=float, nargs="+", default=LEARNING_RATES)
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--workers", type=int, help="number of processes (default: one per core)")
     parser.add_argument(
@@ -197,11 +202,16 @@ def main() -> None:
     arguments.folder.mkdir(parents=True, exist_ok=True)
     console = Console(width=None if sys.stdout.isatty() else 130)
     file = arguments.folder / "results.jsonl"
-    for data in DATA[:1] if arguments.quick else DATA:
-        rows, rates, seeds = methods(data), LEARNING_RATES, arguments.seeds
+    for data in arguments.data[:1] if arguments.quick else arguments.data:
+        rows, rates, seeds = methods(data), arguments.rates, arguments.seeds
         if arguments.quick:
             rows = {name: replace(rows[name], seconds=180.0) for name in QUICK}
             rates, seeds = LEARNING_RATES[1:3], 1
+        else:
+            names = [name for name in rows if re.search(arguments.methods, name)]
+            if not names:
+                parser.error(f"--methods {arguments.methods!r} matches none of {list(rows)}")
+            rows = {name: replace(rows[name], seconds=arguments.seconds) for name in names}
         console.print(compare(rows, rates, seeds, file, arguments.workers))
 
 

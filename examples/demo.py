@@ -5,10 +5,12 @@ Flower's FedAvg, and then in one process with ``serverless(FedAvg)``. All use th
 same number of local updates, of five SGD steps each.
 Topologies and algorithms are the defaults of the strategies.
 
-The learning rates are the best of .2 .4 .6 .8 1.2 on the nodes' own test data, over the seeds
-1 to 5: 0.6 for Teleportation, 0.8 for Gossip and FedAvg. Nodes alone use 0.8 too. Over the seeds
-0 to 4, the mean accuracy on the common test set is .972 with Teleportation, .952 with FedAvg, .916
-with Gossip, and .951 with ``Gossip(momentum=0.9)``.
+The learning rates are the best of .2 .4 .6 .8 1.2 on the nodes' own test data, over the seeds 1 to
+5: 0.6 for Teleportation, 0.8 for Gossip and FedAvg. Nodes alone use 0.8 too. docs/accuracy.md has
+the results.
+
+In the simulation of ``serverless``, one node computes each mean, and the others fetch it. Real
+peers average large models in parts, which spreads that traffic over all nodes.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ from .schedules import AllActive
 from .support.logs import counted, time_text
 
 MORE_ROUNDS = Fraction(7, 5)
-"""Rounds with overlap that count as much as one without, at most; see docs/accuracy.md."""
+"""Rounds with overlap that count as much as one without, at most; see benchmarks/overlap.py."""
 
 _FEWEST_ROUNDS = 1.1
 """The same at least. Overlap does not pay if it speeds up the same rounds by less than that."""
