@@ -379,7 +379,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
         Refused(Option("compare"), f"the nodes would publish what they train alone: {_ONE_OUT}"),
         Refused(
-            Option("unreachable", '"relay"', lambda chosen: chosen["unreachable"] == "relay"),
+            Option("unreachable", '"forward"', lambda chosen: chosen["unreachable"] == "forward"),
             "a third node could swap the keys of a pair: use the option relay, which cannot.",
         ),
         Refused(_SEARCH, "would sum over other groups from the same model: set num_active."),
@@ -439,7 +439,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     ),
     "relay": (
         Refused(
-            Option("unreachable", '"relay"', lambda chosen: chosen["unreachable"] == "relay"),
+            Option("unreachable", '"forward"', lambda chosen: chosen["unreachable"] == "forward"),
             "that mode shows the models to a third node, and is not needed: leave it out.",
         ),
         Ignored((*_SHARED_PEER, *_SIMULATE), "has no connections to relay. Leave it out."),

@@ -8,10 +8,10 @@ sample of 64. The answer has no model, only the peer's version and whether it wo
 causes are "refused", "timed-out", "no-such-name", "no-route", "certificate", "plain-text", "token",
 "version", "no-relay" and "failed".
 
-``unreachable="relay"`` needs open ports at the holder and at the third node, and cannot be combined
-with the option ``relay``. That node could also read in the name of the readers that it is assigned
-to. Use one of the two for directed graphs: if models are missing in every round, some nodes count
-more than others there.
+``unreachable="forward"`` needs open ports at the holder and at the third node, and cannot be
+combined with the option ``relay``. That node could also read in the name of the readers that it is
+assigned to. Use one of the two for directed graphs: if models are missing in every round, some
+nodes count more than others there.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class Unreachable:
     reason : str
         One sentence with the details.
     relay : int (default: -1)
-        The node whose peer relays the models instead, or -1.
+        The node whose peer forwards the models instead, or -1.
     """
 
     reader: int

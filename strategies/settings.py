@@ -467,6 +467,8 @@ class Settings:
         _ = self.method  # raises an error for an invalid algorithm or momentum
         for name in ("robust", "max_staleness"):
             object.__setattr__(self, name, check_int(name, getattr(self, name), least=0))
+        if self.unreachable == "relay":  # the old name
+            object.__setattr__(self, "unreachable", "forward")
         if self.unreachable not in UNREACHABLE_MODES:
             raise PlanError(
                 f"unreachable is {self.unreachable!r}, allowed is one of {UNREACHABLE_MODES}."

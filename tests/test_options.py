@@ -335,10 +335,10 @@ def test_a_sharded_grid_refuses_a_checkpoint_except_in_a_rehearsal(tmp_path: Pat
 def test_each_start_warns_once_however_often_it_trains(
     make: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    strategy = make(unreachable="relay")
+    strategy = make(unreachable="forward")
     for starts in (1, 2):
         play(strategy, quadratic_app(), NODES, 2)
-        assert caplog.text.count("unreachable is 'relay', which has no effect") == starts
+        assert caplog.text.count("unreachable is 'forward', which has no effect") == starts
 
 
 def test_teleportation_that_searches_is_refused_as_a_search() -> None:

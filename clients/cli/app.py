@@ -26,6 +26,7 @@ from ...server_free.support.tracebacks import is_from_user_code, short_traceback
 from .compare.command import compare_app
 from .flags import TopologyOptions
 from .new import new_app
+from .old_flags import OLD_FLAGS, used_flags, with_new_names, with_old_names
 from .peer import run_peer, run_supernode
 from .relay import run_relay
 from .run.command import run_app
@@ -60,7 +61,11 @@ def main(
         ),
     ] = False,
 ) -> None:
-    """Decentralized training for Flower: clients exchange models directly, not through a server."""
+    """Decentralized training for Flower: clients exchange models directly, not through a server.
+
+    In your Flower project, run `flwr-gossip convert --apply`, then
+    `flwr-gossip simulate . --nodes 8`. Without a project, begin with `flwr-gossip new my-app`.
+    """
 
 
 def convert(
@@ -112,8 +117,8 @@ def topology(options: TopologyOptions) -> None:
     run_topology(options)
 
 
-def _add_command(name: str, command: Callable[..., int | None]) -> None:
-    """Add a command, which may return its exit code.
+def _add_command(panel: str, name: str, command: Callable[..., int | None]) -> None:
+    """Add a command, which may return its exit code, to a panel of the help.
 
     If an argument is a dataclass, the fields of that class are options too. Errors that the user
     can fix are reported as one line, with exit code 2. An error in the code of an app is
@@ -126,16 +131,20 @@ def _add_command(name: str, command: Callable[..., int | None]) -> None:
         if is_dataclass(one.annotation)
     }
 
+    old_flags = [flag for flag in OLD_FLAGS if name in flag.commands]
+
     @wraps(command)
-    def run(**given: Any) -> None:
+    def run(**arguments: Any) -> None:
         try:
+            given = with_new_names(old_flags, arguments)
             for group, own in groups.items():
                 values = {field: given.pop(field) for field in own}
                 given[group] = parameters[group].annotation(**values)
             code = command(**given)
         except (GossipError, ValueError, OSError) as error:
             if isinstance(error, GossipError) or not is_from_user_code(error):
-                _print_error(f"flwr-gossip {name}: error: {error}")
+                message = with_old_names(str(error), used_flags(old_flags, arguments))
+                _print_error(f"flwr-gossip {name}: error: {message}")
                 code = MISUSE
             else:
                 _print_error(
@@ -154,8 +163,10 @@ def _add_command(name: str, command: Callable[..., int | None]) -> None:
         raise typer.Exit(code or 0)
 
     options = [groups.get(key, {key: one}).values() for key, one in parameters.items()]
-    run.__signature__ = Signature([one for own in options for one in own])  # type: ignore[attr-defined]
-    app.command(name)(run)
+    shown = [one for own in options for one in own]
+    hidden = [flag.parameter() for flag in old_flags]
+    run.__signature__ = Signature([*shown, *hidden])  # type: ignore[attr-defined]
+    app.command(name, rich_help_panel=panel)(run)
 
 
 def _print_error(text: str) -> None:
@@ -169,20 +180,20 @@ def _print_error(text: str) -> None:
     print(text, file=sys.stderr)
 
 
-_add_command("new", new_app)
-_add_command("peer", run_peer)
-_add_command("supernode", run_supernode)
-_add_command("relay", run_relay)
-_add_command("run", run_app)
-_add_command("simulate", simulate_app)
-_add_command("compare", compare_app)
-_add_command("convert", convert)
-_add_command("topology", topology)
-_add_command("report", make_report)
-_add_command("watch", watch_run)
-_add_command("stop", stop_run)
-_add_command("remove", remove_node)
-_add_command("models", show_models)
+_add_command("Start", "convert", convert)
+_add_command("Start", "new", new_app)
+_add_command("Simulate", "simulate", simulate_app)
+_add_command("Simulate", "compare", compare_app)
+_add_command("Simulate", "topology", topology)
+_add_command("Results", "watch", watch_run)
+_add_command("Results", "report", make_report)
+_add_command("Results", "models", show_models)
+_add_command("Operate", "supernode", run_supernode)
+_add_command("Operate", "peer", run_peer)
+_add_command("Operate", "relay", run_relay)
+_add_command("Operate", "run", run_app)
+_add_command("Operate", "stop", stop_run)
+_add_command("Operate", "remove", remove_node)
 
 if __name__ == "__main__":
     app()

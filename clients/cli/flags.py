@@ -15,8 +15,15 @@ from ...server_free.peers.server.host import PeerHost
 from ...server_free.peers.server.store import Store
 from ...server_free.peers.types import TlsFiles
 from ...server_free.runs.saved_models import default_models_folder
+from ...server_free.support.validation import check_number
 
 UNITS = {"": 1, "K": 10**3, "M": 10**6, "G": 10**9, "KI": 2**10, "MI": 2**20, "GI": 2**30}
+
+_ENCRYPTION = "Encryption"
+_LOCAL = "Access for this machine's ClientApps"
+_TIME = "Rank by time"
+_OUTPUT = "Output"
+_THEORY = "Assumptions of the theory"
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,16 +44,13 @@ class PeerOptions:
             help="Address that other peers connect to, if it differs from --listen (0.0.0.0, NAT).",
         ),
     ] = None
-    local: Annotated[
-        str | None,
-        typer.Option(
-            metavar="unix:PATH",
-            help="Unix socket for the ClientApps of this machine. By default a socket in a new "
-            "private folder.",
-        ),
-    ] = None
     insecure: Annotated[
-        bool, typer.Option("--insecure", help="Send models unencrypted. For trusted networks only.")
+        bool,
+        typer.Option(
+            "--insecure",
+            help="Send models unencrypted. For trusted networks only.",
+            rich_help_panel=_ENCRYPTION,
+        ),
     ] = False
     ssl_certfile: Annotated[
         str | None,
@@ -54,10 +58,16 @@ class PeerOptions:
             metavar="PEM",
             help="Certificate chain of this peer. Without it and --insecure, the peer makes its "
             "own key.",
+            rich_help_panel=_ENCRYPTION,
         ),
     ] = None
     ssl_keyfile: Annotated[
-        str | None, typer.Option(metavar="PEM", help="Private key of this peer, unencrypted.")
+        str | None,
+        typer.Option(
+            metavar="PEM",
+            help="Private key of this peer, unencrypted.",
+            rich_help_panel=_ENCRYPTION,
+        ),
     ] = None
     ssl_ca_certfile: Annotated[
         str | None,
@@ -65,6 +75,7 @@ class PeerOptions:
             metavar="PEM",
             help="CA that issued the certificates of all peers. Each peer must present one (mutual "
             "TLS). Without this option, peers are checked against the system's CAs.",
+            rich_help_panel=_ENCRYPTION,
         ),
     ] = None
     max_memory: Annotated[
@@ -94,12 +105,22 @@ class PeerOptions:
             "authentication). HOST is 127.0.0.1 by default. Needs flwr-gossip\\[metrics].",
         ),
     ] = None
+    local: Annotated[
+        str | None,
+        typer.Option(
+            metavar="unix:PATH",
+            help="Unix socket for the ClientApps of this machine. By default a socket in a new "
+            "private folder.",
+            rich_help_panel=_LOCAL,
+        ),
+    ] = None
     group: Annotated[
         str | None,
         typer.Option(
             metavar="NAME",
             help="Unix group of ClientApps that run under another user. Its members can use "
             "--local, and read the key of this peer.",
+            rich_help_panel=_LOCAL,
         ),
     ] = None
 
@@ -170,20 +191,9 @@ class TopologyOptions:
         int | None,
         typer.Option(metavar="N", help="Number of nodes (optional for torus:RxC and grid:RxC)."),
     ] = None
-    gamma: Annotated[
-        float | None,
-        typer.Option(help="Memory decay gamma, in [0, 1) (default: 0.95)."),
-    ] = None
-    heterogeneity: Annotated[
-        float | None,
-        typer.Option(
-            help="Heterogeneity of the nodes' data, zeta^2 / sigma^2; 0 if all nodes have the same "
-            "distribution (default: 1)."
-        ),
-    ] = None
     max_degree: Annotated[
         int | None,
-        typer.Option(metavar="D", help="Maximum number of neighbours per node and round."),
+        typer.Option(metavar="N", help="Maximum number of neighbours per node and round."),
     ] = None
     max_bytes: Annotated[
         str | None,
@@ -192,27 +202,48 @@ class TopologyOptions:
     model_bytes: Annotated[
         str | None, typer.Option(metavar="SIZE", help="Size of the model, such as 4MB.")
     ] = None
-    # The old way to give --model-bytes, in float32 parameters.
-    model_parameters: Annotated[int | None, typer.Option(hidden=True)] = None
-    bandwidth: Annotated[
-        str | None,
+    node_mbits: Annotated[
+        float | None,
         typer.Option(
-            metavar="SIZE",
-            help="What a node sends and receives per second, such as 10MB. With this option or one "
-            "of the next two, candidates are ranked by time.",
+            metavar="MBIT/S",
+            help="The link of each node, each way. Needs --model-bytes.",
+            rich_help_panel=_TIME,
         ),
     ] = None
-    latency: Annotated[
-        float | None, typer.Option(metavar="S", help="Seconds until a transfer begins.")
-    ] = None
-    train_time: Annotated[
+    latency_seconds: Annotated[
         float | None,
-        typer.Option(metavar="S", help="Seconds that a node trains between two exchanges."),
+        typer.Option(
+            metavar="SECONDS", help="Time until a transfer begins.", rich_help_panel=_TIME
+        ),
+    ] = None
+    train_seconds: Annotated[
+        float | None,
+        typer.Option(
+            metavar="SECONDS",
+            help="Time that a node trains between two exchanges.",
+            rich_help_panel=_TIME,
+        ),
     ] = None
     active: Annotated[
         list[int] | None,
         typer.Option(
             metavar="K", help="Consider Teleportation with K active nodes. May be repeated."
+        ),
+    ] = None
+    gamma: Annotated[
+        float | None,
+        typer.Option(
+            help="How long the training remembers noise: the "
+            "decay gamma, in [0, 1) (default: 0.95).",
+            rich_help_panel=_THEORY,
+        ),
+    ] = None
+    heterogeneity: Annotated[
+        float | None,
+        typer.Option(
+            help="Heterogeneity of the nodes' data, zeta^2 / sigma^2; 0 if all nodes have the same "
+            "distribution (default: 1).",
+            rich_help_panel=_THEORY,
         ),
     ] = None
     losses: Annotated[
@@ -222,34 +253,44 @@ class TopologyOptions:
             help="Fit gamma to the measured final losses in a JSON file such as "
             '{"complete": {"2": 0.5, "4": 0.4}, "topologies": {"ring": 0.45}}, or in a CSV file '
             "with the columns topology,num_nodes,loss.",
+            rich_help_panel=_THEORY,
         ),
     ] = None
     top: Annotated[
         int | None,
-        typer.Option(metavar="M", help="Number of candidates to list (default: 15)."),
+        typer.Option(
+            metavar="N", help="Number of candidates to list (default: 15).", rich_help_panel=_OUTPUT
+        ),
     ] = None
     explain: Annotated[
         bool,
         typer.Option("--explain", help="Explain the recommendation, its limits and the columns."),
     ] = False
     matrix: Annotated[
-        bool, typer.Option("--matrix", help="Also draw the mixing matrix W of SPEC.")
+        bool,
+        typer.Option(
+            "--matrix", help="Also draw the mixing matrix W of SPEC.", rich_help_panel=_OUTPUT
+        ),
     ] = False
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print JSON.", rich_help_panel=_OUTPUT)
+    ] = False
     plot: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Also save a plot, as .png, .svg or .pdf."),
+        typer.Option(
+            metavar="FILE", help="Also save a plot, as .png, .svg or .pdf.", rich_help_panel=_OUTPUT
+        ),
     ] = None
 
     def __post_init__(self) -> None:
         if self.gamma is not None and not 0 <= self.gamma <= 1 - 1e-9:
             raise PlanError(f"--gamma is {self.gamma}, allowed is 0 <= gamma < 1, at most 1-1e-9.")
-        if self.model_bytes is not None and self.model_parameters is not None:
-            raise PlanError("--model-bytes and --model-parameters say the same; give one of them.")
-        for name in ("nodes", "top", "model_parameters"):
+        if self.node_mbits is not None:
+            check_number("--node-mbits", self.node_mbits, above=0.0)
+        for name in ("nodes", "top"):
             value = getattr(self, name)
             if value is not None and value < 1:
-                raise PlanError(f"--{name.replace('_', '-')} is {value}, allowed is 1 or more.")
+                raise PlanError(f"--{name} is {value}, allowed is 1 or more.")
         if self.matrix and self.spec is None:
             raise PlanError("--matrix draws one topology; name it: flwr-gossip topology ring ...")
         if self.losses is not None and self.gamma is not None:

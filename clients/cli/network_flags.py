@@ -21,9 +21,12 @@ PRESETS = ("lan", "sites", "home", "mobile")
 _TRAINING = {"train_seconds": "call", "example_seconds": "example", "slowdown": "measured"}
 _SERVER_MBITS = 1000.0
 
+_LINKS = "Simulated network (with --network)"
+_TIMES = "Simulated time (with --network)"
 
-def _option(metavar: str, text: str) -> Any:
-    return typer.Option(metavar=metavar, help=text, rich_help_panel="Simulated network")
+
+def _option(metavar: str, text: str, panel: str | None = _LINKS) -> Any:
+    return typer.Option(metavar=metavar, help=text, rich_help_panel=panel)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,37 +38,45 @@ class NetworkFlags:
         _option(
             "NAME|FILE",
             f"Run on a simulated clock: {', '.join(PRESETS)}, or a table of the nodes.",
+            panel=None,
         ),
     ] = None
     availability: Annotated[
         Path | None, _option("FILE", "Table of the times at which each node is online.")
     ] = None
     max_seconds: Annotated[
-        float | None, _option("S", "End with the last round that fits into this simulated time.")
+        float | None,
+        _option("SECONDS", "End with the last round that fits into this simulated time.", _TIMES),
     ] = None
     train_seconds: Annotated[
-        float | None, _option("S", "Time of one call of the train function; by default 1.")
+        float | None,
+        _option("SECONDS", "Time of one call of the train function; by default 1.", _TIMES),
     ] = None
     example_seconds: Annotated[
-        float | None, _option("S", "Instead: training time for each example that a node reports.")
+        float | None,
+        _option("SECONDS", "Instead: training time for each example that a node reports.", _TIMES),
     ] = None
     slowdown: Annotated[
-        float | None, _option("F", "Instead: measure the training, and take F times as long.")
+        float | None,
+        _option("F", "Instead: measure the training, and take F times as long.", _TIMES),
     ] = None
     message_seconds: Annotated[
-        float | None, _option("S", "Cost of a Flower message and its reply; by default 0.")
+        float | None,
+        _option("SECONDS", "Cost of a Flower message and its reply; by default 0.", _TIMES),
     ] = None
     server_mbits: Annotated[
-        float | None, _option("M", "The server's link in Mbit/s, each way; by default 1000.")
+        float | None, _option("MBIT/S", "The server's link, each way; by default 1000.")
     ] = None
-    loss_probability: Annotated[
+    drop_probability: Annotated[
         float | None, _option("P", "Probability that a transfer is lost; by default 0.")
     ] = None
     network_seed: Annotated[
-        int | None, _option("N", "Seed of the devices' speeds, outages and losses; by default 0.")
+        int | None,
+        _option("N", "Seed of the devices' speeds, outages and lost transfers; by default 0."),
     ] = None
     relay_mbits: Annotated[
-        float | None, _option("M", "Send models between devices through one relay of M Mbit/s.")
+        float | None,
+        _option("MBIT/S", "Send models between devices through one relay with this link."),
     ] = None
     latencies: Annotated[
         Path | None, _option("FILE", "Matrix of the latencies between the nodes.")
@@ -86,7 +97,7 @@ class NetworkFlags:
             compute_per=per,
             message_s=self.message_seconds or 0.0,
             server_bytes_per_s=(self.server_mbits or _SERVER_MBITS) * BYTES_PER_MBIT,
-            loss_probability=self.loss_probability or 0.0,
+            loss_probability=self.drop_probability or 0.0,
             relay_bytes_per_s=self.relay_mbits and self.relay_mbits * BYTES_PER_MBIT,
             seed=self.network_seed or 0,
         )
@@ -114,7 +125,7 @@ class NetworkFlags:
             f"Simulated network {self.network}: training takes {factor:g} {unit}, "
             f"a Flower message {self.message_seconds or 0:g} s, "
             f"the server has {self.server_mbits or _SERVER_MBITS:g} Mbit/s, "
-            f"{100 * (self.loss_probability or 0):g} % of the transfers are lost, "
+            f"{100 * (self.drop_probability or 0):g} % of the transfers are lost, "
             f"and nodes are {online} and reach each other {way}."
         )
 
@@ -143,7 +154,7 @@ class NetworkFlags:
             elif name == "network_seed":
                 check_int(_flag(name), value, least=0)
             elif isinstance(value, float):
-                check_number(_flag(name), value, most=1.0 if name == "loss_probability" else inf)
+                check_number(_flag(name), value, most=1.0 if name == "drop_probability" else inf)
 
     def _training(self) -> tuple[float, str]:
         """Return the factor on the devices' ``compute_s``, and the value of ``compute_per``."""

@@ -179,7 +179,7 @@ def _follow(folder: Path, show: Show, prints_notes: bool) -> EndRow | RunConfig:
 
 
 def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None) -> None:
-    """End a training early, with the common model saved.
+    """End a run early, with the common model saved.
 
     RUN is the folder that a run prints when it starts. It can be left out if only one run is active
     in ./runs, or in $FLWR_GOSSIP_RUNS if that is set.
@@ -194,7 +194,7 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
     folder, config = _active_run(run)
     name = config.strategy.get("name")
     if config.runtime == "vectorized":
-        name = "the function simulate"
+        name = "a vectorized simulation"
     elif config.plan_json and name != "TeleportationSearch":
         name = None
     if name:
@@ -222,7 +222,7 @@ def remove_node(
     site: Annotated[str, typer.Argument(metavar="SITE")],
     run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None,
 ) -> None:
-    """Remove a site from a training for good.
+    """Remove a site from a run for good.
 
     SITE is its peer-name or, if the sites have none, its partition-id. RUN is as for the command
     stop.
@@ -293,7 +293,7 @@ def make_report(
     RUN is the folder of a run, by default the newest one in ./runs, or in $FLWR_GOSSIP_RUNS if that
     is set.
 
-    The report shows the result, failures, odd nodes and what the run cost. It is a single file that
+    The report shows the result, failures, nodes with problems and what the run cost. It is a single file that
     works offline. For runs on a simulated network, it first says which one is faster.
     """
     from ...server_free.report import read_all, write_pngs, write_report

@@ -21,6 +21,8 @@ from ...server_free.support.escapes import escaped_logs
 from .network_flags import NetworkFlags
 from .node_configs import node_configs
 
+_PARALLEL = "Several cores or machines"
+
 
 def simulate_app(
     app_dir: Annotated[Path, typer.Argument(metavar="APP_DIR")],
@@ -42,21 +44,36 @@ def simulate_app(
         ),
     ] = None,
     workers: Annotated[
-        int, typer.Option(metavar="W", help="Number of clients that run in parallel, in threads.")
+        int,
+        typer.Option(
+            metavar="N",
+            help="Number of clients that run in parallel, in threads.",
+            rich_help_panel=_PARALLEL,
+        ),
     ] = 1,
     ray: Annotated[
         bool,
         typer.Option(
-            "--ray", help="Use all cores, or with RAY_ADDRESS all machines of a Ray cluster."
+            "--ray",
+            help="Use all cores, or with RAY_ADDRESS all machines of a Ray cluster.",
+            rich_help_panel=_PARALLEL,
         ),
     ] = False,
     shards: Annotated[
         int | None,
-        typer.Option(metavar="S", help="With --ray: number of processes. By default one per core."),
+        typer.Option(
+            metavar="N",
+            help="With --ray: number of processes. By default one per core.",
+            rich_help_panel=_PARALLEL,
+        ),
     ] = None,
     gpus_per_shard: Annotated[
         float,
-        typer.Option(metavar="G", help="With --ray: GPUs of each process, such as 1 or 0.25."),
+        typer.Option(
+            metavar="G",
+            help="With --ray: GPUs of each process, such as 1 or 0.25.",
+            rich_help_panel=_PARALLEL,
+        ),
     ] = 0.0,
     quiet: Annotated[bool, typer.Option("--quiet", help="Show only warnings.")] = False,
     *,
@@ -66,14 +83,14 @@ def simulate_app(
 
     APP_DIR is the folder with the app's pyproject.toml. The app needs no changes. It runs in this
     process, or with --ray in one process for each core. As in Flower's own simulation, the
-    node-config of node i has partition-id=i and num-partitions=N.
+    node-config of node i has partition-id=i, and num-partitions is the number of nodes.
 
     With --network, every strategy runs on a simulated clock, with or without a server. If the
     network is a file, its column compute_s is a factor on the training time.
 
     A table replaces Flower's routine lines about each round. Set FLWR_LOG_LEVEL=INFO to see them.
 
-    With Gossip and Teleportation, Ctrl-C ends the training after the rounds in progress and saves
+    With Gossip and Teleportation, Ctrl-C ends the run after the rounds in progress and saves
     the common model. A second Ctrl-C aborts it at once.
     """
     if (workers > 1 and ray) or (not ray and (shards or gpus_per_shard)):

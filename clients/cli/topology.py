@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 
 from ...server_free.errors import PlanError
+from ...server_free.support.logs import BYTES_PER_MBIT
 from ...server_free.support.pictures import check_picture, save_picture
 from ...server_free.support.validation import check_size
 from ...server_free.theory.advice import DEFAULT_GAMMA, recommend
@@ -37,9 +38,9 @@ _OPTIONS = {
     "max_degree": "--max-degree",
     "max_bytes": "--max-bytes",
     "model_bytes": "--model-bytes",
-    "train_s": "--train-time",
-    "latency_s": "--latency",
-    "bytes_per_s": "--bandwidth",
+    "train_s": "--train-seconds",
+    "latency_s": "--latency-seconds",
+    "bytes_per_s": "--node-mbits",
 }
 """Argument of ``recommend`` -> the option of the command."""
 
@@ -94,9 +95,7 @@ def _advise(options: TopologyOptions, console: Console) -> Callable[[], Figure]:
     complete, topologies = None, None
     if options.losses is not None:
         complete, topologies = read_losses(options.losses, options.nodes)
-    limit, size, rate = options.max_bytes, options.model_bytes, options.bandwidth
-    if options.model_parameters is not None:
-        size = str(4 * options.model_parameters)  # float32
+    limit, size, mbits = options.max_bytes, options.model_bytes, options.node_mbits
     try:
         with Console(stderr=True).status("Comparing topologies ..."):
             found = recommend(
@@ -108,9 +107,9 @@ def _advise(options: TopologyOptions, console: Console) -> Callable[[], Figure]:
                 max_degree=options.max_degree,
                 max_bytes=None if limit is None else parse_size(limit, "--max-bytes"),
                 model_bytes=None if size is None else parse_size(size, "--model-bytes"),
-                train_s=options.train_time,
-                latency_s=options.latency,
-                bytes_per_s=None if rate is None else parse_size(rate, "--bandwidth"),
+                train_s=options.train_seconds,
+                latency_s=options.latency_seconds,
+                bytes_per_s=None if mbits is None else mbits * BYTES_PER_MBIT,
                 num_active=options.active or None,
             )
     except PlanError as error:

@@ -2,8 +2,10 @@
 
 Two lines of a Flower project change, one in each app::
 
-    strategy = Teleportation(num_active=8, topology="one-peer-exponential")   # server_app.py
-    app = ClientApp(mods=[gossip_mod])                                        # client_app.py
+    strategy = serverless(FedAvg())      # server_app.py
+    app = ClientApp(mods=[gossip_mod])   # client_app.py
+
+``Gossip`` and ``Teleportation`` are strategies of their own, in which a node has few neighbours.
 
 Names are imported when they are first used, so ``import flwr_gossip`` costs next to nothing.
 """
@@ -15,13 +17,18 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from .clients import gossip_mod
-    from .strategies import Gossip, Teleportation
+    from .strategies import Gossip, Teleportation, serverless
 
     __version__: str
 
-__all__ = ["Gossip", "Teleportation", "__version__", "gossip_mod"]
+__all__ = ["Gossip", "Teleportation", "__version__", "gossip_mod", "serverless"]
 
-_ROOMS = {"Gossip": ".strategies", "Teleportation": ".strategies", "gossip_mod": ".clients"}
+_MODULES = {
+    "Gossip": ".strategies",
+    "Teleportation": ".strategies",
+    "gossip_mod": ".clients",
+    "serverless": ".strategies",
+}
 
 
 def __getattr__(name: str) -> object:
@@ -29,9 +36,9 @@ def __getattr__(name: str) -> object:
         from importlib.metadata import version
 
         return version("flwr-gossip")
-    if name not in _ROOMS:
+    if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(_ROOMS[name], __name__), name)
+    return getattr(import_module(_MODULES[name], __name__), name)
 
 
 def __dir__() -> list[str]:

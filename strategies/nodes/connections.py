@@ -21,7 +21,7 @@ from ...server_free.reachability import (
 )
 from ...server_free.support.logs import log
 
-UNREACHABLE_MODES = ("report", "refuse", "relay")
+UNREACHABLE_MODES = ("report", "refuse", "forward")
 
 Pair = tuple[int, int]
 """A reader and a holder."""
@@ -64,8 +64,8 @@ class Connections:
         return Counter(node for pair in self._unreachable for node in pair)
 
     def relays(self, live: Set[int]) -> dict[Pair, int]:
-        """Return pair -> relaying node; empty unless the mode is "relay"."""
-        if self.mode != "relay":
+        """Return pair -> forwarding node; empty unless the mode is "forward"."""
+        if self.mode != "forward":
             return {}
         return choose_relays(self._unreachable, self._reached, live)
 

@@ -210,7 +210,7 @@ class Deployment(Runtime):
         roster = self._roster
         new_peers = order.probed if isinstance(order, SegmentOrder) else frozenset()
         if is_new or new_peers:
-            wanted = set(targets(plan, node, everyone=roster.connections.mode == "relay"))
+            wanted = set(targets(plan, node, everyone=roster.connections.mode == "forward"))
             wanted -= roster.removed
             return sorted(wanted if is_new else wanted & new_peers)
         # Less and less often, since a probe may take ten seconds.

@@ -13,12 +13,13 @@ import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from importlib.metadata import version
-from itertools import pairwise
+from itertools import groupby, pairwise
 from pathlib import Path
 
 import numpy as np
 import pytest
 import trustme
+from typer.main import get_command
 from typer.testing import CliRunner
 
 from flwr_gossip.clients.cli.app import app
@@ -395,6 +396,16 @@ def test_help_fills_the_lines_of_a_narrow_terminal(
         lines = [line.strip() for line in paragraph.strip().splitlines()]
         for line, following in pairwise(lines):
             assert len(line) + 1 + len(following.split()[0]) > 78
+
+
+def test_help_begins_with_at_most_eight_options_and_has_the_commands_in_panels() -> None:
+    commands = get_command(app).commands
+    panels = [panel for panel, _ in groupby(one.rich_help_panel for one in commands.values())]
+    assert panels == ["Start", "Simulate", "Results", "Operate"]
+    for name, command in commands.items():
+        options = [one for one in command.params if one.param_type_name == "option"]
+        first = [one for one in options if not one.hidden and not one.rich_help_panel]
+        assert len(first) <= 8, name
 
 
 def test_the_version() -> None:

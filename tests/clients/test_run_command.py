@@ -168,9 +168,12 @@ def test_a_dead_run_is_submitted_again(link: Link, death: Any) -> None:
     assert not list(trainings_folder().parent.glob("*/*"))
 
 
-@pytest.mark.parametrize(("status", "code"), [(COMPLETED, 0), (STOPPED, 0), (RAISED, 1)])
-def test_other_ends_give_the_exit_code(link: Link, status: Any, code: int) -> None:
-    result = link.command([None, status], "--stream", "--format", "json")
+@pytest.mark.parametrize(
+    ("status", "code", "flag"),
+    [(COMPLETED, 0, "--json"), (STOPPED, 0, "--format=JSON"), (RAISED, 1, "--format=json")],
+)
+def test_other_ends_give_the_exit_code(link: Link, status: Any, code: int, flag: str) -> None:
+    result = link.command([None, status], "--stream", flag)
     assert (result.exit_code, len(link.trainings)) == (code, 1)
     word = status[0].removeprefix("finished:")
     assert json.loads(result.stdout) == {"success": not code, "run-id": "1", "status": word}

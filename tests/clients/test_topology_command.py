@@ -411,7 +411,8 @@ def test_a_picture_beside_json(tmp_path: Path) -> None:
         (["--nodes", "4", "--matrix"], "--matrix draws one topology; name it"),
         (["ring", "--nodes", "4", "--explain"], "--explain is for choosing"),
         (["--nodes", "4", "--active", "5"], "--active is 5, allowed is 1..4"),
-        (["--nodes", "4", "--bandwidth", "1MB"], "--bandwidth needs --model-bytes"),
+        (["--nodes", "4", "--node-mbits", "8"], "--node-mbits needs --model-bytes"),
+        (["--nodes", "4", "--node-mbits", "-8"], "--node-mbits is -8.0"),
         (["--nodes", "4", "--gamma", "0.9", "--losses", "x"], "goes without --gamma"),
         (["ring", "--nodes", "4", "--max-degree", "2"], "--max-degree is for choosing"),
         (["ring", "--nodes", "4", "--active", "2"], "--active is for choosing"),
@@ -449,7 +450,7 @@ def test_a_large_file_is_not_read(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_candidates_are_ranked_by_time_over_slow_links() -> None:
-    links = ("--bandwidth", "1MB", "--latency", "0.5", "--train-time", "2", "--model-bytes", "4MB")
+    links = ("--node-mbits=8", "--latency-seconds=0.5", "--train-seconds=2", "--model-bytes=4MB")
     given = run_json("--nodes", "8", *links)["candidates"]
     assert given[0]["code"] == 'Gossip(topology="complete")'
     assert given[0]["seconds"] == given[0]["rounds"] * (2 + 2 * 0.5 + 2 * 7 / 8 * 4)

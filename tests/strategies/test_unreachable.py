@@ -1,4 +1,4 @@
-"""Pairs of nodes that cannot connect: reported, refused, or relayed. Real peers, mutual TLS.
+"""Pairs of nodes that cannot connect: reported, refused, or forwarded. Real peers, mutual TLS.
 
 Node 0's certificate is of a CA that node 1 does not know, so these two cannot talk; all others
 know both CAs.
@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -110,13 +111,13 @@ def test_it_can_be_refused_before_anything_is_trained(hosts: list[PeerHost]) -> 
 @pytest.mark.parametrize(
     "strategy",
     [
-        Gossip("ring", unreachable="relay", evaluate_every=4),
-        Teleportation(3, "ring", seed=2, unreachable="relay", fraction_evaluate=0.0),
+        Gossip("ring", unreachable="forward", evaluate_every=4),
+        Teleportation(3, "ring", seed=2, unreachable="forward", fraction_evaluate=0.0),
     ],
     ids=lambda strategy: strategy.describe(),
 )
 @pytest.mark.slow
-def test_a_relay_loses_nothing(strategy: Decentralized, hosts: list[PeerHost]) -> None:
+def test_forwarding_loses_nothing(strategy: Decentralized, hosts: list[PeerHost]) -> None:
     result = deployed(strategy, hosts, Calls(), ROUNDS)
     relays = {(one.reader, one.holder): one.relay for one in result.unreachable}
     assert relays == {(0, 1): 2, (1, 0): 3}
@@ -130,7 +131,7 @@ def test_a_relay_loses_nothing(strategy: Decentralized, hosts: list[PeerHost]) -
 @pytest.mark.usefixtures("impatient_clients")
 def test_a_node_that_nobody_reaches_has_no_relay(caplog: pytest.LogCaptureFixture) -> None:
     nobody = f"127.0.0.1:{free_port()}"
-    strategy = Gossip("ring", fraction_evaluate=0.0, peer_timeout=1.0, unreachable="relay")
+    strategy = Gossip("ring", fraction_evaluate=0.0, peer_timeout=1.0, unreachable="forward")
     with ExitStack() as stack:
         hosts = [stack.enter_context(PeerHost()) for _ in range(3)]
         hosts.append(stack.enter_context(PeerHost(advertise=nobody)))
@@ -164,6 +165,24 @@ def test_one_peer_for_all_needs_no_probe(caplog: pytest.LogCaptureFixture) -> No
         result = play(Gossip("ring", unreachable="refuse"), quadratic_app(), 4, 3)
     assert result.unreachable == []
     assert "probed" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "second"), [("relay", "forward"), ("forward", "relay")])
+def test_a_run_resumes_under_the_other_name_of_forwarding(
+    first: str, second: str, hosts: list[PeerHost], tmp_path: Path
+) -> None:
+    deployed(Gossip("ring", unreachable=first, checkpoint=tmp_path), hosts, Calls(), 3)
+    result = deployed(Gossip("ring", unreachable=second, resume=tmp_path), hosts, Calls(), ROUNDS)
+    assert result.missing_models == []
+    assert {(one.reader, one.holder) for one in result.unreachable if one.relay >= 0} == BOTH_WAYS
+    np.testing.assert_allclose(to_vector(result.arrays), expected(result).mean(axis=0), **CLOSE)
+
+
+@pytest.mark.parametrize("other", [{"secure": True}, {"relay": "127.0.0.1:9500"}])
+def test_the_old_name_of_forwarding_is_refused_where_the_new_one_is(other: dict[str, Any]) -> None:
+    with pytest.raises(PlanError, match=r"unreachable.*'forward'"):
+        Gossip("complete", unreachable="relay", **other)
 
 
 def test_an_invalid_value_of_unreachable() -> None:

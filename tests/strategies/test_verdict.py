@@ -107,7 +107,7 @@ def three_sites(closed: Collection[int]) -> Iterator[dict[str, Any]]:
 
 
 @pytest.mark.usefixtures("patient_probes", "running_clock")
-@pytest.mark.parametrize("options", [{}, {"unreachable": "relay"}])
+@pytest.mark.parametrize("options", [{}, {"unreachable": "forward"}])
 @pytest.mark.slow_but_first
 def test_a_run_without_any_exchange_is_an_error(options: dict[str, Any], tmp_path: Path) -> None:
     strategy = Gossip(folder=tmp_path / "run", peer_timeout=1.0, **options)

@@ -9,10 +9,13 @@ import typer
 
 from ..network_flags import NetworkFlags
 
+_PARALLEL = "Several cores or machines"
+_SCRIPTS = "A project of scripts"
+
 
 def compare_app(
     app_dir: Annotated[Path, typer.Argument(metavar="APP_DIR")],
-    nodes: Annotated[int, typer.Option(metavar="N", help="Number of simulated devices.")],
+    nodes: Annotated[int, typer.Option(metavar="N", help="Number of simulated nodes.")],
     target: Annotated[
         str | None,
         typer.Option(
@@ -23,7 +26,7 @@ def compare_app(
     ] = None,
     budget_seconds: Annotated[
         float | None,
-        typer.Option(metavar="S", help="End after this real time; the same command goes on."),
+        typer.Option(metavar="SECONDS", help="End after this real time; the same command goes on."),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the answer as JSON.")] = False,
     out: Annotated[
@@ -35,10 +38,17 @@ def compare_app(
     ] = None,
     workers: Annotated[
         int | None,
-        typer.Option(metavar="W", help="Runs at the same time; by default one per core, up to 4."),
+        typer.Option(
+            metavar="N",
+            help="Runs at the same time; by default one per core, up to 4.",
+            rich_help_panel=_PARALLEL,
+        ),
     ] = None,
     ray: Annotated[
-        bool, typer.Option("--ray", help="Run on Ray; with RAY_ADDRESS, on its cluster.")
+        bool,
+        typer.Option(
+            "--ray", help="Run on Ray; with RAY_ADDRESS, on its cluster.", rich_help_panel=_PARALLEL
+        ),
     ] = False,
     run_config: Annotated[
         list[str] | None, typer.Option(metavar="KEY=VALUE ...", help="As for simulate.")
@@ -47,18 +57,20 @@ def compare_app(
         list[str] | None, typer.Option(metavar="KEY=VALUE ...", help="As for simulate.")
     ] = None,
     server: Annotated[
-        str | None, typer.Option(metavar="COMMAND", help="For scripts, as for convert.")
+        str | None,
+        typer.Option(metavar="COMMAND", help="As for convert.", rich_help_panel=_SCRIPTS),
     ] = None,
     client: Annotated[
-        list[str] | None, typer.Option(metavar="COMMAND", help="For scripts, as for convert.")
+        list[str] | None,
+        typer.Option(metavar="COMMAND", help="As for convert.", rich_help_panel=_SCRIPTS),
     ] = None,
     *,
     network_flags: NetworkFlags,
 ) -> int:
     """Tell whether an app is faster without a server, and what to use instead.
 
-    APP_DIR is a Flower app or a project of scripts, converted or not. Its first training runs in a
-    temporary copy, on three draws of the simulated --network: with its own strategy, with sampling
+    APP_DIR is a Flower app or a project of scripts, converted or not. Its first run is repeated in
+    a temporary copy, on three draws of the simulated --network: with its own strategy, with sampling
     and a deadline, through serverless, and with a few settings of Gossip and Teleportation. Slow
     ones are dropped early. A side wins if it is first in each draw, and the other needs 15 %
     longer in the median.

@@ -29,7 +29,6 @@ import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from enum import StrEnum
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TextIO
@@ -48,13 +47,6 @@ _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 _SIGNALLED = 128
 
 
-class OutputFormat(StrEnum):
-    """The values of ``--format``."""
-
-    DEFAULT = "default"
-    JSON = "json"
-
-
 class _Terminated(BaseException):
     """Raised for a signal that ends the command, but not the training."""
 
@@ -71,22 +63,17 @@ def run_app(
     stream: Annotated[
         bool, typer.Option("--stream", help="Accepted as by flwr run; the log is always shown.")
     ] = False,
-    output_format: Annotated[
-        OutputFormat,
-        typer.Option(
-            "--format",
-            case_sensitive=False,
-            help="With json, print the outcome; logs go to stderr.",
-        ),
-    ] = OutputFormat.DEFAULT,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print the outcome as JSON; logs go to stderr.")
+    ] = False,
 ) -> int:
     """Run an app as flwr run does, and resume it if its ServerApp or SuperLink dies.
 
     APP is the app's folder, and SUPERLINK the name of a connection in Flower's configuration. The
     app needs no change: its runs get a checkpoint, which is deleted when they have finished.
 
-    Ctrl-C stops the training and keeps the model. After SIGTERM or a reboot, the same command
-    continues the training, unless the app's files or the options have changed.
+    Ctrl-C stops the run and keeps the model. After SIGTERM or a reboot, the same command
+    continues the run, unless the app's files or the options have changed.
 
     The exit code is 0 if the run was completed or stopped with its model, and 1 if it has failed.
     """
@@ -101,7 +88,6 @@ def run_app(
     files = App.read(folder)
     if not files.uses_plugin:
         _say("No file of the app mentions flwr_gossip. Only its strategies get a checkpoint.")
-    is_json = output_format is OutputFormat.JSON
     with closing(TemporaryFolder(prefix="flwr-gossip-run-")) as temporary:
         given = {"--run-config": run_config, "--federation-config": federation_config}
         options = [f"--federation={federation}"] if federation else []
@@ -118,7 +104,7 @@ def run_app(
             _introduce(record)
             copy = temporary.path / "app"
             job = Submitted(copy, files.write_copy(copy, record.content.training), options)
-            show = partial(_show, sys.stderr if is_json else sys.stdout)
+            show = partial(_show, sys.stderr if as_json else sys.stdout)
             supervisor = Supervisor(Flwr(superlink), job, record, Terminal(show, _say, interrupts))
             status, code = _outcome(supervisor)
             if status == "failed":
@@ -127,7 +113,7 @@ def run_app(
                     f"delete gossip/trainings/{record.content.training} in the ServerApp's Flower "
                     "home."
                 )
-    if is_json:
+    if as_json:
         print(json.dumps({"success": code == 0, "run-id": supervisor.run_id, "status": status}))
     return code
 

@@ -56,7 +56,7 @@ class RelayService(RelayServicer):
             relayed = _RelayedFetch(self._network, request, context)
             await relayed.wait_until_allowed()
             if self._relayed >= MAX_RELAYED:
-                reason = f"this peer already relays {MAX_RELAYED} models"
+                reason = f"this peer already forwards {MAX_RELAYED} models"
                 raise Refusal(grpc.StatusCode.RESOURCE_EXHAUSTED, reason)
             self._relayed += 1
             try:
@@ -90,7 +90,7 @@ class _RelayedFetch(Admission):
         """Send heartbeats until the run and the pair are registered here."""
         if not self._request.HasField("via"):
             raise Refusal(
-                grpc.StatusCode.INVALID_ARGUMENT, "the request does not name the node that relays"
+                grpc.StatusCode.INVALID_ARGUMENT, "the request does not name the node that forwards"
             )
         with self._changes() as changed:
             if not self._is_admitted():
@@ -107,7 +107,7 @@ class _RelayedFetch(Admission):
         if not request.id.node < len(addresses):
             raise Refusal(grpc.StatusCode.INVALID_ARGUMENT, f"there is no node {request.id.node}")
         address = addresses[request.id.node]
-        prefix = f"node {request.via}, which relays, got"
+        prefix = f"node {request.via}, which forwards, got"
         remaining_s = self._context.time_remaining()
         timeout_s = MAX_RELAY_S if remaining_s is None else min(remaining_s, MAX_RELAY_S)
         members = self._mailbox.trainings.members(request.training)

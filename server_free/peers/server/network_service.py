@@ -14,7 +14,7 @@ client is still training from one that is dead.
   every call against that list, and every part of a model that it sends. A reader that is only in a
   newer list waits until the peer has that list too. Without mutual TLS, a removed site could still
   ask in another node's name.
-- With ``unreachable="relay"``, a third node forwards models. The token is still the reader's, for
+- With ``unreachable="forward"``, a third node passes models on. The token is the reader's, for
   the holder. The third node checks that it was made with the run's key, and the holder refuses to
   accept it twice. With mutual TLS, the third node checks the certificate of the reader, and the
   holder that of the third node. A peer forwards at most 64 models at a time, and never through a

@@ -90,7 +90,7 @@ def test_a_dead_holder_is_missing_and_the_relay_says_why(three: Three) -> None:
     (missing,) = reader.fetch([OF_C], HASTY)
     assert isinstance(missing, Missing)
     assert (missing.kind, missing.id) == ("unreachable", OF_C)
-    assert f"node {B}, which relays, got from {three.addresses[C]}" in missing.reason
+    assert f"node {B}, which forwards, got from {three.addresses[C]}" in missing.reason
 
 
 def test_a_relayed_node_is_not_reported_missing_to_others(three: Three) -> None:
@@ -176,7 +176,7 @@ def test_a_relay_has_a_limit(three: Three, monkeypatch: pytest.MonkeyPatch) -> N
 @pytest.mark.parametrize(
     ("limit", "says"),
     [
-        ("READ_TIMEOUT_S", r"node 1, which relays, got nothing from .* for 0\.3 s"),
+        ("READ_TIMEOUT_S", r"node 1, which forwards, got nothing from .* for 0\.3 s"),
         ("MAX_RELAY_S", "got from"),
     ],
 )
