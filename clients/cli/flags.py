@@ -233,8 +233,7 @@ class TopologyOptions:
     gamma: Annotated[
         float | None,
         typer.Option(
-            help="How long the training remembers noise: the "
-            "decay gamma, in [0, 1) (default: 0.95).",
+            help="How long SGD remembers noise: the decay gamma, in [0, 1) (default: 0.95).",
             rich_help_panel=_THEORY,
         ),
     ] = None

@@ -293,8 +293,9 @@ def make_report(
     RUN is the folder of a run, by default the newest one in ./runs, or in $FLWR_GOSSIP_RUNS if that
     is set.
 
-    The report shows the result, failures, nodes with problems and what the run cost. It is a single file that
-    works offline. For runs on a simulated network, it first says which one is faster.
+    The report shows the result, failures, nodes with problems and what the run cost. It is a
+    single file that works offline. For runs on a simulated network, it first says which one is
+    faster.
     """
     from ...server_free.report import read_all, write_pngs, write_report
     from ...server_free.report.race import race_of

@@ -84,7 +84,7 @@ def test_a_run_that_has_ended_cannot_be_stopped(name: str, parent: Path) -> None
     [
         ({"strategy": FEDAVG, "plan_json": ""}, "FedAvg"),
         ({"strategy": FEDAVG | {"name": "TeleportationSearch"}}, "TeleportationSearch"),
-        ({"runtime": "vectorized"}, "the function simulate"),
+        ({"runtime": "vectorized"}, "a vectorized simulation"),
     ],
 )
 def test_some_runs_always_last_to_their_end(

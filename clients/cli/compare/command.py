@@ -69,8 +69,8 @@ def compare_app(
 ) -> int:
     """Tell whether an app is faster without a server, and what to use instead.
 
-    APP_DIR is a Flower app or a project of scripts, converted or not. Its first run is repeated in
-    a temporary copy, on three draws of the simulated --network: with its own strategy, with sampling
+    APP_DIR is a Flower app or a project of scripts, converted or not. Its first run is made in a
+    temporary copy, on three draws of the simulated --network: with its own strategy, with sampling
     and a deadline, through serverless, and with a few settings of Gossip and Teleportation. Slow
     ones are dropped early. A side wins if it is first in each draw, and the other needs 15 %
     longer in the median.
