@@ -75,7 +75,7 @@ nav:
       - Topologies: topologies.md
       - Simulated time: clock.md
       - Input files and limits: files.md
-      - Ports, keys and files: security.md
+      - Harden a deployment: security.md
       - Metrics: reference/metrics.md
       - Limits: reference/limits.md
       - Stored formats: reference/formats.md

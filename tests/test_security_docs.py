@@ -24,8 +24,8 @@ from flwr_gossip.server_free.peers.types import TlsFiles
 from flwr_gossip.server_free.support import logs
 
 ROOT = Path(__file__).parent.parent
-PAGES = ("security.md", "security-model.md", "privacy.md")
-SETUP, MODEL, PRIVACY = ((ROOT / "docs" / page).read_text() for page in PAGES)
+PAGES = ("security.md", "privacy.md")
+SETUP, PRIVACY = ((ROOT / "docs" / page).read_text() for page in PAGES)
 CLAIMS = (ROOT / "tests" / "security_claims.md").read_text()
 
 
@@ -72,7 +72,7 @@ def test_the_limits_are_those_of_the_code() -> None:
     assert stated["a connection that answers no ping"] == f"closed after {ping // 1000} s"
     silent = f"ended after {limits.MESSAGE_TIMEOUT_S:.0f} s, or when {limits.MAX_SILENT} newer ones"
     assert stated["a request that does not send its message"].startswith(silent)
-    assert f"{limits.MAX_REQUESTS // limits.MAX_STREAMS} connections are enough" in MODEL
+    assert f"{limits.MAX_REQUESTS // limits.MAX_STREAMS} connections are enough" in CLAIMS
     at_once = f"{limits.MAX_REQUESTS}; {limits.MAX_STREAMS} on one connection"
     assert stated["concurrent requests"] == at_once
     pending = stated["requests that the peer has not begun to read"]

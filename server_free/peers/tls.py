@@ -2,6 +2,17 @@
 
 gRPC reports a bad certificate only as a failed connection, and often only to the other side. So the
 files are checked when a peer starts, and the error names the option, the file and the problem.
+
+A peer's options decide whom it trusts. Either all peers of a run have self-made keys or none has.
+
+- No option: it makes its own key, and trusts the members of its runs, and for orders their
+  ServerApp.
+- ``--ssl-certfile``, ``--ssl-keyfile`` and ``--ssl-ca-certfile``: it trusts that CA, and for orders
+  the ServerApp. The CA file may hold expired certificates beside a valid one.
+- Only the first two: the system's CAs count. Readers show no certificate, so TLS is not mutual.
+- ``--insecure``: models travel in plain text, to everybody who has the key of the run.
+
+If the files are replaced by ones that cannot be used, the peer warns and keeps the previous ones.
 """
 
 from __future__ import annotations

@@ -24,6 +24,25 @@ if at most ``minimum - 2`` members collude. With more, they can subtract their i
 If the members' minimums differ, the smallest counts: a member whose input the colluders can read in
 a retry no longer hides those of the others.
 
+**Differences from the paper.** The primitives are X25519, HKDF and AES-256-CTR from
+``cryptography``.
+
+- No server adds up. Each member adds one part of the masked vectors.
+- Without Shamir shares, a sum survives one late dropout, and is repeated after early ones.
+- TLS authenticates the keys, instead of signatures. Members with different lists of survivors
+  cannot open a sum.
+- The paper covers one sum of numbers in a known range. The first sum, which finds that range, and
+  the rule of one group for each model are ours.
+
+**What the sums show.** Rounds with and without a site differ by about its update, and by its number
+of examples. The same holds for models that differ slightly and, unless the site insists on secure
+aggregation, for two runs from one model with other sites or weights. The first sum shows, for each
+array, the sum of the sites' largest changes, each rounded to three bits.
+
+**Outside the sums.** With Opacus, a site reports its own epsilon, from which its number of examples
+follows. In a run with a checkpoint, its own peer saves ``context.state`` unmasked, with the private
+layers and whatever the app keeps there.
+
 ``benchmarks/secure_states.py`` searches the states of this class for a breach of these promises.
 """
 

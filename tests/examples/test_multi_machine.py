@@ -77,6 +77,15 @@ def test_a_reboot_starts_only_an_unfinished_training(tmp_path, status: str, is_d
     assert (tmp_path / marker).exists() == is_done
 
 
+def test_the_guide_for_a_site_fills_in_its_unit() -> None:
+    (values,) = (one.code for one in blocks_of(DOCS / "site.md") if "SUPERLINK=" in one.code)
+    command, env = unit("flower-supernode", dict(line.split("=") for line in values.split()))
+    assert command[1:] == shlex.split(in_guide("site.md", "flower-supernode"))[1:]
+    exported = dict(pair.split("=") for pair in in_guide("site.md", "export").split()[1:])
+    assert exported.items() <= env.items()
+    assert (env["FLWR_TELEMETRY_ENABLED"], env["FLWR_DISABLE_UPDATE_CHECK"]) == ("0", "1")
+
+
 def test_the_relay_may_listen_on_the_port_that_proxies_allow() -> None:
     lines = (HERE / "systemd" / "flwr-gossip-relay.service").read_text().splitlines()
     assert "User=flower" in lines and "AmbientCapabilities=CAP_NET_BIND_SERVICE" in lines
@@ -91,7 +100,7 @@ def test_superlinks_listen_on_loopback_and_authenticate_supernodes() -> None:
     for command in (
         service["entrypoint"] + service["command"],
         unit("flower-superlink", {})[0],
-        shlex.split(in_guide("coordinator.md", "flower-superlink")),
+        shlex.split(in_guide("coordinator.md", "flower-superlink").removesuffix("&")),
     ):
         assert Path(command[0]).name == "flower-superlink"
         options = _parse_args_run_superlink().parse_args(command[1:])

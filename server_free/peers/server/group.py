@@ -7,6 +7,8 @@ the store stay private.
 
 In separate containers, mount the folder of the socket at the same path in both. Without a common
 ``/dev/shm``, models go through the socket, which is slower.
+
+``--group`` also works with a public address, and with certificates of a CA.
 """
 
 from __future__ import annotations
