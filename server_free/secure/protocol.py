@@ -34,15 +34,6 @@ a retry no longer hides those of the others.
 - The paper covers one sum of numbers in a known range. The first sum, which finds that range, and
   the rule of one group for each model are ours.
 
-**What the sums show.** Rounds with and without a site differ by about its update, and by its number
-of examples. The same holds for models that differ slightly and, unless the site insists on secure
-aggregation, for two runs from one model with other sites or weights. The first sum shows, for each
-array, the sum of the sites' largest changes, each rounded to three bits.
-
-**Outside the sums.** With Opacus, a site reports its own epsilon, from which its number of examples
-follows. In a run with a checkpoint, its own peer saves ``context.state`` unmasked, with the private
-layers and whatever the app keeps there.
-
 ``benchmarks/secure_states.py`` searches the states of this class for a breach of these promises.
 """
 
