@@ -1,7 +1,7 @@
 site_name: flwr-gossip
 site_description: Decentralized training for Flower
 docs_dir: docs
-exclude_docs: /generate.py
+exclude_docs: "*.py*"         # the generator of docs/reference/, and its bytecode
 site_dir: site
 strict: true
 use_directory_urls: false   # readable from a folder too, without a server

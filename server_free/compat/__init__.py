@@ -2,6 +2,7 @@
 
 Each is listed with its replacement, for docs/reference/imports.md. † marks a DeprecationWarning.
 
+- ``unreachable="relay"`` -> ``unreachable="forward"``
 - ``strategies.decentralized.Decentralized`` -> ``strategies.strategy.Decentralized``
 - ``orders.Loss`` -> ``messages.MissingModel``
 - ``GossipResult.losses`` †, ``Run.losses``, and these arguments -> ``missing_models``
