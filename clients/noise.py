@@ -2,7 +2,8 @@
 
 Flower's ``LocalDpMod`` draws from numpy's global generator, which train functions often seed. It
 also changes arrays in place, which misses scalars, integers and imaginary parts. So its result is
-computed again here, with the same parameters and a generator that nobody else can seed.
+computed again here, for the whole model, with the same parameters and a generator that nobody else
+can seed.
 
 - The noise comes from a generator of its own. ``np.random.seed(...)`` does not affect it, and it is
   never reproducible.

@@ -20,6 +20,17 @@ exact value is the epsilon_T that solves (Dong, Roth and Su 2019, arXiv:1905.023
 and 3.3)
 
     delta = Phi(mu / 2 - epsilon_T / mu) - exp(epsilon_T) * Phi(-mu / 2 - epsilon_T / mu)
+
+T counts only the rounds in which the node trains: all rounds with Gossip, and about
+``rounds * k / n`` with Teleportation. So 200 rounds with 2 of 8 nodes active count as 50. Mixing,
+evaluating and the number of sites that read the model cost nothing (post-processing). The count
+includes the rounds before a crash, also any without noise, and those that a resumed run trains
+again. A rehearsal costs privacy too, since other sites get the models of its rounds.
+
+Opacus's rounds are counted by its ``RDPAccountant``. If an app uses both kinds of noise,
+``max_epsilon`` applies to each. The maximum comes from the ServerApp, and each node stops by
+itself. If a single round costs more, the node's training is never used, and a warning states that
+cost.
 """
 
 from __future__ import annotations

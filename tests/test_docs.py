@@ -31,6 +31,7 @@ PAGES = [*DOCS, *sorted((ROOT / "examples").glob("*/README.md")), ROOT / "CONTRI
 ELSEWHERE = {
     "docs/security.md": "tests/test_security_docs.py",
     "docs/simulate.md": "tests/test_readme.py",
+    "docs/tutorial.md": "tests/test_tutorial.py",
 }
 """Pages whose blocks have tests of their own."""
 

@@ -145,12 +145,13 @@ def test_the_table_of_pairs_is_the_one_logged() -> None:
 
 @pytest.mark.slow
 def test_the_supernode_command_starts_a_peer_with_mutual_tls(tmp_path: Path) -> None:
-    shown = [c for block in blocks_of(ROOT / "docs/tutorial.md") for c in block.commands]
-    (command,) = (c for c in shown if c.startswith("flwr-gossip supernode"))
+    shown = [c for block in blocks_of(ROOT / "docs/site.md") for c in block.commands]
+    (command,) = (c for c in shown if c.startswith("flwr-gossip supernode") and "--advertise" in c)
     ca = trustme.CA()
     ca.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
     local = command.replace("0.0.0.0:9400", "127.0.0.1:0").replace("10.0.0.1:8000", "127.0.0.1:1")
-    local = local.replace("--advertise 10.0.0.3:9400", "")
+    for left_out in ("--advertise 10.0.0.3:9400", "/etc/flower/", "/var/lib/flower/"):
+        local = local.replace(left_out, "")
     arguments = shlex.split(local)
     program = str(Path(sys.executable).parent / arguments[0])
     log = tmp_path / "log"

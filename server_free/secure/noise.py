@@ -12,6 +12,15 @@ A share is drawn for the roster of one attempt, and only the sum of that whole r
 So dropouts never thin the noise. Without the share of any one member, who may collude or add none,
 it still has the deviation m C. The sum never overflows, since no draw exceeds 9.5 deviations.
 
+Differences from a run with Flower's server:
+
+- All sites have the same weight, and a failure does not discard the round.
+- The noise comes before a server optimizer's step.
+- Integer arrays keep their initial values. So do those that you name, as in
+  ``roles={"backbone.*": "constants"}``.
+- Train metrics stay at the sites, unless the strategy has a function for them or you set
+  ``site_metrics=True``.
+
 Arrays
 ------
 All floating-point arrays are clipped together and get noise, as with Flower. That includes the

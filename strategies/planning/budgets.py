@@ -3,10 +3,11 @@
 Each node counts for itself (``clients/privacy.py``), and only the rounds with noise. The ServerApp
 knows which rounds a node has trained, so it can tell whether a count covers all of them.
 
-A run ends when fewer than 75 % of the nodes have a budget left. So one small site cannot end the
-training for all, and no node gets more than 4/3 of an equal share of the final model. Of four
-nodes, one or two with larger budgets stop with the others. If one stops early, the other three go
-on; its share fades, and a warning names it.
+A run ends when fewer than 75 % of the nodes have a budget left; otherwise the last ones would
+overwrite the model. So one small site cannot end the training for all, and no node gets more than
+4/3 of an equal share of the final model. Of four nodes, one or two with larger budgets stop with
+the others. If one stops early, the other three go on; its share fades, and a warning names it.
+Nodes that have a budget but are absent do not count for the rule.
 
 The rule counts nodes, not examples: with ``weighting="examples"``, the others gain more if a large
 site stops. To keep every share, end the run with the first budget: set ``rounds_per_message=1``,

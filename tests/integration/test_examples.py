@@ -1,4 +1,4 @@
-"""Run examples with ``flwr run``, as newcomers do but shorter, and the tutorial's command."""
+"""Run examples with ``flwr run``, as newcomers do but shorter, and a site's command."""
 
 from __future__ import annotations
 
@@ -125,18 +125,19 @@ def test_a_forgotten_mod_is_named_in_one_line(link: SuperLink, tmp_path: Path) -
 
 
 def commands() -> list[list[str]]:
-    """Return the tutorial's commands that start a SuperNode, as a shell splits them."""
-    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/tutorial.md").read_text(), re.DOTALL)
-    lines = "\n".join(blocks).replace("\\\n", " ").splitlines()
-    return [shlex.split(line) for line in lines if line.startswith("flwr-gossip supernode ")]
+    """Return a site's commands that open a port, with relative paths, as a shell splits them."""
+    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/site.md").read_text(), re.DOTALL)
+    text = re.sub("/(etc|var/lib)/flower/", "", "\n".join(blocks)).replace("\\\n", " ")
+    start = "flwr-gossip supernode --listen 0.0.0.0:9400 "
+    return [shlex.split(line) for line in text.splitlines() if line.startswith(start)]
 
 
-def test_the_tutorial_has_the_deployment_command() -> None:
+def test_the_page_of_a_site_has_the_deployment_command() -> None:
     assert len(commands()) == 1
 
 
 @pytest.mark.slow
-def test_the_command_of_the_tutorial_is_accepted(tmp_path: Path) -> None:
+def test_the_command_of_a_site_is_accepted(tmp_path: Path) -> None:
     """The peer starts, and flower-supernode accepts its options and stops at the missing CA."""
     for command in commands():
         run = subprocess.run(
@@ -165,7 +166,7 @@ def assert_flower_takes(options: list[str]) -> None:
         [sys.executable, "-c", parse, *options], capture_output=True, text=True, timeout=250
     )
     assert run.returncode == 0, run.stderr
-    assert "partition-id=2 num-partitions=8" in run.stdout
+    assert options[options.index("--node-config") + 1] in run.stdout
 
 
 @pytest.mark.parametrize("command", ["peer", "supernode"])

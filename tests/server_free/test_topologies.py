@@ -203,6 +203,12 @@ def test_effective_neighbors_equal_the_published_numbers(spec: str, expected: li
     np.testing.assert_allclose(found, expected, rtol=0, atol=6e-4)
 
 
+@pytest.mark.parametrize("num_nodes", [32, 256])
+def test_a_large_ring_has_no_more_effective_neighbors(num_nodes: int) -> None:
+    """The docstring of ``theory`` states this number."""
+    assert round(effective_neighbors(from_spec("ring", num_nodes=num_nodes), 0.951), 1) == 8.9
+
+
 @pytest.mark.parametrize("gamma", [0.9, 0.951, 0.99])
 @pytest.mark.slow_but_first
 def test_degree_and_effective_neighbors_order_topologies(gamma: float) -> None:
