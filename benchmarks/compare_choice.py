@@ -3,7 +3,7 @@
 The cases are the four projects in ``compare_apps``, on ``home`` and ``mobile``, with 20 and 100
 devices. After the command, eight of its candidates run on three new draws: the project's own
 strategy, and the seven others that the command has ranked first. Nothing is dropped. Each gets the
-simulated time of the own strategy's slowest run, and up to twice its rounds.
+simulated time of the own strategy's slowest run, and up to twice its rounds, which are all evaluated.
 
 ``choice`` is the median time of the recommended candidate, divided by the best one. An answer is
 false if the other side is at least as fast there. ``CPU`` is that of the command with all its
@@ -106,7 +106,7 @@ def exhaustive(
     copy = copy_project(project, scratch / "copy", flags, NetworkFlags(network), results)
     with closing(LocalRunner(copy.folder, copy.libraries, num_cores())) as runner:
         trials = Trials(results, copy.digest, runner, Silent())
-        never = Goal(goal.metric, -1e300 if goal.is_loss else 1e300, goal.is_loss)
+        never = Goal("no metric", 0.0, is_loss=False)
         common = {"setup": copy.setup, "goal": never}
         runs = trials.run([Trial(entrant=OWN, seed=seed, **common) for seed in SEEDS])
         common |= {

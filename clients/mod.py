@@ -87,7 +87,7 @@ def _log_once() -> None:
     log(
         INFO,
         "With this strategy, all models go through the server. For decentralized training, write "
-        "strategy = Gossip() in server_app.py (from flwr_gossip.strategies import Gossip).",
+        "strategy = serverless(strategy) in server_app.py (from flwr_gossip import serverless).",
     )
 
 

@@ -331,6 +331,7 @@ def show_models(folder: Annotated[Path, typer.Argument(metavar="[DIR]")] = Path(
     folders = [folder.expanduser().absolute()]
     if folder == Path():
         folders += [_parent(), sites_folder()]
+        folders = [one for one in folders if os.access(one, os.R_OK | os.X_OK)] or folders[-1:]
     found = {path: info for one in folders for path, info in list_models(one).items()}
     if not found:
         places = " or ".join(dict.fromkeys(map(str, folders)))

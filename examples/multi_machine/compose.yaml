@@ -54,7 +54,7 @@ services:
     # It shares the loopback interface of nginx, so no other container can start a run. If you
     # restart that container, restart this one too.
     network_mode: service:coordinator
-    environment: {FLWR_HOME: /var/lib/flower, FLWR_TELEMETRY_ENABLED: "0"}
+    environment: {FLWR_HOME: /var/lib/flower, FLWR_TELEMETRY_ENABLED: "0", FLWR_DISABLE_UPDATE_CHECK: "1"}
     working_dir: /var/lib/flower
     secrets:
       - *ca
@@ -76,17 +76,17 @@ services:
       - --ssl-ca-certfile=/etc/flower/ca.pem
   hospital-a:
     <<: *hospital
-    environment: {NAME: hospital-a, PARTITION: "0", FLWR_TELEMETRY_ENABLED: "0"}
+    environment: {NAME: hospital-a, PARTITION: "0", FLWR_TELEMETRY_ENABLED: "0", FLWR_DISABLE_UPDATE_CHECK: "1"}
     secrets: [ca.pem, hospital-a.pem, hospital-a.key, hospital-a.auth]
     volumes: ["hospital-a:/models"]
   hospital-b:
     <<: *hospital
-    environment: {NAME: hospital-b, PARTITION: "1", FLWR_TELEMETRY_ENABLED: "0"}
+    environment: {NAME: hospital-b, PARTITION: "1", FLWR_TELEMETRY_ENABLED: "0", FLWR_DISABLE_UPDATE_CHECK: "1"}
     secrets: [ca.pem, hospital-b.pem, hospital-b.key, hospital-b.auth]
     volumes: ["hospital-b:/models"]
   hospital-c:
     <<: *hospital
-    environment: {NAME: hospital-c, PARTITION: "2", FLWR_TELEMETRY_ENABLED: "0"}
+    environment: {NAME: hospital-c, PARTITION: "2", FLWR_TELEMETRY_ENABLED: "0", FLWR_DISABLE_UPDATE_CHECK: "1"}
     secrets: [ca.pem, hospital-c.pem, hospital-c.key, hospital-c.auth]
     volumes: ["hospital-c:/models"]
 

@@ -97,8 +97,6 @@ def nodes_below(nodes: Mapping[int, Mapping[str, Any]], metric: str) -> list[int
     This is Fisher's exact test of each node against the others, with the Bonferroni correction. It
     needs ``num-examples``, and a metric that is a share of them.
     """
-    from scipy.stats import hypergeom
-
     known = [
         (node, min(size, MOST_COUNTED), own[metric])
         for node, own in nodes.items()
@@ -107,6 +105,8 @@ def nodes_below(nodes: Mapping[int, Mapping[str, Any]], metric: str) -> list[int
     ]
     if is_loss(metric) or len(known) < 2:
         return []
+    from scipy.stats import hypergeom  # takes a second
+
     indices, sizes, shares = zip(*known, strict=True)
     examples = np.array(sizes, dtype=int)
     correct = np.rint(examples * shares).astype(int)

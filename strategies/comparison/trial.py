@@ -37,6 +37,9 @@ from .judges import Judge, Judges, Metrics
 from .probe import Probe
 from .takeover import Start, taking_over
 
+_EARLY = 0.8
+"""Up to this share of the way to the goal, half of the rounds are evaluated, to save time."""
+
 _NO_START = (
     "the ServerApp has ended without starting a strategy of Flower, so there is nothing to "
     "compare. `flwr-gossip convert --check` says what a loop of your own needs."
@@ -136,6 +139,7 @@ class _Race:
         self._judge: Judge | None = None
         self._names: list[str] = []
         self._metrics: dict[int, Metrics] = {}
+        self._put_off: tuple[int, Model] | None = None
         self._thread = get_ident()
         self._began = time.monotonic()
         self._was_cut = False
@@ -188,12 +192,15 @@ class _Race:
             self._evaluate_new()
         except Exception as error:  # the strategy might swallow it
             self._error = self._error or error
-        goal, budget_s = self._trial.goal, self._trial.budget_s
-        has_arrived = goal is not None and any(map(goal.is_met, self._metrics.values()))
+        budget_s = self._trial.budget_s
         if budget_s and len(self._metrics) > 2 and time.monotonic() - self._began > budget_s:
             self._was_cut = True
-        if has_arrived or self._was_cut or self._error:
+        if self._has_arrived() or self._was_cut or self._error:
             self._stop()
+
+    def _has_arrived(self) -> bool:
+        goal = self._trial.goal
+        return goal is not None and any(map(goal.is_met, self._metrics.values()))
 
     def _stop(self) -> None:
         if timing := timing_of(self._grid):
@@ -206,8 +213,28 @@ class _Race:
             self._names = list(model)
             if self._judge is None:
                 self._judge, self._metrics[round] = self._judges.choose(model)
+            elif self._is_early(round):
+                self._put_off = round, model
             else:
-                self._metrics[round] = self._judge.evaluate(round, model)
+                self._evaluate(self._judge, round, model)
+
+    def _is_early(self, round: int) -> bool:
+        """Return True for every other round while the run is still far from its goal."""
+        goal = self._trial.goal
+        if goal is None:
+            return False
+        first, before = (self._metrics.get(one, {}).get(goal.metric) for one in (0, round - 1))
+        if first is None or before is None or first == goal.value:
+            return False
+        return (before - first) / (goal.value - first) < _EARLY
+
+    def _evaluate(self, judge: Judge, round: int, model: Model) -> None:
+        """Evaluate a model; if it has arrived, also the one before, if that was put off."""
+        self._metrics[round] = judge.evaluate(round, model)
+        goal, put_off = self._trial.goal, self._put_off
+        self._put_off = None
+        if goal and put_off and goal.is_met(self._metrics[round]):
+            self._metrics[put_off[0]] = judge.evaluate(*put_off)
 
     def _evaluate_final(self, run: Run) -> None:
         """Evaluate the model that the run has delivered, and delete its file."""
@@ -217,9 +244,12 @@ class _Race:
         saved = load_file(file)
         file.unlink()
         round = run.rounds[-1].round
-        if round not in self._metrics and saved.keys() == set(self._names):
-            model: Model = {name: saved[name] for name in self._names}
-            self._metrics[round] = self._judge.evaluate(round, model)
+        if (
+            round not in self._metrics
+            and not self._has_arrived()
+            and saved.keys() == {*self._names}
+        ):
+            self._evaluate(self._judge, round, {name: saved[name] for name in self._names})
 
     def _run_folder(self) -> Path:
         with suppress(StopIteration):

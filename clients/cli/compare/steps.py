@@ -15,9 +15,11 @@ from pathlib import Path
 
 import msgspec
 
+from ....server_free.comparison import Goal
 from ....server_free.errors import PlanError, RunError
 from ....server_free.files import FolderInUse, FolderLock, flower_home
-from ....server_free.report import read_all, write_report
+from ....server_free.report import Reading, read_all, write_report
+from ....server_free.report.reading import SERVED, plain
 from ....server_free.support.logs import printable
 from ....server_free.support.validation import check_int, check_number, check_size
 from ....server_free.support.versions import flower_version, plugin_version
@@ -156,9 +158,22 @@ def _write_report(standings: Standings, answer: Answer) -> None:
         if (folder := one.run_folder)
     ]
     readings = read_all([folder for folder, _ in named])
-    readings = [replace(one, name=name) for one, (_, name) in zip(readings, named, strict=True)]
     goal = standings.goal
+    readings = [
+        _for_report(one, name, goal) for one, (_, name) in zip(readings, named, strict=True)
+    ]
     lines = [answer.headline, answer.reason, answer.turning, *advice_lines(answer)]
     lines += [*answer.cautions, *answer.warnings, *answer.assumptions[1:]]
-    target = f"{goal.metric}={goal.value!r}"
+    target = repr(goal.value)
     write_report(readings, Path(answer.report), target, answer=[one for one in lines if one])
+
+
+def _for_report(reading: Reading, name: str, goal: Goal) -> Reading:
+    """Return a run with its entrant's name, and with the metric of the race only."""
+    wanted = plain(goal.metric + SERVED, 40)
+    evaluations = tuple(
+        replace(one, metrics={wanted: one.metrics[wanted]})
+        for one in reading.evaluations
+        if wanted in one.metrics
+    )
+    return replace(reading, name=name, evaluations=evaluations)
