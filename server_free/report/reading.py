@@ -4,8 +4,9 @@ Runs are named by what differs between them, such as ``learning-rate=0.3``. Seco
 start of the training, also across resumes. Runs in one process have no chart over time without a
 simulated network, since their time says nothing about real machines.
 
-Flower's result only has metrics weighted by examples. With such a result in a comparison, those of
-all runs are weighted so, and may differ from the ones in their logs.
+A mean over the nodes is that of the run's log: weighted by examples with a server or with
+``weighting="examples"``, and otherwise with all nodes alike. If one run of a comparison is
+weighted, all are, so the means of the others may differ from the ones in their logs.
 """
 
 from __future__ import annotations
@@ -75,7 +76,7 @@ class Reading:
     ``name`` tells it from the others. ``distance`` is the root mean square distance of the nodes'
     models from their mean, divided by the norm of that mean; it is measured before the nodes get
     the final mean model. Unknown numbers are NaN. If ``is_weighted``, means over the nodes are
-    weighted by examples; else all nodes count alike, as in the log of a run.
+    weighted by examples; else all nodes count alike.
     """
 
     run: Run
@@ -246,20 +247,26 @@ def read_all(paths: Sequence[Path]) -> list[Reading]:
             raise RunError(f"{path} is named twice; name each run once.")
     baselines = [path / ALONE for path in places if (path / ALONE / CONFIG).is_file()]
     runs = [_read(path) for path in dict.fromkeys([*places, *baselines])]
-    # A result that Flower has aggregated only has means weighted by examples. Other runs have both
-    # kinds, so they are compared by these. The same holds for a run that weights by examples.
-    weighted = any(
-        name.endswith("-weighted") and name.removesuffix("-weighted") not in row.metrics
-        for run in runs
-        for row in run.evaluations
-        for name in row.metrics
-    ) or any(_settings(run.config, None).get("weighting") == EXAMPLES for run in runs)
+    weighted = any(map(logs_weighted_means, runs))  # the others have both kinds of mean
     readings = [_reading(run, weighted) for run in runs]
     firsts = _first_draws(readings)
     named = {first: readings[first] for first in firsts}
     settings = [{"strategy": "", "base": base_of(r)} | r.settings for r in named.values()]
     names = dict(zip(named, _names(settings), strict=True))
     return [replace(r, name=names[first]) for r, first in zip(readings, firsts, strict=True)]
+
+
+def logs_weighted_means(run: Run) -> bool:
+    """Return whether the run itself shows means that are weighted by examples, as Flower does."""
+    if _settings(run.config, None).get("weighting") == EXAMPLES:
+        return True
+    has_server = not run.config.plan_json
+    return any(
+        has_server or name.removesuffix("-weighted") not in row.metrics
+        for row in run.evaluations
+        for name in row.metrics
+        if name.endswith("-weighted")
+    )
 
 
 def _first_draws(readings: Sequence[Reading]) -> list[int]:

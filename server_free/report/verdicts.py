@@ -26,7 +26,7 @@ import numpy as np
 from ..runs.display import outlier_text, time_text
 from ..support.logs import counted, listed, node_list, size_text
 from .faults import failure_texts, failures
-from .reading import Evaluation, Reading, is_finite, is_loss, plain
+from .reading import Evaluation, Reading, is_finite, is_loss, logs_weighted_means, plain
 from .sites import BETTER_ALONE, GAINED, NOTHING, SiteComparison, baseline, overall, sites, summary
 
 MAX_DISTANCE = 0.1  # nodes agree if their models are closer; see Reading.distance
@@ -282,7 +282,7 @@ def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
     """Return what else to know about the result, and what to do if nodes do not agree."""
     found = []
     best, *others = ranked(readings, metric)
-    if others and best.is_weighted:
+    if best.is_weighted and not all(logs_weighted_means(one.run) for one in readings):
         found.append(
             "Means over the nodes are weighted by examples here, as in at least one of the runs. "
             "So they can differ from those in the logs."

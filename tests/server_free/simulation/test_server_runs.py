@@ -25,11 +25,14 @@ from safetensors import safe_open
 from safetensors.numpy import load_file
 
 from common.apps import initial, quadratic_app, to_vector
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.report import read_all
+from flwr_gossip.server_free.report.verdicts import remarks
 from flwr_gossip.server_free.runs import Run, read_run
 from flwr_gossip.server_free.runs.writer import is_held
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.simulation.baselines.flower_loops import recorded_starts
-from flwr_gossip.strategies import Gossip
+from flwr_gossip.strategies import Gossip, serverless
 from simulated_apps import run_app_in_process
 from source_tree import ROOT
 
@@ -124,6 +127,30 @@ def test_the_run_has_the_numbers_of_flowers_result(runs: Path) -> None:
     assert run.model is not None
     for name, array in load_file(run.model).items():
         np.testing.assert_array_equal(array, result.arrays[name].numpy())
+
+
+def with_own_loss(msg: Message, ctxt: Context, call_next: Any) -> Message:
+    """Let each node report its number as its loss."""
+    reply: Message = call_next(msg, ctxt)
+    reply.content.metric_records["metrics"]["loss"] = float(ctxt.node_config["partition-id"])
+    return reply
+
+
+@pytest.mark.parametrize("other", ["none", "serverless", "gossip"])
+def test_the_report_has_the_mean_of_flowers_result(runs: Path, other: str) -> None:
+    app = quadratic_app(mods=[gossip_mod, with_own_loss])
+    result: Result = simulated(lambda grid: FedAvg().start(grid, initial(), 1), app)
+    expected = result.evaluate_metrics_clientapp[1]["loss"]
+    assert only_run(runs).evaluations[0].metrics["loss"] != pytest.approx(expected)
+    if other != "none":
+        strategy = serverless(FedAvg()) if other == "serverless" else Gossip()
+        simulated(lambda grid: strategy.start(grid, initial(), 1), app)
+
+    readings = read_all(list(runs.iterdir()))
+    for reading in readings:
+        assert reading.evaluations[-1].metrics["loss"].mean == pytest.approx(expected)
+    differs_from_a_log = any("weighted by examples" in one for one in remarks(readings, "loss"))
+    assert differs_from_a_log == (other == "gossip")
 
 
 def test_every_byte_through_the_server_is_counted(runs: Path) -> None:
