@@ -74,7 +74,7 @@ nav:
       - Roles of arrays: arrays.md
       - Topologies: topologies.md
       - Simulated time: clock.md
-      - Input files and limits: files.md
+      - Input files: files.md
       - Harden a deployment: security.md
       - Metrics: reference/metrics.md
       - Limits: reference/limits.md

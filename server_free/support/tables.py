@@ -1,7 +1,30 @@
 """The reader of tables as people save them: edge lists, traces and measured losses.
 
 It accepts whatever has only one meaning. Anything else is a ``PlanError`` with the file, the line
-and the cause. docs/files.md has the rules.
+and the cause. These forms are accepted:
+
+- Separators: commas, semicolons, tabs, vertical bars and spaces.
+- The header: any order, letter case and punctuation, within the first 1,000 lines.
+- Numbers: ``1.5``, ``1,5``, ``1.5E+03``, ``2,500,000``, ``2.500.000`` and ``2 500 000``; ``3.0``
+  for node 3.
+- Quotes around any cell, also over several lines.
+- UTF-8, UTF-16 with a byte order mark, and encodings such as Windows-1252 for text that is skipped:
+  a title above the header, further columns, and comments that begin with ``#``.
+
+These are errors:
+
+- ``0,0,900,5`` under three columns, since a decimal comma cannot be told from a separator. Write
+  ``900.5`` or ``"900,5"``.
+- ``1,250``, or ``1.250`` between semicolons, unless other numbers show the decimal mark. It may be
+  1250 or 1.25, so write ``1250`` or ``1,25``.
+- ``#N/A``, ``#DIV/0!`` or an empty cell where a value is needed. Fill it in, or remove the row.
+- A row of numbers above the header, or two columns of one name, since it is unclear what counts.
+  Move the row, or rename a column.
+- A workbook, an archive or a pickle. Save it as CSV.
+
+Only a spreadsheet's errors, in English and the common translations, are told from comments;
+``#WHY? 3 nodes`` is skipped. In measured losses, the last of two columns of one name counts, and a
+further column may begin with ``#``; both give a warning.
 """
 
 from __future__ import annotations

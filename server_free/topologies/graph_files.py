@@ -1,4 +1,12 @@
-"""Graphs from files: edge lists, GraphML, GML and Matrix Market."""
+"""Graphs from files: edge lists, GraphML, GML and Matrix Market.
+
+Names that differ only in a number at their end, such as ``n0`` to ``n11``, are sorted by that
+number. ``from_networkx`` does so only if the names are nothing but numbers.
+
+An edge list may have the attributes that networkx writes, and the number of nodes in a line above
+the edges. If the nodes are not in the first two columns, name their columns ``source`` and
+``target``, or ``from`` and ``to``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Read a matrix of latencies as public data sets have it; docs/files.md has the rules."""
+"""Read a matrix of latencies as public data sets have it; docs/files.md shows the format.
+
+A zero, a negative number, ``NaN`` or an empty cell gets the value of the opposite direction, or
+else the median, with a warning. A run uses the first nodes of the matrix, and is refused if there
+are too few. A node's latency to the server is half of that to the previous node.
+"""
 
 from __future__ import annotations
 

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import pickle
-from math import inf
 from pathlib import Path
 
-import numpy as np
 import pytest
 
-from code_blocks import blocks_of
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.files import read_saved_text
-from flwr_gossip.server_free.simulation import read_availability, read_network
+from flwr_gossip.server_free.simulation import read_availability
 from flwr_gossip.server_free.support.tables import Table
-from source_tree import ROOT
 
 
 def read(text: str) -> list[tuple[int | None, float]]:
@@ -94,25 +89,3 @@ def test_an_error_cell_is_no_comment(tmp_path: Path, cell: str, encoding: str) -
 def test_encodings_of_spreadsheets(tmp_path: Path, encoding: str) -> None:
     (path := tmp_path / "t.csv").write_text("node;site;to_s\n3;Zürich;0,5\n", encoding)
     assert read(read_saved_text(path, 100)) == [(3, 0.5)]
-
-
-def test_the_docs_convert_traces_of_fedscale(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    devices = {k: {"computation": np.float32(20 * k), "communication": 1024.0 * k} for k in (1, 2)}
-    traces = {
-        7: {"active": [0, 50, 40], "inactive": [10, 120, 60], "finish_time": 100},
-        9: {"active": [], "inactive": [], "finish_time": 100},
-    }
-    Path("client_device_capacity").write_bytes(pickle.dumps(devices))
-    Path("client_behave_trace").write_bytes(pickle.dumps(traces))
-    [block] = [one for one in blocks_of(ROOT / "docs/files.md") if "pickle" in one.code]
-    exec(block.code.replace("7 * 24 * 3600", "200"), {})
-    network, nodes = read_network("network.csv"), np.array([0, 1, 999])
-    assert network.compute(nodes, 1) == pytest.approx([0.06, 0.12, 0.12])
-    assert network.rates(nodes)[0].tolist() == [131_072, 262_144, 262_144]
-    trace = read_availability("availability.csv")
-    for time, online, until in ((5, True, 10), (10, False, 40), (45, True, 110), (150, True, 200)):
-        states, times = trace.online(nodes[:2], time)
-        assert (states.tolist(), times.tolist()) == ([online, False], [until, inf])
