@@ -1,5 +1,8 @@
 """The story of a run: what has happened to its coordinator and its sites, and when.
 
+The timeline shows outages and resumes, and when each site paused, was away, joined or was removed.
+The report of a resumed run also covers the rounds before the resume.
+
 Times are those of the ServerApp's machine. Of more than 24 nodes, those with the most episodes get
 a lane. A folder of an earlier release has no events; its plan shows absences and joins, but a
 removed node looks absent. Runs on a simulated network have the timeline of their devices instead.

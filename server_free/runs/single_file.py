@@ -1,5 +1,10 @@
 """A run in a single JSONL file, by which results of other programs take part in a report.
 
+Name it like a folder, as in ``flwr-gossip report RUN other.jsonl``. This is enough::
+
+    {"kind": "config", "strategy": "FedAvg", "num_nodes": 16, "num_slots": 4, "model_bytes": 40000}
+    {"kind": "evaluation", "round": 1, "seconds": 8.0, "metrics": {"accuracy": 0.61}}
+
 An optional first row of kind "config" describes the run. The others are those of :mod:`.rows`.
 ``num_slots`` is the number of nodes that train in a round, by default all. The traffic follows from
 it: two models for each local update. Name a metric ``accuracy-weighted`` if it is weighted by

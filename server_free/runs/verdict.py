@@ -4,6 +4,9 @@ A round lacks a model if any node did not get it, or if it was planned without a
 failed. That is mentioned from four rounds on, or if they are most of the run. The count covers
 resumes and simulated networks.
 
+A node's share of the training is the weight of its updates in the final model. The verdict names
+the nodes whose ``shares`` differ from their ``intended_shares`` by more than a tenth.
+
 A node is not left out if any of its rounds is in the final model, however early. Nor is one that
 Teleportation never drew, or one without examples under ``weighting="examples"``.
 

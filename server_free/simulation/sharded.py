@@ -3,6 +3,14 @@
 Each *shard* is a Ray actor that simulates some of the nodes like an :class:`.InProcessGrid`. It
 keeps their contexts and their models. After each round, a shard puts the models that others need
 into one object in Ray's object store. All shards of a machine read it there without a copy.
+
+``flwr-gossip simulate --ray`` has Ray copy the app to the cluster, without ``runs/`` and the files
+in ``.gitignore``. The copy may have at most 512 MiB, so keep data where all machines see them. The
+clients' working directory is the app's folder.
+
+Runs of Ray Tune write their folders on the machines that run them. For a report of all, set
+``FLWR_GOSSIP_RUNS`` to a folder that all machines see before you start Ray, and run
+``flwr-gossip report FOLDER/*`` afterwards. The vectorized simulation needs the argument ``folder``.
 """
 
 from __future__ import annotations

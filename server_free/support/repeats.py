@@ -1,5 +1,8 @@
 """Keeps an error that recurs in each round from filling the log.
 
+A node that fails is named once, and again when it is back. Any other error appears three times, and
+then only the 10th, 100th and 1,000th time.
+
 It is a filter of Flower's logger, since Flower's strategies repeat such errors too. Lines that the
 user's own code logs are left alone.
 """

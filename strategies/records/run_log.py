@@ -6,6 +6,9 @@ the loss. Traffic and time are measured when a round ends; without leases, they 
 within its segment. On a simulated network, both are those of its clock. The last lines have the
 result, the traffic, all failures and the command for the report. To log more, use
 ``start(on_round=...)``.
+
+In ``flwr-gossip simulate``, such a table replaces Flower's routine lines, for every strategy.
+Warnings, failures and the app's own lines stay.
 """
 
 from __future__ import annotations

@@ -16,6 +16,8 @@ What is charged:
 
 - Sizes are those after the codec, with the algorithm's state and the travelling records. Parts, the
   differences of choco and the models of the last round travel as in a deployment.
+- The transfers of an exact average take up to a quarter longer if they crowd both the sender's and
+  the reader's line.
 - With overlap, only the last exchange is paid in full, and an outage pauses both training and
   transfer. A node that has missed a round waits for the models once. The report's timeline shows a
   transfer during a training as training. The start of a real client's fetching process is not
