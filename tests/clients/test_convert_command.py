@@ -134,6 +134,24 @@ def test_a_converted_app_trains_without_a_server(tmp_path: Path) -> None:
     assert "final model [5. 5.]" in output
 
 
+@pytest.mark.parametrize("strategy", ["serverless(FedAvg())", "Gossip()", "Teleportation(2)"])
+@pytest.mark.parametrize(
+    ("line", "prefix"),
+    [("from flwr_gossip import {}", ""), ("import flwr_gossip", "flwr_gossip.")],
+    ids=["from", "import"],
+)
+def test_names_from_the_top_of_the_package_count_as_converted(
+    tmp_path: Path, strategy: str, line: str, prefix: str
+) -> None:
+    server = SERVER.replace("FedAvg()", prefix + strategy)
+    client = CLIENT.replace("ClientApp()", f"ClientApp(mods=[{prefix}gossip_mod])")
+    name = strategy.partition("(")[0]
+    make_app(tmp_path, f"{line.format(name)}\n{server}", f"{line.format('gossip_mod')}\n{client}")
+    planned = plan_conversion(tmp_path)
+    assert not planned.obstacles
+    assert {path.name for path in planned.changes} == {"pyproject.toml", "setup.py"}
+
+
 def test_files_change_only_with_apply_and_only_once(tmp_path: Path) -> None:
     before = files_of(make_app(tmp_path))
     shown, checked = convert(tmp_path), convert(tmp_path, "--check")

@@ -19,6 +19,18 @@ from ..packaging.dependency import VENDORED
 
 Node = ast.expr | ast.stmt | ast.keyword | ast.alias
 
+_USUAL_NAMES = {
+    "flwr_gossip.Gossip": "flwr_gossip.strategies.Gossip",
+    "flwr_gossip.Teleportation": "flwr_gossip.strategies.Teleportation",
+    "flwr_gossip.serverless": "flwr_gossip.strategies.serverless",
+    "flwr_gossip.gossip_mod": "flwr_gossip.clients.gossip_mod",
+}
+
+
+def usual_name(name: str) -> str:
+    """Return a full name, with the subpackage if it is one from the top of this package."""
+    return _USUAL_NAMES.get(name, name)
+
 
 class Module:
     """A parsed module, and edits of its text.
@@ -70,8 +82,9 @@ class Module:
     def full_name(self, node: ast.AST) -> str:
         """Return the full name of an imported object, "" for everything else."""
         if isinstance(node, ast.Attribute):
-            return f"{owner}.{node.attr}" if (owner := self.full_name(node.value)) else ""
-        return self.names.get(node.id, "") if isinstance(node, ast.Name) else ""
+            owner = self.full_name(node.value)
+            return usual_name(f"{owner}.{node.attr}") if owner else ""
+        return usual_name(self.names.get(node.id, "")) if isinstance(node, ast.Name) else ""
 
     def makes_app(self, node: ast.AST) -> bool:
         """Return whether the code in ``node`` calls ``ServerApp``."""

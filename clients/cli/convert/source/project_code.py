@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 from pathlib import Path
 
-from .modules import Module
+from .modules import Module, usual_name
 
 Value = str | ast.AST | Module
 """The full name of something from a library, a module, class or function of the project, or an
@@ -144,7 +144,7 @@ class Code:
             other = self._files.get(path.resolve())
             if other and other.tree not in seen:
                 return list(self._variable(other, last, None, seen | {other.tree}))
-        return [name]
+        return [usual_name(name)]
 
     def _variable(
         self, module: Module, name: str, use: ast.AST | None, seen: set[ast.AST]
