@@ -39,9 +39,9 @@ class Place(Enum):
     IN_PROCESS = "a simulation in one process"
     FEW_WORKERS = "a simulation with fewer workers than nodes"
     CLOCK = "a run on a simulated network"
-    SIMULATE = "simulate()"
-    NO_NETWORK = "simulate() without a network"
-    NETWORK = "simulate() with a network"
+    SIMULATE = "the vectorized simulation"
+    NO_NETWORK = "the vectorized simulation without a network"
+    NETWORK = "the vectorized simulation with a network"
     EVALUATE_FN = "evaluate_fn"
     UNEVALUATED = "a run with fraction_evaluate=0 and no evaluate_fn"
 

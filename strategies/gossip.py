@@ -37,7 +37,11 @@ class Gossip(Decentralized):
         "complete", as it is with ``overlap`` in place of a ring. With ``resume``, it is that of the
         checkpoint. Some algorithms need a fixed or a symmetric graph, and refuse others.
     **options
-        See :class:`flwr_gossip.strategies.Settings`.
+        The common ones are ``evaluate_every`` (rounds between evaluations), ``secure`` (secure
+        aggregation), ``relay`` (for sites without an open port), ``codec`` (compression),
+        ``wait_for`` (go on without the slowest nodes), ``checkpoint`` (for resuming), ``weighting``
+        (equal, or by examples) and ``momentum`` (for nodes whose data differ).
+        :class:`flwr_gossip.strategies.Settings` describes all options.
 
     Examples
     --------

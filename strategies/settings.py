@@ -311,9 +311,9 @@ class Settings:
         What to do about pairs of nodes whose peers cannot connect. The nodes test this before
         their first round. ``"report"`` lists the pairs in the log and in ``result.unreachable``,
         and trains without the models between them. ``"refuse"`` raises ``PeerUnreachable`` before
-        round 1. ``"relay"`` sends the models through the peer of a third node that both can reach,
-        and which sees them. The last two need an additional message per node, and
-        ``"relay"`` tests all pairs. For sites without an open port, use the option ``relay``.
+        round 1. ``"forward"`` sends the models through the peer of a third node that both can
+        reach, and which sees them. The last two need an additional message per node, and
+        ``"forward"`` tests all pairs. For sites without an open port, use the option ``relay``.
     compare : str (default: "none")
         With ``"alone"``, each node also trains alone after the run, from the same initial arrays
         and for as many rounds as it has trained in this run. The report then shows what each site

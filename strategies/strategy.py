@@ -295,7 +295,7 @@ class Decentralized(SegmentStrategy):
         log(INFO, "The run in %s was completed after round %d.", saved.folder, state.last)
         if arguments.checkpoint and arguments.checkpoint.is_unattended:
             text = (
-                "The clients do not get back the Context.state with which that training ended. If "
+                "The clients do not get back the Context.state with which that run ended. If "
                 "later code of the app needs it, run the app again from its start."
             )
             log(WARNING, text)

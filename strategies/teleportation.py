@@ -49,7 +49,12 @@ class Teleportation(Decentralized):
         The topology over the k slots. With ``weighting="examples"``, ``secure`` or a codec
         "update:..." it is "complete".
     **options
-        See :class:`flwr_gossip.strategies.Settings`; ``seed`` determines the active nodes.
+        The common ones are ``evaluate_every`` (rounds between evaluations), ``secure`` (secure
+        aggregation), ``relay`` (for sites without an open port), ``codec`` (compression),
+        ``wait_for`` (go on without the slowest nodes), ``checkpoint`` (for resuming), ``weighting``
+        (equal, or by examples) and ``momentum`` (for nodes whose data differ).
+        :class:`flwr_gossip.strategies.Settings` describes all options. ``seed`` determines the
+        active nodes.
 
     Examples
     --------

@@ -187,7 +187,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
             "in-process": lambda strategy: with_clients(strategy, {}),
             "threads": lambda strategy: with_clients(strategy, {"max_workers": NODES}),
             "vectorized": vectorized,
-            "grid with a network": lambda strategy: with_clients(strategy, {"network": NETWORK}),
+            "simulated network": lambda strategy: with_clients(strategy, {"network": NETWORK}),
             "vectorized with a network": lambda strategy: vectorized(strategy, on_network=True),
         }
 
@@ -234,7 +234,7 @@ RUNTIMES = {
     "in-process": (Place.IN_PROCESS, Place.FEW_WORKERS),
     "threads": (Place.IN_PROCESS,),
     "sharded": (Place.SHARDED,),
-    "grid with a network": (Place.IN_PROCESS, Place.FEW_WORKERS, Place.CLOCK),
+    "simulated network": (Place.IN_PROCESS, Place.FEW_WORKERS, Place.CLOCK),
     "vectorized": (Place.SIMULATE, Place.NO_NETWORK),
     "vectorized with a network": (Place.SIMULATE, Place.NETWORK),
 }
@@ -249,7 +249,7 @@ def rules_in(option: str, places: Sequence[Place]) -> list[Rule]:
 
 
 CHEAP = [name for name in RUNTIMES if name not in ("Flower's simulation", "sharded")]
-MARKS = dict.fromkeys(["deployment", "threads", "grid with a network"], pytest.mark.slow)
+MARKS = dict.fromkeys(["deployment", "threads", "simulated network"], pytest.mark.slow)
 
 
 @pytest.mark.parametrize("runtime", CHEAP)
@@ -374,7 +374,7 @@ def test_a_vectorized_search_warns_once(caplog: pytest.LogCaptureFixture) -> Non
     strategy = TeleportationSearch(fetch_models=1, evaluate_every=2, learning_rates=[0.1])
     found = simulate_search(model, loss, data, strategy, num_rounds=3, validation_data=data[0])
     (line,) = warnings_of(caplog)
-    assert line.startswith("fetch_models is 1, which has no effect: simulate() ")
+    assert line.startswith("fetch_models is 1, which has no effect: the vectorized simulation ")
     for trial in found.trials:
         assert [row["round"] for row in trial.result.history if "consensus_distance" in row] == [
             2,

@@ -1,7 +1,7 @@
 """Runs as a report sees them: each evaluation with what the run had cost by then.
 
 Runs are named by what differs between them, such as ``learning-rate=0.3``. Seconds count from the
-start of the training, also across resumes. Runs in one process have no chart over time without a
+start of the run, also across resumes. Runs in one process have no chart over time without a
 simulated network, since their time says nothing about real machines.
 
 A mean over the nodes is that of the run's log: weighted by examples with a server or with
@@ -181,7 +181,7 @@ class Reading:
         if "nodes_loss" in simulated or any(row.idle for row in self.run.evaluations):
             return "Idle nodes of Teleportation count with their older models."
         if "test_loss" in simulated:
-            return "Runs of simulate() without evaluate_nodes show only the active nodes."
+            return "Without evaluate_nodes, a vectorized simulation shows only the active nodes."
         return ""
 
     def last(self, metric: str) -> Evaluation | None:

@@ -73,7 +73,7 @@ class Episode:
         are = "was" if len(self.nodes) == 1 else "were"
         said = {
             "outage": f"the coordinator could not reach {nodes}",
-            "resume": "no ServerApp ran, until a new one resumed the training",
+            "resume": "no ServerApp ran, until a new one resumed the run",
             "pause": f"{nodes} paused",
             "absence": f"{nodes} {are} absent",
             "link": f"the {self.subject} lost models",

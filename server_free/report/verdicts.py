@@ -1,4 +1,4 @@
-"""Judgements about runs: the best one, odd nodes, and failures.
+"""Judgements about runs: the best one, nodes with problems, and failures.
 
 There is no clear winner if the best accuracies differ only by chance. The page also says if a
 cheaper run was better at the same cost.
@@ -8,9 +8,10 @@ square distance from the mean model, divided by its norm. With fewer than two mo
 known, and if the verdict counts missing models, a small distance is not judged. If they do not
 agree, try more rounds, a smaller learning rate or a better connected topology.
 
-*Odd nodes* failed, were unreachable, took over twice the median time (in deployments), had most of
-their models clipped, or are *below the others*: their accuracy is lower than chance explains with
-their ``num-examples``. If all nodes evaluated the same model, such a node only has *other data*.
+*Nodes with problems* failed, were unreachable, took over twice the median time (in deployments),
+had most of their models clipped, or are *below the others*: their accuracy is lower than chance
+explains with their ``num-examples``. If all nodes evaluated the same model, such a node only has
+*other data*.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ def odd_nodes(reading: Reading, metric: str) -> dict[int, str]:
 
 
 def odd_nodes_text(reading: Reading, metric: str) -> str:
-    """Return the odd nodes as text, without those that only have other data."""
+    """Return the nodes with problems as text, without those that only have other data."""
     odd = odd_nodes(reading, metric)
     reasons = [reason for reason in dict.fromkeys(odd.values()) if reason != OTHER_DATA]
     texts = [f"{node_list(n for n in odd if odd[n] == reason)} {reason}" for reason in reasons]

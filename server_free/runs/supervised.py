@@ -78,5 +78,5 @@ def read_stored(path: Path, kind: type[Stored]) -> Stored | None:
     except (OSError, msgspec.DecodeError) as error:
         raise RunError(
             f"{path} cannot be read: {error}. Restore it from a copy, or delete it to begin the "
-            "training anew."
+            "run anew."
         ) from None

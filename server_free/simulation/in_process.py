@@ -75,7 +75,7 @@ class InProcessGrid(Grid):
     -----
     Flower's ``Message`` needs a task identity, which only Flower's own runtimes set. The grid sets
     one while it is open. When the last open grid is closed (``close`` or ``with``), the previous
-    identity is restored. Likewise, Flower's loops are wrapped only while a grid with a network is
+    identity is restored. Likewise, Flower's loops are wrapped only while a grid with a clock is
     open. A grid that is no longer referenced closes itself.
     """
 

@@ -33,9 +33,15 @@ def serverless(
     topology : str or Topology (default: "complete")
         A sparser topology needs fewer connections, but the nodes' models then differ.
     **options
-        See :class:`Settings`. As with FedAvg, ``weighting`` is "examples" and ``evaluate_every``
-        is 1 by default, and new nodes are admitted. Options that the strategy has itself are set
-        there. With ``seed``, that seed draws the nodes instead of Python's ``random``.
+        The common ones are ``evaluate_every`` (rounds between evaluations), ``secure`` (secure
+        aggregation), ``relay`` (for sites without an open port), ``codec`` (compression),
+        ``wait_for`` (go on without the slowest nodes), ``checkpoint`` (for resuming), ``weighting``
+        (equal, or by examples) and ``momentum`` (for nodes whose data differ). :class:`Settings`
+        describes all options.
+
+        As with FedAvg, ``weighting`` is "examples" and ``evaluate_every`` is 1 by default, and new
+        nodes are admitted. Options that the strategy has itself are set there. With ``seed``, that
+        seed draws the nodes instead of Python's ``random``.
 
     Returns
     -------

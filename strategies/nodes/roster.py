@@ -158,7 +158,7 @@ class Roster:
             nodes["removed by the operator"] = sorted(self.removed)
         lines = [f"{node_list(group)}: {reason}" for reason, group in nodes.items()]
         between = "\n  " if len(lines) > 1 else " "
-        raise NoNodesLeft(f"no node is left in the training:{between}{between.join(lines[:20])}")
+        raise NoNodesLeft(f"no node is left in the run:{between}{between.join(lines[:20])}")
 
     def enter(self, node: int, member: Member) -> None:
         """Make ``member`` the live node with this number; the next free number adds a node."""

@@ -190,7 +190,7 @@ class SharedObjects:
         match = self.matches.get(label)
         if kind == "loaded":
             if not (match and reader.fill(match.value, tree)):
-                raise Unstorable("the app no longer makes it before the training")
+                raise Unstorable("the app no longer makes it before the run")
             return match.value
         if label not in self._restored:
             self._restored[label] = self._filled_or_copied(reader, kind, label, tree)

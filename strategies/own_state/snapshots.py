@@ -91,7 +91,7 @@ class OwnState:
             log(INFO, "Restored from the checkpoint: %s.", listed(own, 10))
         if lost:
             text = (
-                "Not in the checkpoint: %s. If these change during the training, they now begin "
+                "Not in the checkpoint: %s. If these change during the run, they now begin "
                 "anew. Numbers, texts, arrays, records and collections of them are restored."
             )
             log(WARNING, text, listed([f"{name} ({why})" for name, why in lost.items()], 20))

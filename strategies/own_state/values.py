@@ -269,7 +269,7 @@ class ValueReader:
                 return tensor.requires_grad_(requires_grad)
             case ["current"] if self._models:
                 return self._models.current()
-        raise Unstorable("an object that the app makes during the training")
+        raise Unstorable("an object that the app makes during the run")
 
     def _instance(self, kind: str, name: str, content: Any) -> Any:
         found = _class_named(name)

@@ -38,7 +38,7 @@ def supervised(reference: str, training: str) -> ServerApp:
 
 def _attempt(training: SupervisedTraining, app: ServerApp, grid: Grid, context: Context) -> None:
     if training.note.state in ("completed", "stopped"):  # the SuperLink died before it was told
-        log(INFO, "An earlier run has %s this training.", training.note.state)
+        log(INFO, "An earlier ServerApp has %s this run.", training.note.state)
         training.update(flower_run=context.run_id)
         return
     training.update(flower_run=context.run_id, state="running")

@@ -235,8 +235,8 @@ def _lock(folder: Path) -> FolderLock:
             return FolderLock(folder, wait_s=1.0)
         except FolderInUse as error:
             if time.monotonic() >= deadline:
-                raise RunError(f"{error}, an earlier run of this training. End it.") from None
-            waiting.update(f"{error}: still waiting for that earlier run to end")
+                raise RunError(f"{error}, an earlier ServerApp of this run. End it.") from None
+            waiting.update(f"{error}: still waiting for that earlier ServerApp to end")
 
 
 def _delete_ended(parent: Path) -> None:

@@ -232,7 +232,7 @@ def test_after_sigterm_the_same_command_follows_the_same_run(link: Link) -> None
     for name in ("config.json", "metrics.jsonl"):  # of a local SuperLink
         (link.folder / "runs/one" / name).write_text("{}")
     result = link.command([COMPLETED])
-    assert "Continuing the unfinished training" in result.stderr
+    assert "Continuing the unfinished run" in result.stderr
     assert (result.exit_code, len(link.trainings), link.stopped) == (0, 1, [])
 
 

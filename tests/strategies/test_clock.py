@@ -515,7 +515,7 @@ def test_the_vectorized_runtime_refuses_the_costs_of_an_app() -> None:
 
     data = [(np.zeros((1, 1)), np.zeros((1, 2)))] * 2
     options = {"num_rounds": 1, "learning_rate": 0.1, "network": Network(message_s=1.0)}
-    with pytest.raises(PlanError, match=r"message_s is 1\.0, but simulate"):
+    with pytest.raises(PlanError, match=r"message_s is 1\.0, but the vectorized"):
         simulate(Point(w=np.zeros(2)), half_square, data, Gossip(), **options)
 
 

@@ -304,7 +304,7 @@ def test_the_vectorized_simulation_refuses_it():
     data = [(torch.zeros(4, 2), torch.zeros(4, 1))] * 3
     strategy = Gossip(algorithm=STEP, weighting="examples")
     for given in (strategy, strategy.plan(3, 2)):
-        with pytest.raises(PlanError, match=r"simulate\(\) takes no steps"):
+        with pytest.raises(PlanError, match=r"vectorized simulation takes no steps"):
             simulate(
                 torch.nn.Linear(2, 1),
                 torch.nn.functional.mse_loss,

@@ -513,7 +513,7 @@ def test_a_child_that_is_forked_during_the_wait_for_a_lock_does_not_keep_it(tmp_
 
 def test_two_attempts_never_run_together(lab: Lab, monkeypatch) -> None:
     monkeypatch.setattr(outages, "OUTAGE_S", 0.0)
-    with working_on("one"), pytest.raises(RunError, match="an earlier run of this training"):
+    with working_on("one"), pytest.raises(RunError, match="an earlier ServerApp of this run"):
         lab.attempt(lambda grid: lab.start(gossip(), grid))
     assert lab.trained == []
 

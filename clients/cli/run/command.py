@@ -9,8 +9,8 @@
 - SIGTERM, as in a reboot, leaves the run alone. The exit code is 143.
 
 Each ``start`` of the app gets a private checkpoint, unless it names its own. The log says if a
-strategy cannot be resumed, such as one with its own ``start``. A training that was stopped with its
-model counts as finished. If other files or options begin a new training, the old one's checkpoint
+strategy cannot be resumed, such as one with its own ``start``. A run that was stopped with its
+model counts as finished. If other files or options begin a new run, the old one's checkpoint
 stays at the ServerApp and in the sites' stores.
 
 If the command does not run as the SuperLink's user with the same ``FLWR_HOME``, a dead ServerApp
@@ -143,7 +143,7 @@ def _introduce(record: SubmissionFile) -> None:
     """Say which training this is, and name those that it might be mistaken for."""
     own = record.content
     if not record.is_new:
-        _say(f"Continuing the unfinished training {own.training} of {own.began}.")
+        _say(f"Continuing the unfinished run {own.training} of {own.began}.")
         return
     for other in sorted(record.others(), key=lambda one: one.began)[-3:]:
         differences = {
@@ -152,9 +152,9 @@ def _introduce(record: SubmissionFile) -> None:
             "another SuperLink": other.request.connection != own.request.connection,
         }
         cause = " and ".join(name for name, differs in differences.items() if differs)
-        live = f" Its run {other.run_id} may still be at work." if other.run_id else ""
+        live = f" Its Flower run {other.run_id} may still be at work." if other.run_id else ""
         _say(
-            f"This is a new training. The unfinished one of {other.began} has {cause}, so it is "
+            f"This is a new run. The unfinished one of {other.began} has {cause}, so it is "
             f"not continued. Its checkpoints stay in gossip/trainings/{other.training} in the "
             f"ServerApp's Flower home.{live} To continue it instead, press Ctrl-C, undo the "
             "change, and run the command again. Each file of the bundle counts, also a README."
@@ -180,7 +180,7 @@ def _outcome(supervisor: Supervisor) -> tuple[str, int]:
         _say(f"Run {supervisor.run_id} has failed, and is not submitted again: {ending.reason}")
         return "failed", 1
     if ending.kind == "aborted":
-        _say(f"The training was stopped before it could report a model. {AGAIN}")
+        _say(f"The run was stopped before it could report a model. {AGAIN}")
         return "aborted", _SIGNALLED + signal.SIGINT
     where = " Look for its model in the run's folder." if ending.kind == "stopped" else ""
     _say(f"Run {supervisor.run_id} was {ending.kind}.{where} {ending.reason}".rstrip())

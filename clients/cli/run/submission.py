@@ -82,14 +82,14 @@ class SubmissionFile:
 def open_submission(request: TrainingKey) -> Iterator[SubmissionFile]:
     """Lock and read the record of a request; raises ``RunError`` if another process has it."""
     name = hashlib.sha256(repr(request).encode(errors="replace")).hexdigest()[:16]
-    field = "the folder for unfinished trainings"
+    field = "the folder for unfinished runs"
     parent = private_folder(flower_home() / "gossip" / "submissions", field)
     folder = private_folder(parent / name, field)
     try:
         lock = FolderLock(folder)
     except FolderInUse as error:
         raise RunError(
-            f"the same command is running already: {error}. For a second training at the same "
+            f"the same command is running already: {error}. For a second run at the same "
             "time, give it another run config."
         ) from None
     try:

@@ -29,7 +29,7 @@ _LAST_LINES_S = 10.0
 _REMINDER_S = 30.0
 """A wait is mentioned again after this time, and whenever that has doubled."""
 
-AGAIN = "The same command continues the training."
+AGAIN = "The same command continues the run."
 
 
 class GaveUp(Exception):

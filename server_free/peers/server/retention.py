@@ -243,7 +243,7 @@ class PeerMemory:
         self._disk.remove(training, dropped)
         if dropped:
             self._log.warning(
-                f"gossip peer: dropped the saved Context.state of training {training} to make room "
+                f"gossip peer: dropped the saved Context.state of run {training} to make room "
                 f"for a model, so a resumed run would lack it. {self._limit_hint}."
             )
 
@@ -256,7 +256,7 @@ class PeerMemory:
             state.is_loaded = False
             if any(id.round and not self._disk.has(training, id) for id in dropped):
                 text = (
-                    "gossip peer: dropped models of training %s to free memory, although they are "
+                    "gossip peer: dropped models of run %s to free memory, although they are "
                     "not in the store, so its checkpoint cannot be resumed with them. Free some "
                     "space there, or start the peer with another --store."
                 )
@@ -264,7 +264,7 @@ class PeerMemory:
             return
         if state.checkpointed and any(id.round for id in dropped):
             text = (
-                "gossip peer: dropped the models of training %s to free memory, so its checkpoint "
+                "gossip peer: dropped the models of run %s to free memory, so its checkpoint "
                 "cannot be resumed with them. To keep such models, start the peer with --store DIR."
             )
             log(WARNING, text, training)

@@ -155,7 +155,7 @@ class Store:
     # ----- writing
 
     def note(self, name: str, state: TrainingState) -> None:
-        """Write the state of a training, in the background and in the order of the calls.
+        """Write the state of a run, in the background and in the order of the calls.
 
         The event loop of the peer calls this. On a busy disk it would otherwise stand still for
         seconds, and readers would take the peer for dead.
@@ -169,7 +169,7 @@ class Store:
             folder.mkdir(mode=0o700, exist_ok=True)
             write_whole(folder / RECORD, [f"{zlib.crc32(text):08x}\n".encode(), text], durable=True)
         except OSError as error:
-            self._warn("the state of a training", error)
+            self._warn("the state of a run", error)
 
     def write(self, training: str, stored: StoredModel) -> None:
         """Write a model. One that a resumed run will need survives a power failure too."""
@@ -365,5 +365,5 @@ class NoStore(Store):
 
 
 def record_of(name: str, state: TrainingState) -> StoredTraining:
-    """Return a copy of the state of a training, in the form in which it is stored."""
+    """Return a copy of the state of a run, in the form in which it is stored."""
     return StoredTraining(name, *(copy(getattr(state, field)) for field in _STATE))

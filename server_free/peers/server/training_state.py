@@ -192,7 +192,7 @@ class TrainingState:
         """
         if resumed < self.checkpoint:
             raise PeerError(
-                f"the checkpoint ends with round {resumed}, but its training went on to round "
+                f"the checkpoint ends with round {resumed}, but its run went on to round "
                 f"{self.checkpoint} or further. Resume from the newest copy of the checkpoint"
             )
         self.key, self.finished, self.resumed, self.run_no = key, False, resumed, run_no

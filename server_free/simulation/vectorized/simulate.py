@@ -346,8 +346,8 @@ def _check_network(network: Network) -> None:
     for name in ("compute_per", "message_s", "server_bytes_per_s"):
         if (value := getattr(network, name)) != getattr(Network(), name):
             raise PlanError(
-                f"the network's {name} is {value!r}, but simulate() has no ClientApp and no "
-                "server: leave it out, or run the app on an InProcessGrid."
+                f"the network's {name} is {value!r}, but the vectorized simulation has no "
+                "ClientApp and no server: leave it out, or run the app on an InProcessGrid."
             )
 
 

@@ -305,7 +305,7 @@ def test_without_a_store_the_models_of_a_checkpoint_go_last_and_with_a_warning(
         box.put(training, at(1), MODEL)
     assert (box.held("t"), box.held("u"), caplog.text) == ((at(1),), (), "")
     box.put("v", at(2), MODEL)
-    assert "dropped the models of training t to free memory" in caplog.text
+    assert "dropped the models of run t to free memory" in caplog.text
 
 
 def test_models_that_do_not_fit_into_memory_stay_on_disk(

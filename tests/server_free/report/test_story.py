@@ -38,7 +38,7 @@ def test_the_first_screen_mentions_the_events_and_the_list_has_their_times(event
     }
     assert [(row[0][-8:], row[1], row[3].partition(":")[0]) for row in tables["Events"]] == [
         ("12:03:20", "round 21", "The coordinator could not reach the nodes"),
-        ("12:11:40", "round 41", "No ServerApp ran, until a new one resumed the training"),
+        ("12:11:40", "round 41", "No ServerApp ran, until a new one resumed the run"),
         ("12:15:00", "round 51", "Node 4 joined"),
         ("12:16:30", "round 60", "Nodes 0 and 1 paused"),
         ("12:19:20", "rounds 70 to 79", "Node 2 was absent"),
