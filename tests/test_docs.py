@@ -26,7 +26,7 @@ from simulated_apps import run_app_in_process, run_command
 from source_tree import ROOT
 
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
-PAGES = [*DOCS, *sorted((ROOT / "examples").glob("*/README.md")), ROOT / "CONTRIBUTING.md"]
+PAGES = [*DOCS, *sorted((ROOT / "examples").glob("**/README.md")), ROOT / "CONTRIBUTING.md"]
 
 ELSEWHERE = {
     "docs/security.md": "tests/test_security_docs.py",

@@ -44,12 +44,12 @@ def unit(name: str, variables: Mapping[str, str]) -> tuple[list[str], dict[str, 
 
 
 def issue(folder: Path, name: str, *hosts: str) -> None:
-    """Create the certificate and the keys of a machine with the script of the README."""
+    """Create the certificate and the keys of a machine with ``certificates.sh``."""
     _run(str(EXAMPLE / "certificates.sh"), str(folder), name, *hosts)
 
 
 def create_auth_key(folder: Path, name: str) -> None:
-    """Create only the key with which a SuperNode authenticates itself, as the README does."""
+    """Create only the key with which a SuperNode authenticates itself, as docs/site.md does."""
     _run("ssh-keygen", "-t", "ecdsa", "-b", "384", "-N", "", "-f", str(folder / f"{name}.auth"))
 
 

@@ -1,6 +1,6 @@
 """Rehearse a deployment whose sites accept no connections, in network namespaces.
 
-The coordinator is that of the README: a SuperLink with TLS and SuperNode authentication behind
+The coordinator is as in docs/coordinator.md: a SuperLink with TLS and node authentication behind
 nginx, and a relay. Site 0 has an open port, sites 1 and 2 are behind a NAT, and site 3 reaches the
 world only through an HTTP proxy with a password. Each runs a stock flower-supernode. Every run is
 recomputed, and the relay's link is searched for a marker that is in every model. At the end, and

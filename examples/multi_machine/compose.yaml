@@ -1,6 +1,6 @@
-# The README's options "An open port" and "A CA for the peers", in containers on one machine. Unlike
-# its steps 1 to 5, this has no relay and no self-made keys, and one CA signs for both the SuperLink
-# and the peers. This file has not been run with Docker.
+# Sites with open ports and a CA for the peers, in containers on one machine. Unlike in
+# docs/coordinator.md, there is no relay and no self-made key, and one CA signs for both the
+# SuperLink and the peers. This file has not been run with Docker.
 #
 #   ./certificates.sh certificates superlink coordinator localhost 127.0.0.1
 #   for name in a b c; do ./certificates.sh certificates hospital-$name hospital-$name; done

@@ -1,4 +1,4 @@
-"""Run the deployment of the README on one machine, with network namespaces instead of machines.
+"""Rehearse a deployment with a CA and open ports, with network namespaces instead of machines.
 
 ``sudo python examples/multi_machine/namespaces.py`` starts the coordinator and three hospitals.
 Each has its own address and a link with 50 Mbit/s, 10 ms delay and a loss of one packet in 200. The
@@ -81,7 +81,7 @@ def main() -> None:
 
 @contextmanager
 def secured(network: Machines) -> Iterator[SuperLink]:
-    """Run the README's coordinator on the first machine and a hospital on each of the others."""
+    """Run the coordinator on the first machine and a hospital on each of the others."""
     first, *others = network.all
     with private_folder() as folder, ExitStack() as stack:
         services = Services(folder, f"{first.address}:{PUBLIC_PORT}")

@@ -19,7 +19,7 @@ BEFORE, AFTER = FOLDER / "fedavg", FOLDER / "decentralized"
 
 def files(folder: Path) -> list[str]:
     """Return the paths of an app's Python files, relative to its folder, sorted."""
-    return sorted(str(path.relative_to(folder)) for path in folder.rglob("*.py"))
+    return sorted(str(path.relative_to(folder)) for path in folder.glob("digits/*.py"))
 
 
 def true_diff() -> str:

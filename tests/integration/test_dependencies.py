@@ -25,7 +25,7 @@ def test_an_app_that_lists_this_package(tmp_path: Path, monkeypatch: pytest.Monk
     app = tmp_path / "app"
     shutil.copytree(APP, app)
     project = app / "pyproject.toml"
-    listed = project.read_text().replace("dependencies = [", 'dependencies = ["flwr-gossip",')
+    listed = project.read_text().replace(" @ {root:uri}/vendored-flwr-gossip", "")
     project.write_text(listed)
     with simulation_superlink(num_supernodes=4) as link:
         failed = run_app(app, link, check=False)

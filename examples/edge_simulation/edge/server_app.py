@@ -1,4 +1,7 @@
-"""The ServerApp: trains with the strategy that the run config names."""
+"""Shows one app with and without a server, to compare their times on a simulated network.
+
+The ServerApp trains with the strategy that the run config names.
+"""
 
 import random
 

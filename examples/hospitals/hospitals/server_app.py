@@ -1,4 +1,7 @@
-"""The ServerApp: forecasts the run and trains, with secure aggregation or with a comparison."""
+"""Shows secure aggregation among 18 hospitals, and what they gain over training alone.
+
+The ServerApp forecasts the run and trains, with secure aggregation or with that comparison.
+"""
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Context

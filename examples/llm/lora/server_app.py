@@ -1,4 +1,7 @@
-"""The ServerApp: trains the adapters with each topology of the run config, and compares them."""
+"""Shows how nodes adapt a language model together, while only its LoRA adapters travel.
+
+The ServerApp trains the adapters with each topology of the run config, and compares them.
+"""
 
 import math
 

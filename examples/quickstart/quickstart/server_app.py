@@ -1,4 +1,7 @@
-"""The ServerApp: trains with the strategies in the run config and saves their results."""
+"""Shows five strategies, with and without a server, on the same handwritten digits.
+
+The ServerApp trains with the strategies in the run config and saves their results.
+"""
 
 from __future__ import annotations
 

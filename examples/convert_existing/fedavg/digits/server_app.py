@@ -1,4 +1,4 @@
-"""The ServerApp: starts the training and saves the final model."""
+"""Shows that one line chooses the strategy: the ServerApp runs it, and saves the final model."""
 
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, MetricRecord

@@ -1,4 +1,7 @@
-"""The ServerApp: each node trains and averages with log2(n) others; saves the final model."""
+"""Shows Gossip with a model of scikit-learn.
+
+Each node trains and averages with log2(n) others. The ServerApp saves the final model.
+"""
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Context
