@@ -293,7 +293,7 @@ def test_evicting_the_only_copy_of_a_checkpoint_s_model_is_warned_of(
         box.open("u", KEY)
         box.put("u", at(1), MODEL)
         assert box.held("t") == ()
-    assert ("training t to free memory, although they are not" in caplog.text) != is_written
+    assert ("run t to free memory, although they are not" in caplog.text) != is_written
 
 
 def test_without_a_store_the_models_of_a_checkpoint_go_last_and_with_a_warning(
