@@ -77,7 +77,10 @@ class Branching(nn.Linear):
         ({"test_data": PAIR, "metrics": [cross_entropy]}, "metrics is list, allowed is name ->"),
         ({"strategy": "ring"}, r"strategy is str, allowed are Gossip\(\.\.\.\), Teleportation"),
         ({"strategy": Gossip("ring").plan(4, 2)}, "plan is for 4 nodes, but the data are of 5"),
-        ({"strategy": Gossip("ring", codec="choco:bf16")}, "codec is 'choco:bf16', but simulate"),
+        (
+            {"strategy": Gossip("ring", codec="choco:bf16")},
+            "codec is 'choco:bf16', but the vectorized",
+        ),
         (
             {"strategy": Gossip("ring", codec="auto"), "network": Network(compute_s=1)},
             "codec is 'auto', but .* with a network cannot choose: name one of none, bf16, block",
