@@ -3,7 +3,8 @@
 The cases are the four projects in ``compare_apps``, on ``home`` and ``mobile``, with 20 and 100
 devices. After the command, eight of its candidates run on three new draws: the project's own
 strategy, and the seven others that the command has ranked first. Nothing is dropped. Each gets the
-simulated time of the own strategy's slowest run, and up to twice its rounds, which are all evaluated.
+simulated time of the own strategy's slowest run, and up to twice its rounds. All of these
+are evaluated.
 
 ``choice`` is the median time of the recommended candidate, divided by the best one. An answer is
 false if the other side is at least as fast there. ``CPU`` is that of the command with all its
