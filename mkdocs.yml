@@ -51,44 +51,44 @@ validation:
   links: {not_found: warn, anchors: warn, unrecognized_links: warn}
 nav:
   - Home: index.md
-  - Tutorial: tutorial.md
-  - How to:
+  - Start:
+      - Tutorial: tutorial.md
       - Convert a project: convert.md
-      - Keep your own server code: server-code.md
       - Should you drop the server?: compare.md
+  - Guides:
+      - Choose a strategy: choose.md
+      - Keep your own server code: server-code.md
       - Simulate: simulate.md
       - Results: results.md
+      - Go faster: go-faster.md
       - Hide each site's update: secure-aggregation.md
       - Add noise for privacy: privacy.md
-  - Choose:
-      - Choose a strategy: choose.md
-      - Go faster: go-faster.md
   - Operate:
       - Coordinator: coordinator.md
       - Site: site.md
       - Relay: relay.md
+      - Harden a deployment: security.md
       - Run and upgrade: run.md
       - Troubleshooting: troubleshooting.md
-  - Look up:
-      - Options: reference/options.md
-      - Roles of arrays: arrays.md
-      - Topologies: topologies.md
-      - Simulated time: clock.md
-      - Input files: files.md
-      - Harden a deployment: security.md
-      - Metrics: reference/metrics.md
-      - Limits: reference/limits.md
-      - Stored formats: reference/formats.md
-      - Python API: reference/api.md
-      - Command line: reference/command-line.md
-      - Rules for rare cases: reference/details.md
-      - Public names: reference/imports.md
   - Understand:
       - How a round works: how-a-round-works.md
-      - Glossary: glossary.md
-      - When not to use this: when-not.md
       - Security model: security-model.md
+      - When not to use this: when-not.md
       - Architecture: architecture.md
+      - Glossary: glossary.md
   - Measurements:
       - Accuracy: accuracy.md
       - Speed and reliability: deployment-measured.md
+  - Reference:
+      - Options: reference/options.md
+      - Command line: reference/command-line.md
+      - Python API: reference/api.md
+      - Roles of arrays: arrays.md
+      - Topologies: topologies.md
+      - Input files: files.md
+      - Simulated time: clock.md
+      - Metrics: reference/metrics.md
+      - Limits: reference/limits.md
+      - Stored formats: reference/formats.md
+      - Public and old names: reference/imports.md
+      - Rules for rare cases: reference/details.md
