@@ -293,7 +293,7 @@ class Settings:
         - If a node is r times slower than the others, ``2 * r`` is enough for nobody to wait. With
           a lower value s, the others train about ``s / 2 + 1`` rounds or more while it trains once.
         - The data of a slow node count less, because it trains less often. If they differ much from
-          those of the others, the final model suits them less; see docs/accuracy.md.
+          those of the others, the final model suits them less.
         - All nodes train the last round of each segment, so the final model has no old parts. The
           others wait for the slow node there, once in each segment.
         - A node does wait while a model is being sent. On a slow link, use ``codec``.

@@ -7,7 +7,7 @@ trains h and publishes p::
     p = h + beta v;   z' = W p;   v <- beta v + (1 - beta) (z' - z);   v = 0 at first
 
 Local momentum follows the data of one node. This one follows the average of the neighbours, which
-is why it helps most when the data of the nodes differs.
+is why it helps most when the data of the nodes differ. Lin et al. found the same on CIFAR-10.
 
 It is independent of a momentum in the user's own optimizer. It sends nothing more in Gossip, and in
 Teleportation one more model each time a slot changes its node.
