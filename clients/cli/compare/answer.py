@@ -16,7 +16,7 @@ from ....server_free.support.logs import brief, listed, time_text
 from .entrants import PEER_TIMEOUT_S
 from .tournament import NUM_DRAWS, Standings
 from .trials import Finished
-from .turning import turning_point
+from .turning import message_warning, turning_point
 from .wording import code_of, name_of
 
 Verdict = Literal["drop-server", "keep-server", "no-clear-difference", "incomplete"]
@@ -278,6 +278,8 @@ def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
         )
     if winner is None:
         return found
+    if text := message_warning(standings):
+        found.append(text)
     if winner.mixing and winner.mixing.momentum and not strategy.can_add_momentum:
         found.append(
             "The gain may come from momentum alone, which a server can have too. That was not "

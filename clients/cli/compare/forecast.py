@@ -46,6 +46,7 @@ class Forecast:
         self.strategy = strategy
         self.own_rounds = rounds
         self.server_bytes_per_s = network.server_bytes_per_s or inf
+        self.message_s = network.message_s
         self._work = work
         self.has_outages = network.availability is not None
         self._leaving_per_s = _leaving_per_s(network, num_nodes)

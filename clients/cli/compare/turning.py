@@ -1,4 +1,4 @@
-"""Computes the bandwidth of the server at which the answer of a comparison turns.
+"""Computes the server's bandwidth, and the cost of a message, at which an answer turns.
 
 The trials have run with one bandwidth, and the entrants were chosen for it. For another one, the
 clock plays a round of the best server again, also with other numbers of active nodes, whose rounds
@@ -12,11 +12,13 @@ from math import inf, sqrt
 from statistics import median
 
 from ....server_free.comparison import Entrant
-from ....server_free.support.logs import BYTES_PER_MBIT
+from ....server_free.support.logs import BYTES_PER_MBIT, time_text
 from .entrants import resampled
 from .tournament import NUM_DRAWS, Standings
 
 _SLOWEST_MBITS, _FASTEST_MBITS = 1.0, 100_000.0
+_MESSAGES_WITHOUT_SERVER = 2  # to meet the nodes, and for the first lease
+_REAL_MESSAGE_S = 16.0  # the most that was measured; see docs/deployment-measured.md
 _CHECK = "That is computed; --server-mbits checks it."
 
 
@@ -41,6 +43,27 @@ def turning_point(standings: Standings) -> tuple[float | None, str]:
     return mbits, f"{text} {_CHECK}"
 
 
+def message_warning(standings: Standings) -> str:
+    """Return a sentence if the server is ahead only since Flower's messages count as free."""
+    leaders = standings.leaders(NUM_DRAWS)
+    if standings.forecast.message_s or len(leaders) < 2 or not leaders[0].has_server:
+        return ""
+    lead_s = standings.score(leaders[1], NUM_DRAWS) - standings.score(leaders[0], NUM_DRAWS)
+    further = _rounds(standings, leaders[0]) - _MESSAGES_WITHOUT_SERVER
+    if further <= 0 or lead_s > further * _REAL_MESSAGE_S:
+        return ""
+    return (
+        "Flower's messages count as free here, but real ones take seconds, and a server needs one "
+        f"in each round. From about {time_text(lead_s / further)} for each, it is the slower side "
+        "(computed). Give your cost with --message-seconds."
+    )
+
+
+def _rounds(standings: Standings, entrant: Entrant) -> float:
+    arrivals = (one.result.arrival(standings.goal) for one in standings.results[entrant])
+    return median(point.round for point in arrivals if point)
+
+
 def _without_s(standings: Standings, leader: Entrant, bytes_per_s: float) -> float:
     through = median(one.result.through_server for one in standings.results[leader])
     change_s = through * (1 / bytes_per_s - 1 / standings.forecast.server_bytes_per_s)
@@ -49,8 +72,7 @@ def _without_s(standings: Standings, leader: Entrant, bytes_per_s: float) -> flo
 
 def _with_server_s(standings: Standings, leader: Entrant, bytes_per_s: float) -> float:
     forecast = standings.forecast
-    arrivals = (one.result.arrival(standings.goal) for one in standings.results[leader])
-    rounds = median(point.round for point in arrivals if point)
+    rounds = _rounds(standings, leader)
     scale = rounds / forecast.rounds(leader)
     others = resampled(forecast, leader) if forecast.rounds(leader) < inf else []
     needed = {one: scale * forecast.rounds(one) for one in others} | {leader: rounds}
