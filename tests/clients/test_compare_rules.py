@@ -126,8 +126,10 @@ def test_a_lucky_draw_of_a_dropped_entrant_does_not_turn_the_answer(tmp_path):
 def test_a_server_that_wins_by_free_messages_gets_a_warning(tmp_path, without, is_warned):
     found = answer(tmp_path, MadeUp(sides([1.0] * 3, [without] * 3)))
 
-    # A lead of 4 s after 10 rounds, of which 8 need a message only with a server.
-    assert any("From about 0.5 s for each" in one for one in found.warnings) == is_warned
+    # A lead of 0.4 s in each round, all but two of which need a message only with a server.
+    rounds = found.rows[0].rounds[0]
+    text = f"From about {0.4 * rounds / (rounds - 2):.2g} s for each"
+    assert any(text in one for one in found.warnings) == is_warned
 
 
 def test_losers_run_on_one_draw_and_the_leader_of_each_side_on_all(tmp_path):
