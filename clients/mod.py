@@ -87,7 +87,7 @@ def _log_once() -> None:
     log(
         INFO,
         "With this strategy, all models go through the server. For decentralized training, write "
-        "strategy = serverless(strategy) in server_app.py (from flwr_gossip import serverless).",
+        "strategy = serverless(strategy) in your ServerApp (from flwr_gossip import serverless).",
     )
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 INSTEAD = (
-    "Keep this strategy, or use serverless(FedAvg(...)), in which robust=1 tolerates false models, "
+    "Keep the server, or use serverless(FedAvg(...)), in which robust=1 tolerates false models, "
     "and algorithm=... changes what the nodes exchange."
 )
 
@@ -45,7 +45,7 @@ _ADVICE = {
         f"adapts its clipping norm to the single updates, which needs a server. {_FIXED}"
     ),
     r"DPFedAvgFixed": f"is Flower's former central differential privacy. {_FIXED}",
-    r"FedXgb\w+": "combines decision trees, which cannot be averaged. Keep this strategy for them.",
+    r"FedXgb\w+": "combines decision trees, which cannot be averaged. Keep the server for them.",
     r"QFedAvg": (
         "weights each update by its loss and its norm, which needs a server. Gossip() gives all "
         "nodes the same weight, whatever their data."

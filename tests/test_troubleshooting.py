@@ -67,4 +67,5 @@ def test_flower_prints_each_error_quoted_from_it() -> None:
     installation = f"Exit Code: {ExitCode.COMMON_RUNTIME_DEPENDENCY_INSTALLATION_ERROR}"
     folder = Path(flwr.__file__).parent
     missing = [text for text in quoted(by_flower=True) if not is_printed(text, folder)]
-    assert missing == [installation]  # Flower puts this one together
+    failure = f"Exit Code: {ExitCode.SERVERAPP_EXCEPTION}"
+    assert missing == [installation, failure]  # Flower puts these together

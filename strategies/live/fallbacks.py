@@ -14,8 +14,9 @@ from .lease import LeaseSite
 
 _UNCALLED = (
     "The ServerApp cannot call the peer of %s: %s. Flower's messages carry its orders "
-    "instead, which takes several seconds for each. Let the ServerApp's machine reach that port, "
-    "or start 'flwr-gossip relay' and give the strategy relay=\"HOST:PORT\"."
+    "instead, which takes several seconds for each. Check that peer's --advertise. Let the "
+    "ServerApp's machine reach that port, or start 'flwr-gossip relay' and give the strategy "
+    'relay="HOST:PORT".'
 )
 
 _CRASHED = (

@@ -67,7 +67,7 @@ def summaries(played: Played) -> dict[str, dict[str, float]]:
 def test_the_output_tells_fedavg_users_how_to_train_without_a_server(played: Played) -> None:
     """FedAvg with the mod is intended here, but usually somebody forgot to change the strategy."""
     before, fedavg = played.text.split("Starting FedAvg", 1)
-    assert "write strategy = serverless(strategy) in server_app.py" in fedavg
+    assert "write strategy = serverless(strategy) in your ServerApp" in fedavg
     assert "write strategy" not in before
 
 
