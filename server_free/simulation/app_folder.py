@@ -114,7 +114,12 @@ def _load_object(components: Mapping[str, Any], name: str, kind: type[Any], fold
     try:
         found = attrgetter(attribute)(importlib.import_module(module))
     except (ImportError, AttributeError) as error:
-        raise PlanError(f"{key} is {reference!r}, which cannot be imported: {error}") from error
+        lacking = getattr(error, "name", None) if isinstance(error, ModuleNotFoundError) else None
+        is_library = lacking and lacking.partition(".")[0] != module.partition(".")[0]
+        advice = ". Install the app's packages." if is_library else ""
+        raise PlanError(
+            f"{key} is {reference!r}, which cannot be imported: {error}{advice}"
+        ) from error
     if not isinstance(found, kind):
         raise PlanError(f"{key} is {type(found).__name__}, allowed is a {kind.__name__}.")
     return found

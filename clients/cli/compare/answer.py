@@ -25,6 +25,7 @@ Status = Literal["finished", "dropped", "skipped", "failed"]
 CLEAR = 1.15
 """The factor by which a winner has to be faster: the clock's own error, at most."""
 
+_TOO_FEW_ROUNDS = 2
 _PROTECTING = ("secure", "robust", "max_epsilon")
 
 
@@ -275,6 +276,11 @@ def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
         found.append(
             f"The budget has ended {strategy.name} after {min(cut)} of its {strategy.num_rounds} "
             "rounds, so the target is an early one."
+        )
+    if standings.forecast.own_rounds <= _TOO_FEW_ROUNDS:
+        found.append(
+            f"{strategy.name} reaches the target within {_TOO_FEW_ROUNDS} rounds, which says "
+            "little about a longer run. Give the app more rounds, or choose a harder --target."
         )
     if winner is None:
         return found

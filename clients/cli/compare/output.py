@@ -128,10 +128,7 @@ def advice_lines(answer: Answer) -> list[str]:
         return []
     rounds = f"about {counted(answer.num_rounds or 0, 'round')}"
     if not answer.code:
-        winner = next(row for row in answer.rows if row.name == answer.winner)
-        if winner.has_server:
-            return [f"For {answer.winner}, train {rounds} with your strategy and a server."]
-        return [f"For {answer.winner}, train {rounds} with the converted app as it is."]
+        return [f"{answer.winner} needs no other settings."]
     text = f"For {answer.winner}, train {rounds} with this {answer.where}:"
     return [text, *(f"    {line}" for line in answer.code)]
 
@@ -155,7 +152,7 @@ def _cells(row: Row, answer: Answer) -> list[str]:
     spread = range_text(row.seconds)
     if row.status == "dropped":
         count = len(row.seconds)
-        spread = f"{count} so far" if answer.verdict == "incomplete" else f"dropped after {count}"
+        spread = f"{count} so far" if answer.verdict == "incomplete" else f"only {count}: dropped"
     if not isfinite(row.median_seconds):
         return [row.name, f"> {time_text(row.limit_seconds)}", spread, "", ""]
     rounds = f"{median(filter(None, row.rounds)):.0f}"
