@@ -65,13 +65,30 @@ for Teleportation and for Gossip with 375 rounds, and otherwise 2.
     Gossip, one-peer             100      375    2    60.6 ± 1.4   42.0 ± 3.0
     FedAvg                       100      375    2    56.8 ± 0.9   56.8 ± 0.9
 
-**Clocks.** The learning rates are chosen as in ``networks``, and all nodes have equally many
-examples, which are split at random if they are "similar", and otherwise with alpha 0.1. A step
-takes one second. Three slow nodes take ten; with "slow at times", every node does in a tenth of its
-rounds. A slow link sends a model in two seconds, and receives one in half a second. A run lasts 200
-s with equal nodes, 1,000 s with slow links, and 2,000 s otherwise, and is evaluated about 20 times.
-Teleportation on "complete" makes the updates of FedAvg with four nodes, but its traffic and
-transfer times are not those of a server.
+**Clocks.** 32 nodes train the MLP of ``networks``, with three seeds, and the learning rates are
+chosen as there. Teleportation has four active nodes. All nodes have equally many examples, which
+are split at random ("alike") or with alpha 0.1 ("skewed"). A step takes one second. Three slow
+nodes take ten; with "slow at times", every node does in a tenth of its rounds. A slow link sends a
+model in two seconds, and receives one in half a second. A run lasts 200 s with equal nodes, 1,000 s
+with slow links, and 2,000 s otherwise, and is evaluated about 20 times. Teleportation on "complete"
+makes the updates of FedAvg with four nodes, but its traffic and transfer times are not those of a
+server. Its results with skewed data are:
+
+                  rounds   mean model   worst node
+    equal nodes      199   44.1 ± 1.7   42.0 ± 1.4
+    slow links       111   36.9 ± 2.4   28.9 ± 1.5
+    slow nodes       500   58.0 ± 0.9   52.9 ± 0.7
+
+For the same scenarios, these are the simulated seconds until the worst node has 30 %, and the
+traffic of the whole run. A dash means that some run did not get there.
+
+                         Gossip   Teleportation   on "complete"
+    equal nodes       -, 167 MB    123 s, 40 MB    108 s, 81 MB
+    slow links    704 s, 279 MB    624 s, 40 MB        -, 45 MB
+    slow nodes        -, 167 MB   607 s, 108 MB   570 s, 202 MB
+
+A learning rate of 2 is close to diverging, so the accuracies of a repetition can differ by some
+points.
 """
 
 from __future__ import annotations
