@@ -98,17 +98,24 @@ def answer_of(project: Path, flags: AppFlags, network: str, out: Path) -> dict[s
 
 
 def exhaustive(
-    project: Path, flags: AppFlags, network: str, entrants: list[Entrant], goal: Goal, scratch: Path
+    project: Path,
+    flags: AppFlags,
+    network: str,
+    entrants: list[Entrant],
+    answer: dict[str, Any],
+    scratch: Path,
 ) -> dict[Entrant, float]:
     """Return each entrant's median time to the goal on new draws."""
+    goal = msgspec.convert(answer["target"], Goal)
     results = scratch / "exhaustive"
     results.mkdir()
     (scratch / "copy").mkdir()
     copy = copy_project(project, scratch / "copy", flags, NetworkFlags(network), results)
     with closing(LocalRunner(copy.folder, copy.libraries, num_cores())) as runner:
         trials = Trials(results, copy.digest, runner, Silent())
+        setup = msgspec.structs.replace(copy.setup, least=answer["least_nodes"])
         never = Goal("no metric", 0.0, is_loss=False)
-        common = {"setup": copy.setup, "goal": never}
+        common = {"setup": setup, "goal": never}
         runs = trials.run([Trial(entrant=OWN, seed=seed, **common) for seed in SEEDS])
         common |= {
             "max_seconds": max(one.result.seconds for one in runs),
@@ -131,8 +138,7 @@ def check(app: str, network: str, nodes: int) -> Checked:
         cpu_s = cpu_seconds() - began
         rows = {msgspec.convert(row["settings"], Entrant): row for row in answer["rows"]}
         entrants = [OWN, *(one for one in rows if one != OWN)][:NUM_CANDIDATES]
-        goal = msgspec.convert(answer["target"], Goal)
-        times = exhaustive(APPS / app, flags, network, entrants, goal, Path(name))
+        times = exhaustive(APPS / app, flags, network, entrants, answer, Path(name))
         exhaustive_cpu_s = cpu_seconds() - began - cpu_s
     winner = next(one for one in rows if rows[one]["name"] == answer["winner"])
     rival_s = min(times[one] for one in times if one.has_server != winner.has_server)

@@ -85,12 +85,16 @@ class Goal(msgspec.Struct, frozen=True):
 
 
 class Setup(msgspec.Struct, frozen=True, kw_only=True):
-    """The flags that all trials share. Paths start in the copy of the app."""
+    """The flags that all trials share. Paths start in the copy of the app.
+
+    ``least`` is that of all entrants that have none, if the project's own minimum is never reached.
+    """
 
     nodes: int
     run_config: list[str]
     node_config: list[str]
     network: dict[str, Any]
+    least: int | None = None
 
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True):
@@ -187,6 +191,8 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
     ----------
     is_too_slow : bool
         True if the error is that not even one round fits into ``max_seconds``.
+    lacks_nodes : bool
+        True if the error is that too few nodes are online.
     is_lost : bool
         True if the error is that its process has died, which says nothing of the entrant.
     judge : str
@@ -207,6 +213,7 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
 
     error: str = ""
     is_too_slow: bool = False
+    lacks_nodes: bool = False
     is_lost: bool = False
     strategy: StrategyFacts | None = None
     work: Work | None = None

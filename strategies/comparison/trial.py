@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 
 from flwr.app import Message, MessageType, RecordDict
 from flwr.clientapp import ClientApp
+from msgspec import structs
 from safetensors.numpy import load_file
 
 from ...server_free.arrays.models import Model
@@ -148,7 +149,8 @@ class _Race:
     def run(self, project: Project, start: Start, network: Network) -> TrialResult:
         """Train as the entrant does, and return the result."""
         trial = self._trial
-        strategy = project.strategy_for(trial.entrant, trial.num_rounds or start.num_rounds)
+        entrant = structs.replace(trial.entrant, least=trial.entrant.least or trial.setup.least)
+        strategy = project.strategy_for(entrant, trial.num_rounds or start.num_rounds)
         plain = unwrapped(project.plain)
         self._probe.begin(
             arrays_key=getattr(plain, "arrayrecord_key", "arrays"),

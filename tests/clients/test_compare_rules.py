@@ -60,7 +60,7 @@ class MadeUp:
         seconds = self.round_s(trial)
         if seconds is None:
             return "its process has died."
-        result = TrialResult(error=seconds)
+        result = TrialResult(error=seconds, lacks_nodes=seconds == "too few")
         if not isinstance(seconds, str):
             curve = [Point(t, t * seconds, {"accuracy": t * self.gain}) for t in range(11)]
             curve = [one for one in curve if one.seconds <= (trial.max_seconds or math.inf)]
@@ -74,11 +74,11 @@ class MadeUp:
         pass
 
 
-def answer(folder, runner, target=None):
+def answer(folder, runner, target=None, network=HOME):
     progress = ProgressLine(NODES, runner.width, None)
     setup = Setup(nodes=NODES, run_config=[], node_config=[], network={})
     trials = Trials(folder, "digest", runner, progress)
-    tournament = Tournament(trials, setup, HOME, target, None, None, progress.begin_stage)
+    tournament = Tournament(trials, setup, network, target, None, None, progress.begin_stage)
     return answer_of(tournament.play(), was_scripts=False)
 
 
@@ -130,6 +130,15 @@ def test_a_server_that_wins_by_free_messages_gets_a_warning(tmp_path, without, i
     rounds = found.rows[0].rounds[0]
     text = f"From about {0.4 * rounds / (rounds - 2):.2g} s for each"
     assert any(text in one for one in found.warnings) == is_warned
+
+
+def test_a_minimum_that_is_never_reached_is_lowered_for_all_with_a_warning(tmp_path):
+    runner = MadeUp(lambda trial: 1.0 if trial.setup.least else "too few")
+
+    found = answer(tmp_path, runner, network=Network.mobile(server_bytes_per_s=125e6))
+
+    assert [trial.setup.least for trial in runner.trials[3:]] == [4] * (len(runner.trials) - 3)
+    assert any("wait for at most 4" in one for one in found.warnings)
 
 
 def test_losers_run_on_one_draw_and_the_leader_of_each_side_on_all(tmp_path):

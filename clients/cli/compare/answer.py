@@ -66,6 +66,8 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     ----------
     headline, reason : str
         The verdict in a few words, and the figures behind it.
+    least_nodes : int, optional
+        The minimum of nodes that all runs have in place of the project's, which is never reached.
     winner : str
         The name of the recommended row; "" if the comparison is incomplete.
     code : list of str
@@ -82,6 +84,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     headline: str
     reason: str
     target: Goal
+    least_nodes: int | None = None
     rows: list[Row]
     winner: str = ""
     code: list[str] = []
@@ -117,6 +120,7 @@ def answer_of(standings: Standings, was_scripts: bool) -> Answer:
     rows = {one: _row(standings, one) for one in [*finalists, *others]}
     common: dict[str, Any] = {
         "target": standings.goal,
+        "least_nodes": standings.setup.least,
         "rows": [*rows.values(), *(_skipped_row(standings, one) for one in standings.skipped)],
         "assumptions": _assumptions(standings),
         "cpu_seconds": sum(one.result.cpu_s for own in standings.results.values() for one in own),
@@ -272,6 +276,12 @@ def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
     if broken := next((one for one in standings.results[OWN] if one.result.client_error), None):
         error = brief(broken.result.client_error, 200)
         found.append(f"Some clients fail, also with a server: {error}. See {broken.log}")
+    if least := standings.setup.least:
+        found.append(
+            f"{strategy.name} waits for {max(strategy.minimums.values(), default=0)} devices, "
+            f"which are never online at once. All runs here wait for at most {least}; lower your "
+            "strategy's minimums too."
+        )
     if cut := [one.result.curve[-1].round for one in standings.results[OWN] if one.result.was_cut]:
         found.append(
             f"The budget has ended {strategy.name} after {min(cut)} of its {strategy.num_rounds} "
@@ -310,7 +320,7 @@ def _assumptions(standings: Standings) -> list[str]:
         found.append("Only the runs without a server have secure aggregation, and pay for it.")
     if standings.forecast.has_outages:
         found.append(f"Gossip and Teleportation give up a device after {PEER_TIMEOUT_S:g} s.")
-    if any(one.least for one in standings.results):
+    if any(one.least for one in standings.results) and not standings.setup.least:
         found.append(
             f"{strategy.name} waits until {max(strategy.minimums.values())} devices are online, "
             "with or without a server; the other candidates have lower minimums."

@@ -19,11 +19,14 @@ from dataclasses import dataclass, field
 from math import ceil, inf
 from statistics import fmean, median
 
+from msgspec import structs
+
 from ....server_free.comparison import CONVERTED, OWN, Entrant, Goal, Setup, Trial
 from ....server_free.errors import RunError
 from ....server_free.report.race_rules import default_target, parse_target
 from ....server_free.report.reading import is_loss, metric_kind
 from ....server_free.report.verdicts import as_text
+from ....server_free.secure.protocol import SMALLEST_GROUP
 from ....server_free.simulation.network.networks import Network
 from .entrants import first_entrants, variation
 from .forecast import Forecast
@@ -52,6 +55,11 @@ class Standings:
     results: dict[Entrant, list[Finished]] = field(default_factory=dict)
     skipped: list[Entrant] = field(default_factory=list)
     is_complete: bool = False
+
+    @property
+    def setup(self) -> Setup:
+        """The one with which the project's own strategy has run."""
+        return self.results[OWN][0].trial.setup
 
     def best_s(self) -> float:
         """Return the best time in the first draw."""
@@ -127,22 +135,11 @@ class Tournament:
         return standings
 
     def _own_runs(self) -> Standings:
-        share_s = None
-        if self.budget_s:  # the other trials are about as long
-            share_s = self.budget_s * min(self.trials.width, NUM_DRAWS) / (1.5 * sum(_STAGES))
         self.on_stage(sum(_STAGES[1:]), None)
-        runs = self.trials.run(
-            [
-                Trial(
-                    setup=self.setup,
-                    entrant=OWN,
-                    seed=self.network.seed + draw,
-                    max_seconds=self.max_seconds,
-                    budget_s=share_s,
-                )
-                for draw in range(NUM_DRAWS)
-            ]
-        )
+        runs = self.trials.run(self._own_trials(self.setup))
+        if self.network.availability and any(one.result.lacks_nodes for one in runs):
+            least = max(SMALLEST_GROUP, self.setup.nodes // 2)
+            runs = self.trials.run(self._own_trials(structs.replace(self.setup, least=least)))
         _check(runs, self.budget_s)
         goal = _goal(runs, self.target)
         arrivals = [point for one in runs if (point := one.result.arrival(goal))]
@@ -154,12 +151,20 @@ class Tournament:
         horizon_s = self.max_seconds or _MORE_TIME * max(point.seconds for point in arrivals)
         return Standings(goal, forecast, horizon_s, {OWN: runs})
 
+    def _own_trials(self, setup: Setup) -> list[Trial]:
+        share_s = None
+        if self.budget_s:  # the other trials are about as long
+            share_s = self.budget_s * min(self.trials.width, NUM_DRAWS) / (1.5 * sum(_STAGES))
+        limits = {"max_seconds": self.max_seconds, "budget_s": share_s}
+        seeds = range(self.network.seed, self.network.seed + NUM_DRAWS)
+        return [structs.replace(Trial(setup=setup, entrant=OWN, seed=s), **limits) for s in seeds]
+
     def _trial(
         self, standings: Standings, entrant: Entrant, draw: int, limit_s: float = inf
     ) -> Trial:
         own_rounds = max(one.result.curve[-1].round for one in standings.results[OWN])
         return Trial(
-            setup=self.setup,
+            setup=standings.setup,
             entrant=entrant,
             seed=self.network.seed + draw,
             goal=standings.goal,

@@ -21,7 +21,7 @@ from typing import NoReturn
 import msgspec
 
 from ....server_free.comparison import LOG, RESULT, Trial, TrialResult
-from ....server_free.errors import GossipError, NoRoundFits
+from ....server_free.errors import GossipError, NoNodesLeft, NoRoundFits
 from ....server_free.files import write_whole
 from ....server_free.support.tracebacks import with_place
 from ...mod import gossip_mod
@@ -109,7 +109,7 @@ def _result(run_trial: RunTrial, trial: Trial, folder: Path) -> TrialResult:
         return TrialResult(error=str(error), is_too_slow=True)
     except GossipError as error:
         traceback.print_exc()
-        return TrialResult(error=str(error))
+        return TrialResult(error=str(error), lacks_nodes=isinstance(error, NoNodesLeft))
     except (Exception, SystemExit) as error:
         traceback.print_exc()
         return TrialResult(error=f"the app's code failed: {with_place(error)}")
