@@ -280,7 +280,7 @@ def log(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
 
 
 def test_the_strategy_forgotten(log: pytest.LogCaptureFixture) -> None:
-    says = r"all models go through the server\. .*write strategy = Gossip\(\) in server_app\.py"
+    says = r"all models go through the server\. .*write strategy = serverless\(strategy\) in"
     with InProcessGrid(app_of(), 3) as grid:
         result = FedAvg(min_available_nodes=2).start(grid, initial(), num_rounds=3)
     assert result.train_metrics_clientapp
