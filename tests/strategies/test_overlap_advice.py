@@ -67,7 +67,7 @@ def test_the_clock_advises_overlap_with_the_time_that_it_then_takes(
     advised: Advised, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert run(Gossip(), EVEN).simulated_seconds == pytest.approx(20)
-    assert caplog.messages[caplog.messages.index(PAYS) - 1].startswith("On the simulated network")
+    assert caplog.messages[caplog.messages.index(PAYS) - 1].startswith("Finished in 20 s of sim")
     assert run(Gossip(overlap=True), EVEN, rounds=14).simulated_seconds == pytest.approx(15)
     assert advised() == [PAYS]
 
