@@ -37,7 +37,7 @@ import msgspec
 
 from flwr_gossip.clients.cli.compare.project import AppFlags, copy_project
 from flwr_gossip.clients.cli.compare.runners import LocalRunner, num_cores
-from flwr_gossip.clients.cli.compare.trials import Finished, Trials
+from flwr_gossip.clients.cli.compare.trials import FinishedTrial, Trials
 from flwr_gossip.clients.cli.network_flags import NetworkFlags
 from flwr_gossip.server_free.comparison import OWN, Entrant, Goal, Trial
 
@@ -56,7 +56,7 @@ SCRIPTS = {
 class Silent:
     """Shows no progress."""
 
-    def add(self, finished: Finished) -> None:
+    def add(self, finished: FinishedTrial) -> None:
         """Ignore a result."""
 
     def show(self, num_open: int) -> None:

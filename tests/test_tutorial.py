@@ -22,7 +22,12 @@ def run_shell(code: str, folder: Path) -> tuple[str, Path]:
     env = os.environ | {"PATH": path, "BROWSER": "true"}  # opens no window
     env.pop("FLWR_GOSSIP_RUNS", None)
     done = subprocess.run(
-        ["sh", "-e", "-c", f"{code}pwd"], cwd=folder, env=env, capture_output=True, text=True
+        ["sh", "-e", "-c", f"{code}pwd"],
+        cwd=folder,
+        env=env,
+        capture_output=True,
+        text=True,
+        timeout=600,
     )
     assert done.returncode == 0, done.stderr
     *printed, last = done.stdout.splitlines()

@@ -116,7 +116,7 @@ def run_trial(
     def take(start: Start) -> NoReturn:
         project = Project(start.strategy, start.num_rounds, grid.num_nodes)
         judges = Judges(project.plain, project.facts.is_old, start.arguments, grid.num_nodes, ask)
-        raise _Finished(_Race(trial, folder, grid, probe, judges).run(project, start, network))
+        raise _Finished(_JudgedRun(trial, folder, grid, probe, judges).run(project, start, network))
 
     try:
         with grid, taking_over(take):
@@ -126,7 +126,7 @@ def run_trial(
     raise PlanError(_NO_START)
 
 
-class _Race:
+class _JudgedRun:
     """Evaluates the models of a run as they come, and ends the run once it has arrived."""
 
     def __init__(

@@ -26,6 +26,7 @@ from source_tree import ROOT
 
 COMMAND = [sys.executable, "-m", "flwr_gossip.clients.cli"]
 NODES = 6
+DEADLINE_S = 250.0
 SLOW_SERVER = NetworkFlags("home", server_mbits=2.0)  # so that the way of the mean to it shows
 
 PROJECT = """\
@@ -108,7 +109,7 @@ def trials_of(project, scratch, server=None, network=SLOW_SERVER):
 def simulated(project):
     words = ["simulate", ".", "--nodes", str(NODES), "--network", "home", "--server-mbits", "2"]
     environment = os.environ | {"FLWR_GOSSIP_RUNS": "runs"}
-    subprocess.run([*COMMAND, *words], cwd=project, env=environment, check=True)
+    subprocess.run([*COMMAND, *words], cwd=project, env=environment, check=True, timeout=DEADLINE_S)
     return read_run(next((project / "runs").iterdir()))
 
 
@@ -118,10 +119,11 @@ def test_the_command_answers_changes_no_file_and_goes_on_after_ctrl_c(tmp_path):
     before = files_in(project)
     words = ["compare", ".", "--nodes", str(NODES), "--network", "home", "--out", str(out)]
     with subprocess.Popen([*COMMAND, *words], cwd=project, stderr=subprocess.PIPE) as first:
-        while first.poll() is None and not any(out.glob("trial-*")):
+        deadline = time.monotonic() + DEADLINE_S
+        while time.monotonic() < deadline and first.poll() is None and not any(out.glob("trial-*")):
             time.sleep(0.02)
         first.send_signal(signal.SIGINT)
-        assert b"The same command goes on" in first.communicate()[1]
+        assert b"The same command goes on" in first.communicate(timeout=DEADLINE_S)[1]
 
     result = compare(project, "--out", out, "--json", "--target", "loss=0.15")
 

@@ -7,7 +7,7 @@ import pytest
 
 from flwr_gossip.clients.cli.compare.answer import answer_of
 from flwr_gossip.clients.cli.compare.entrants import first_entrants
-from flwr_gossip.clients.cli.compare.forecast import Forecast
+from flwr_gossip.clients.cli.compare.forecast import Predictor
 from flwr_gossip.clients.cli.compare.output import ProgressLine, print_answer
 from flwr_gossip.clients.cli.compare.tournament import Tournament
 from flwr_gossip.clients.cli.compare.trials import Trials
@@ -190,7 +190,7 @@ def test_a_target_that_cannot_decide_is_refused(tmp_path, gain, target, text):
 
 def entrants(network=HOME, work=WORK, **facts):
     strategy = msgspec.structs.replace(FEDAVG, **facts)
-    return first_entrants(Forecast(network, NODES, strategy, work, rounds=10))
+    return first_entrants(Predictor(network, NODES, strategy, work, rounds=10))
 
 
 def test_the_clock_chooses_a_codec_only_for_a_large_model():
@@ -206,7 +206,7 @@ def test_the_clock_chooses_a_codec_only_for_a_large_model():
 def test_noisy_updates_make_the_theory_ask_for_more_neighbours():
     def penalty(noise_ratio):
         work = msgspec.structs.replace(WORK, noise_ratio=noise_ratio)
-        forecast = Forecast(HOME, NODES, FEDAVG, work, rounds=10)
+        forecast = Predictor(HOME, NODES, FEDAVG, work, rounds=10)
         assert forecast.rounds(OWN) == pytest.approx(10)
         return forecast.rounds(Entrant(active=4)) / 10
 

@@ -15,7 +15,7 @@ from ....server_free.report.race_rules import faster
 from ....server_free.support.logs import brief, listed, time_text
 from .entrants import PEER_TIMEOUT_S
 from .tournament import NUM_DRAWS, Standings
-from .trials import Finished
+from .trials import FinishedTrial
 from .turning import message_warning, turning_point
 from .wording import code_of, name_of
 
@@ -29,7 +29,7 @@ _TOO_FEW_ROUNDS = 2
 _PROTECTING = ("secure", "robust", "max_epsilon")
 
 
-class Row(msgspec.Struct, frozen=True, kw_only=True):
+class EntrantRow(msgspec.Struct, frozen=True, kw_only=True):
     """An entrant in the table. In JSON, a time that was not reached is null.
 
     Attributes
@@ -85,7 +85,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
     target: Goal
     least_nodes: int | None = None
-    rows: list[Row]
+    rows: list[EntrantRow]
     winner: str = ""
     code: list[str] = []
     where: str = ""
@@ -179,11 +179,11 @@ def _where(winner: Entrant, written: str) -> str:
     return "in place of the serverless(...) that flwr-gossip convert writes"
 
 
-def _row(standings: Standings, entrant: Entrant) -> Row:
+def _row(standings: Standings, entrant: Entrant) -> EntrantRow:
     runs, failure = standings.results[entrant], standings.failure(entrant)
     arrivals = [one.result.arrival(standings.goal) for one in runs]
     status: Status = "finished" if len(runs) == NUM_DRAWS else "dropped"
-    return Row(
+    return EntrantRow(
         name=name_of(entrant, _strategy(standings), standings.forecast.num_nodes),
         has_server=entrant.has_server,
         settings=entrant,
@@ -198,7 +198,7 @@ def _row(standings: Standings, entrant: Entrant) -> Row:
     )
 
 
-def _limit_s(run: Finished, horizon_s: float) -> float:
+def _limit_s(run: FinishedTrial, horizon_s: float) -> float:
     """Return the simulated time that a run had, which is less if its rounds have run out."""
     curve = run.result.curve
     if curve and curve[-1].round == run.trial.num_rounds:
@@ -206,8 +206,8 @@ def _limit_s(run: Finished, horizon_s: float) -> float:
     return run.trial.max_seconds or horizon_s
 
 
-def _skipped_row(standings: Standings, entrant: Entrant) -> Row:
-    return Row(
+def _skipped_row(standings: Standings, entrant: Entrant) -> EntrantRow:
+    return EntrantRow(
         name=name_of(entrant, _strategy(standings), standings.forecast.num_nodes),
         has_server=entrant.has_server,
         settings=entrant,
@@ -227,7 +227,7 @@ def _verdict(standings: Standings, winner: Entrant) -> Verdict:
     return "keep-server" if winner.has_server else "drop-server"
 
 
-def _reason(goal: Goal, rows: Sequence[Row]) -> str:
+def _reason(goal: Goal, rows: Sequence[EntrantRow]) -> str:
     """Return the times of the winner, of its rival if there is one, and of the own strategy."""
     winner, *others = rows
     text = f"{winner.name} reaches {goal_text(goal)} in {_time(winner)}."
@@ -245,7 +245,7 @@ def _reason(goal: Goal, rows: Sequence[Row]) -> str:
     return text
 
 
-def _time(row: Row) -> str:
+def _time(row: EntrantRow) -> str:
     typical, spread = time_text(row.median_seconds), range_text(row.seconds)
     return typical if spread == typical else f"{typical} ({spread})"
 

@@ -17,7 +17,7 @@ from ....server_free.comparison import (
 from ....server_free.errors import PlanError
 from ....server_free.options import refuse
 from ....server_free.secure.protocol import SMALLEST_GROUP
-from .forecast import Forecast
+from .forecast import Predictor
 
 _SPARSE = ("groups:8", "groups:4", "base-graph:3", "base-graph:1")
 """Topologies that exist for any number of nodes, and keep a mean that is weighted by examples."""
@@ -33,7 +33,7 @@ _WORTHWHILE = 0.95
 """An option that loses accuracy has to bring the predicted time below this share."""
 
 
-def first_entrants(forecast: Forecast) -> list[Entrant]:
+def first_entrants(forecast: Predictor) -> list[Entrant]:
     """Return the project's strategy in both forms, two more with a server, and four without.
 
     On each side, the favourite comes first.
@@ -64,7 +64,7 @@ def first_entrants(forecast: Forecast) -> list[Entrant]:
     return list(dict.fromkeys([OWN, CONVERTED, *with_server, *allowed[:4]]))
 
 
-def variation(forecast: Forecast, leader: Entrant, tried: Collection[Entrant]) -> Entrant | None:
+def variation(forecast: Predictor, leader: Entrant, tried: Collection[Entrant]) -> Entrant | None:
     """Return the most promising entrant that differs from a leader in one setting."""
     if leader.is_converted:
         return None
@@ -79,7 +79,7 @@ def variation(forecast: Forecast, leader: Entrant, tried: Collection[Entrant]) -
     return next((one for one in found if one not in tried and _is_allowed(forecast, one)), None)
 
 
-def resampled(forecast: Forecast, entrant: Entrant) -> list[Entrant]:
+def resampled(forecast: Predictor, entrant: Entrant) -> list[Entrant]:
     """Return the entrant with other numbers of active nodes, of which as many meet a deadline."""
     counts = [one for one in _counts(forecast) if one != forecast.active(entrant)]
     found = [_sampled(forecast, entrant, one) for one in counts]
@@ -88,7 +88,7 @@ def resampled(forecast: Forecast, entrant: Entrant) -> list[Entrant]:
     return [_with_deadline(forecast, one, forecast.share_in_time(entrant)) for one in found]
 
 
-def _counts(forecast: Forecast) -> list[int]:
+def _counts(forecast: Predictor) -> list[int]:
     """Return the numbers of active nodes to consider: the project's, all, and halves of all."""
     own = forecast.strategy.num_active
     if not forecast.strategy.can_sample:
@@ -98,7 +98,7 @@ def _counts(forecast: Forecast) -> list[int]:
     return [own, *others]
 
 
-def _sampled(forecast: Forecast, entrant: Entrant, count: int) -> Entrant:
+def _sampled(forecast: Predictor, entrant: Entrant, count: int) -> Entrant:
     """Return the entrant with so many active nodes. If devices leave, it waits for only half."""
     strategy = forecast.strategy
     least = max(SMALLEST_GROUP, count // 2)
@@ -107,7 +107,7 @@ def _sampled(forecast: Forecast, entrant: Entrant, count: int) -> Entrant:
     return replace(entrant, active=None if is_own else count, least=least if waits else None)
 
 
-def _with_deadline(forecast: Forecast, entrant: Entrant, share: float) -> Entrant:
+def _with_deadline(forecast: Predictor, entrant: Entrant, share: float) -> Entrant:
     return replace(entrant, deadline_s=forecast.deadline_s(forecast.active(entrant), share))
 
 
@@ -115,11 +115,11 @@ def _changed(entrant: Entrant, **options: object) -> Entrant:
     return replace(entrant, mixing=replace(entrant.mixing or Mixing(), **options))
 
 
-def _fastest(forecast: Forecast, entrants: Iterable[Entrant]) -> Entrant:
+def _fastest(forecast: Predictor, entrants: Iterable[Entrant]) -> Entrant:
     return min(entrants, key=forecast.seconds)
 
 
-def _with_momentum(forecast: Forecast, entrant: Entrant) -> Entrant:
+def _with_momentum(forecast: Predictor, entrant: Entrant) -> Entrant:
     """Return the entrant with momentum if it can have any; both sides get equally long steps.
 
     After t rounds, the option ``momentum`` makes a step 1 + b / (1 - b) (1 - exp(-(1 - b)^2 t))
@@ -137,7 +137,7 @@ def _with_momentum(forecast: Forecast, entrant: Entrant) -> Entrant:
     return replace(entrant, server_momentum=ceil(10 * (1 - 1 / mean_factor)) / 10)
 
 
-def _tuned(forecast: Forecast, entrant: Entrant) -> Entrant:
+def _tuned(forecast: Predictor, entrant: Entrant) -> Entrant:
     """Return the entrant with a codec and with overlap, if the clock says that they pay."""
     # A node that was idle lacks the model to which a compressed update belongs.
     is_exact = entrant.mixing is not None and entrant.mixing.topology == COMPLETE
@@ -151,7 +151,7 @@ def _tuned(forecast: Forecast, entrant: Entrant) -> Entrant:
     return entrant
 
 
-def _is_allowed(forecast: Forecast, entrant: Entrant) -> bool:
+def _is_allowed(forecast: Predictor, entrant: Entrant) -> bool:
     """Return whether the options go together, and with the project's strategy."""
     mixing, strategy = entrant.mixing, forecast.strategy
     if mixing is None:

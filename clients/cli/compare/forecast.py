@@ -36,7 +36,7 @@ _PLAYED = 3  # rounds of the clock
 _LOOKS_S = np.arange(0.0, 300.0, 5.0)  # the times at which outages are counted
 
 
-class Forecast:
+class Predictor:
     """The predictions for an app whose own strategy needs ``rounds`` to reach the target."""
 
     def __init__(

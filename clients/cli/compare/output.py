@@ -14,8 +14,8 @@ from rich.text import Text
 
 from ....server_free.comparison import Goal, StrategyFacts
 from ....server_free.support.logs import counted, printable, size_text, time_text
-from .answer import Answer, Row, goal_text, range_text
-from .trials import Finished
+from .answer import Answer, EntrantRow, goal_text, range_text
+from .trials import FinishedTrial
 from .wording import name_of
 
 _LINE_EVERY_S = 10.0
@@ -31,7 +31,7 @@ class ProgressLine:
         self._width = width
         self._budget_s = budget_s
         self._began = self._printed = self._last_end = time.monotonic()
-        self._finished: list[Finished] = []
+        self._finished: list[FinishedTrial] = []
         self._num_later = 0
         self._goal: Goal | None = None
         self._status = self._console.status("") if self._console.is_terminal else None
@@ -56,7 +56,7 @@ class ProgressLine:
         self._num_later = num_later
         self._goal = goal
 
-    def add(self, finished: Finished) -> None:
+    def add(self, finished: FinishedTrial) -> None:
         """Take note of a result."""
         self._finished.append(finished)
         self._last_end = time.monotonic()
@@ -144,7 +144,7 @@ def _table(answer: Answer) -> Table:
     return table
 
 
-def _cells(row: Row, answer: Answer) -> list[str]:
+def _cells(row: EntrantRow, answer: Answer) -> list[str]:
     if row.status == "failed":
         return [row.name, "-", "failed", "", ""]
     if row.predicted_seconds is not None:

@@ -19,7 +19,7 @@ import msgspec
 
 from ....server_free.comparison import RESULT, Trial
 from ....server_free.errors import PlanError
-from .worker import PROGRAM, Job
+from .worker import PROGRAM, TrialJob
 
 _THREADS = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
 
@@ -63,7 +63,7 @@ class LocalRunner:
             return "it was interrupted."
         answer = b""
         with suppress(OSError, ValueError):  # the worker has died, or was closed
-            worker.stdin.write(msgspec.json.encode(Job(trial, str(folder))) + b"\n")
+            worker.stdin.write(msgspec.json.encode(TrialJob(trial, str(folder))) + b"\n")
             worker.stdin.flush()
             answer = worker.stdout.readline()
         if answer:

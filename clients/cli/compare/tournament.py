@@ -29,8 +29,8 @@ from ....server_free.report.verdicts import as_text
 from ....server_free.secure.protocol import SMALLEST_GROUP
 from ....server_free.simulation.network.networks import Network
 from .entrants import first_entrants, variation
-from .forecast import Forecast
-from .trials import Finished, Trials
+from .forecast import Predictor
+from .trials import FinishedTrial, Trials
 
 NUM_DRAWS = 3
 
@@ -50,15 +50,15 @@ class Standings:
     """The results so far, as entrant -> its trials in the order of the draws."""
 
     goal: Goal
-    forecast: Forecast
+    forecast: Predictor
     horizon_s: float
-    results: dict[Entrant, list[Finished]] = field(default_factory=dict)
+    results: dict[Entrant, list[FinishedTrial]] = field(default_factory=dict)
     skipped: list[Entrant] = field(default_factory=list)
     is_complete: bool = False
 
     @property
     def setup(self) -> Setup:
-        """The one with which the project's own strategy has run."""
+        """The setup of the project's own runs, which may have a lower minimum of nodes."""
         return self.results[OWN][0].trial.setup
 
     def best_s(self) -> float:
@@ -87,10 +87,10 @@ class Standings:
         return list(sides.values())
 
     def cannot_run(self, entrant: Entrant) -> bool:
-        """Return True if an entrant fails in the first draw; in a later one, that is too late."""
+        """Return True if an entrant fails in its first draw. A later failure counts as slow."""
         return self.failure(entrant) is self.results[entrant][0]
 
-    def failure(self, entrant: Entrant) -> Finished | None:
+    def failure(self, entrant: Entrant) -> FinishedTrial | None:
         """Return the first trial of an entrant that has ended with an error."""
         failed = (one for one in self.results[entrant] if one.result.error)
         return next((one for one in failed if not one.result.is_too_slow), None)
@@ -147,7 +147,7 @@ class Tournament:
         if not (result.strategy and result.work):
             raise RunError(f"no node has trained; see {runs[0].log}")
         rounds = median(point.round for point in arrivals)
-        forecast = Forecast(self.network, self.setup.nodes, result.strategy, result.work, rounds)
+        forecast = Predictor(self.network, self.setup.nodes, result.strategy, result.work, rounds)
         horizon_s = self.max_seconds or _MORE_TIME * max(point.seconds for point in arrivals)
         return Standings(goal, forecast, horizon_s, {OWN: runs})
 
@@ -201,7 +201,7 @@ def _survivors(standings: Standings, num_draws: int) -> list[Entrant]:
     return [one for one in dict.fromkeys([*close, *standings.leaders(num_draws)]) if one != OWN]
 
 
-def _check(runs: Sequence[Finished], budget_s: float | None) -> None:
+def _check(runs: Sequence[FinishedTrial], budget_s: float | None) -> None:
     for one in runs:
         if one.result.error:
             log = f"\nIts output: {one.log}" if one.log.exists() else ""
@@ -217,7 +217,7 @@ def _check(runs: Sequence[Finished], budget_s: float | None) -> None:
         )
 
 
-def _goal(runs: Sequence[Finished], target: str | None) -> Goal:
+def _goal(runs: Sequence[FinishedTrial], target: str | None) -> Goal:
     """Return the target, which each run of the project's own strategy reaches by training."""
     points = [point for one in runs for point in one.result.curve]
     names = sorted(dict.fromkeys(name for one in points for name in one.metrics), key=metric_kind)
@@ -247,6 +247,6 @@ def _goal(runs: Sequence[Finished], target: str | None) -> Goal:
     return goal
 
 
-def _values(runs: Iterable[Finished], metric: str) -> Iterable[float]:
+def _values(runs: Iterable[FinishedTrial], metric: str) -> Iterable[float]:
     points = (point for one in runs for point in one.result.curve)
     return (point.metrics[metric] for point in points if metric in point.metrics)

@@ -25,7 +25,7 @@ _UNFINISHED = "unfinished-trial-"
 
 
 @dataclass(frozen=True)
-class Finished:
+class FinishedTrial:
     """A trial with its result, and the folder that has its files."""
 
     trial: Trial
@@ -48,7 +48,7 @@ class Finished:
 class Progress(Protocol):
     """Is told how the trials get on."""
 
-    def add(self, finished: Finished) -> None:
+    def add(self, finished: FinishedTrial) -> None:
         """Take note of a result."""
 
     def show(self, num_open: int) -> None:
@@ -82,7 +82,7 @@ class Trials:
         """Return the rest of the budget."""
         return self._deadline - time.monotonic()
 
-    def run(self, trials: Sequence[Trial]) -> list[Finished]:
+    def run(self, trials: Sequence[Trial]) -> list[FinishedTrial]:
         """Return the results in order, without those for which the budget has no time."""
         done = {place: one for place, trial in enumerate(trials) if (one := self.stored(trial))}
         for one in done.values():
@@ -102,25 +102,25 @@ class Trials:
                     self._runner.close()
         return [done[place] for place in sorted(done)]
 
-    def stored(self, trial: Trial) -> Finished | None:
+    def stored(self, trial: Trial) -> FinishedTrial | None:
         """Return the result of an earlier call. Failures are tried again: they may be mended."""
         for was_cut in (False, True):
             folder = self._place(trial, was_cut)
             with suppress(OSError, msgspec.MsgspecError):
                 result = _read(folder)
-                found = Finished(trial, result, folder, is_reused=True)
+                found = FinishedTrial(trial, result, folder, is_reused=True)
                 if found.run_folder or result.is_too_slow:
                     return found
         return None
 
-    def _run(self, trial: Trial) -> Finished:
+    def _run(self, trial: Trial) -> FinishedTrial:
         unfinished = Path(tempfile.mkdtemp(prefix=_UNFINISHED, dir=self._folder))
         failure = self._runner.run(trial, unfinished)
         result = TrialResult(error=failure, is_lost=True) if failure else _read(unfinished)
         folder = self._place(trial, result.was_cut)
         shutil.rmtree(folder, ignore_errors=True)
         unfinished.rename(folder)
-        return Finished(trial, result, folder)
+        return FinishedTrial(trial, result, folder)
 
     def _place(self, trial: Trial, was_cut: bool) -> Path:
         """Return a trial's folder. The budget matters only if it has ended the run."""

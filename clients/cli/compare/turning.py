@@ -30,9 +30,8 @@ def turning_point(standings: Standings) -> tuple[float | None, str]:
 
     def server_wins(mbits: float) -> bool:
         rate = mbits * BYTES_PER_MBIT
-        return _with_server_s(standings, sides[True], rate) <= _without_s(
-            standings, sides[False], rate
-        )
+        with_server_s = _with_server_s(standings, sides[True], rate)
+        return with_server_s <= _without_s(standings, sides[False], rate)
 
     if not server_wins(_FASTEST_MBITS):
         return None, f"A faster link at the server would hardly turn the answer. {_CHECK}"
@@ -81,7 +80,8 @@ def _with_server_s(standings: Standings, leader: Entrant, bytes_per_s: float) ->
         return {one: count * forecast.server_round_s(one, rate) for one, count in needed.items()}
 
     now, then = predicted(forecast.server_bytes_per_s), predicted(bytes_per_s)
-    # No trial has confirmed a gain that is predicted for the bandwidth of the trials too.
+    # If another size is predicted to win at the trials' bandwidth too, the prediction is too
+    # hopeful by that much, since the leader has won there.
     unconfirmed_s = now[leader] - min(now.values())
     best_s = min(then[leader], min(then.values()) + unconfirmed_s)
     return standings.score(leader, NUM_DRAWS) + best_s - now[leader]

@@ -42,7 +42,7 @@ _POLL_S = 0.05
 _ALWAYS = ("flwr.server", "flwr_gossip.strategies.adapted.old_api")
 
 
-class Job(msgspec.Struct, frozen=True):
+class TrialJob(msgspec.Struct, frozen=True):
     """A trial, and the empty folder for its files."""
 
     trial: Trial
@@ -59,7 +59,7 @@ def serve(run_trial: RunTrial, libraries: list[str]) -> None:
         with suppress(Exception):  # if the app needs it, its own import reports the error
             import_module(name)
     for line in sys.stdin.buffer:
-        job = msgspec.json.decode(line, type=Job)
+        job = msgspec.json.decode(line, type=TrialJob)
         child = os.fork() if hasattr(os, "fork") else 0
         if not child:
             _work(run_trial, job)
@@ -74,7 +74,7 @@ def _exit_code(child: int) -> int:
     return os.waitstatus_to_exitcode(ended[1])
 
 
-def _work(run_trial: RunTrial, job: Job) -> NoReturn:
+def _work(run_trial: RunTrial, job: TrialJob) -> NoReturn:
     folder = Path(job.folder)
     code = 1
     try:
