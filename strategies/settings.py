@@ -259,6 +259,8 @@ class Settings:
         Seconds without a heartbeat after which a node's model counts as missing.
     join_timeout : float (default: 300.0)
         Seconds to wait for ``min_available_nodes``; up to three times as long for busy SuperNodes.
+        :func:`serverless` also waits this long if nodes leave and fewer than the strategy's minimum
+        are left. Then it goes on with a warning.
     algorithm : str or Algorithm (default: "d-sgd")
         What the nodes exchange. "exact-diffusion" and "gradient-tracking" correct the drift that
         comes from different data at the nodes, and "push-sum" is a published baseline;

@@ -104,7 +104,7 @@ class DrivenRun:
         kind = RunKind(
             counts_idle=False,
             orders_models=is_ordered,
-            least_nodes=max(1, traits.least_for_training),
+            least_nodes=traits.least_for_training,
             admits=strategy.admits(plan),
         )
         enter = self._run_stack.enter_context
@@ -120,10 +120,17 @@ class DrivenRun:
         if strategy.optimizer:
             enter(without_steps(traits, self.refusals))
         loop = self._loop = SegmentLoop(
-            strategy, run, arguments, policy, lambda _: self.rounds.finish(), is_stop_requested
+            strategy,
+            run,
+            arguments,
+            policy,
+            lambda _: self.rounds.finish(),
+            is_stop_requested,
+            lambda: self.rounds.save_models(),
         )
         if is_ordered:
             ordered = self.rounds = OrderedRounds(strategy, loop, self.refusals, initial)
+            run.runtime.time.before_waiting(ordered.save_models)
             self._begin_own_state(lambda: ordered.held)
         else:
             planned = self.rounds = PlannedRounds(strategy, loop, self.refusals)

@@ -85,9 +85,10 @@ def serverless(
     These differ from a run with a server:
 
     - The run starts with ``num-partitions`` nodes, or the strategy's minimum if that is larger.
-      Later ones join, unless you set ``admit_new_nodes=False`` or another option rules it out. If
-      nodes leave, the run goes on below that minimum. It ends if the first training fails
-      everywhere.
+      Later ones join, unless you set ``admit_new_nodes=False`` or another option rules it out. It
+      ends if the first training fails everywhere.
+    - If nodes leave, the run waits for the strategy's minimum only for ``join_timeout``, and then
+      goes on with a warning. In a long segment, the others first train about two more rounds.
     - In long segments, a node whose ClientApp has crashed misses the rounds until its new one has
       started, and a node that fails again and again pauses.
     - A reply with NaN or infinite values counts as a failure of its node, and does not spoil the

@@ -238,6 +238,9 @@ class PlannedRounds:
             self._trained.close()
         self._means.next_round(self._means.round)
 
+    def save_models(self) -> None:
+        """Do nothing: in a plan, nodes get their models only from other nodes."""
+
     def rescue(self) -> None:
         """Fetch the mean if code of the project has kept it, before its error ends the run."""
         self._means.fetch_kept()

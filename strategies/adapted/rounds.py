@@ -88,6 +88,9 @@ class Rounds(Protocol):
     def close(self, final: Any | None) -> None:
         """End the run with this model, or with the current one."""
 
+    def save_models(self) -> None:
+        """Prepare for a wait for more nodes, during which those with the models may leave."""
+
     def rescue(self) -> None:
         """Fetch the models that code of the project has kept, before its error ends the run."""
 

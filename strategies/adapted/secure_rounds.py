@@ -114,6 +114,10 @@ class SecureRounds:
         self._close_models()
         self.inner.close(final)
 
+    def save_models(self) -> None:
+        """Prepare for a wait for more nodes."""
+        self.inner.save_models()
+
     def rescue(self) -> None:
         """Fetch the models that code of the project has kept."""
         self._close_models()

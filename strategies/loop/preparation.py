@@ -84,6 +84,17 @@ def readmit(run: TrainingRun) -> None:
         roster.check_alive()
 
 
+def leave_out_unreached(run: TrainingRun) -> None:
+    """Let idle nodes that the ServerApp has lost become absent, so that a plan draws only others.
+
+    Without idle nodes, the next order shows that anyway.
+    """
+    unreached = run.runtime.unreached()
+    if run.state.plan.has_idle_nodes and not run.spec.orders_models and unreached < run.roster.live:
+        for node in sorted(unreached):
+            run.roster.mark_cut_off(node, "the ServerApp does not reach it")
+
+
 def _tell_peers(run: TrainingRun, removed: set[int], moved: set[int]) -> None:
     """Give all peers the new list of members, and let them probe the peers that have ``moved``."""
     roster = run.roster

@@ -33,7 +33,8 @@ from .evaluating import (
 )
 from .fetching import holder_leaves, mix_again
 from .hooks import Hooks
-from .preparation import connect, readmit
+from .minimum import Minimum
+from .preparation import connect, leave_out_unreached, readmit
 from .segment_metrics import SegmentMetrics, takes_single_rounds
 from .start_arguments import OnRound, StartArguments
 from .training_run import TrainingRun, ignore, never
@@ -88,6 +89,8 @@ class SegmentLoop:
     evaluate: Evaluate
     """Called here only if the run ends early."""
     is_stop_requested: Callable[[], bool]
+    save_models: Callable[[], None] = lambda: None
+    """Called before a wait for the strategy's minimum of nodes."""
 
     def __post_init__(self) -> None:
         run, state = self.run, self.run.state
@@ -101,6 +104,7 @@ class SegmentLoop:
             self._adoption.connect()
         elif state.plan.num_rounds:
             connect(run)
+        self._minimum = Minimum(run)
         # Only now, since the peer of a node that was absent in a resumed run may have models.
         absent = set(state.absent).difference(self._unfinished.live if self._unfinished else ())
         if run.roster.live - absent:
@@ -135,6 +139,7 @@ class SegmentLoop:
                 plan = run.state.plan.with_live(order.first, order.live)
             else:
                 readmit(run)
+                leave_out_unreached(run)
                 plan = run.planner.next_plan(run.spec, run.state)
             run.apply(Outcome(plan=plan))
 
@@ -170,7 +175,9 @@ class SegmentLoop:
         if self._adoption and run.checkpoint:
             order, is_adopted = self._adoption.identified(order, records)
         run.apply(Outcome(order=order))
-        renewal = run.planner.scheduler.renewal(order, run.roster.live, self.policy)
+        # With idle nodes, each turn of a node that has left is lost, although another could train.
+        needed = len(run.roster.live) if run.state.plan.has_idle_nodes else run.spec.least_nodes
+        renewal = run.planner.scheduler.renewal(order, run.roster.live, self.policy, needed)
         answers, wall_s = run.train(order, records, self.is_stop_requested, add_rounds, renewal)
         self._count_failures(order, answers)
         if not is_adopted:  # replayed rounds take no time
@@ -187,7 +194,10 @@ class SegmentLoop:
         run.apply(Outcome(is_trained=True, failures=run.roster.take_failures()))
 
     def complete(self, is_done: bool = False) -> None:
-        """End the run if that is asked for, and have the segment logged, recorded and saved."""
+        """End the run if that is asked for, and have the segment logged, recorded and saved.
+
+        Then wait until there are enough nodes for the next one.
+        """
         run, state = self.run, self.run.state
         if self._must_end(is_done) and not state.is_over:
             self._stop_early()
@@ -208,6 +218,10 @@ class SegmentLoop:
             has_stored_models=is_stored,
         )
         run.apply(Outcome(end=end))
+        if state.is_over:
+            return
+        if not self._minimum.await_nodes(self.save_models, self.is_stop_requested):
+            self.complete(is_done=True)
 
     def _add_rounds(self, metrics: SegmentMetrics, ended: EndedRounds) -> None:
         """Record and show rounds of the segment that is running."""

@@ -62,8 +62,7 @@ class RunKind:
     """True if the metrics include the older models of idle nodes."""
     asks_for_sketches: bool = True
     orders_models: bool = False
-    least_nodes: int = 1
-    """The number of nodes for which each round waits on a simulated network."""
+    least_nodes: int = 0
     admits: bool | None = None
     """Replaces the option ``admit_new_nodes``."""
     records: Sequence[RunObserver] = ()
@@ -123,7 +122,6 @@ def open_run(
         reads_mean=arguments.evaluate_fn is not None and kind.has_common_model,
         is_recorded=arguments.recording.has_folders,
         max_seconds=getattr(grid, "max_seconds", None),
-        least_nodes=kind.least_nodes,
     )
     may_wait = partial(waits_for_relays, checkpoint)
     with open_runtime(
@@ -201,6 +199,7 @@ def _specification(strategy: SegmentStrategy, arguments: StartArguments, kind: R
         wants_evaluate_records=_reads_evaluations(strategy),
         as_sent=strategy._reports_as_sent,
         orders_models=kind.orders_models,
+        least_nodes=kind.least_nodes,
         noise=strategy._noise and with_arrays(strategy._noise, arguments.initial, settings),
     )
     if checkpoint is None or saved is None:

@@ -211,7 +211,9 @@ class TrainingRun:
         # to end a segment must not be spent on a node whose silence has yet to be noticed.
         if underway.ended is None or not renewal.would_reach_all(self.roster.live):
             return False
-        return needs_leases or renewal.is_due(underway.ended.rounds[-1], elapsed_s)
+        if needs_leases or len(self.roster.live) < renewal.needed:
+            return True
+        return renewal.is_due(underway.ended.rounds[-1], elapsed_s)
 
     def _is_outdated(self, underway: Underway, is_due: bool) -> bool:
         """Look for new nodes, and return whether the rest of a segment needs another order.

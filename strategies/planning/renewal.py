@@ -20,13 +20,15 @@ class Renewal:
     """Follows the rounds of one standing order, which was given to the nodes ``asked``.
 
     It is replaced after half of its rounds or ``longest_s``, and sooner if a model is missing,
-    since only the next order can plan around that. But it lasts at least ``least_s``.
+    since only the next order can plan around that. But it lasts at least ``least_s``, unless fewer
+    than ``needed`` nodes are left.
     """
 
     order: SegmentOrder
     asked: frozenset[int]
     least_s: float
     longest_s: float
+    needed: int = 0
     _missed: set[int] = field(default_factory=set)  # the holders of missing models
 
     def add(self, ended: EndedRounds) -> None:

@@ -20,7 +20,8 @@ the leases are due. It is planned for at most ten minutes, and a quarter of ``ti
 With leases, an order is a *standing order*: it has the rounds of all that time, up to 60,000. The
 ServerApp ends its segment after half of them, or half of the time, and gives the next one. So the
 nodes can do without the ServerApp for the other half. If a model is missing, the segment ends as
-soon as it has lasted a minute. These are the limits:
+soon as it has lasted a minute. It ends at once if that node has left, and either an idle node can
+take its turns, or the others are fewer than the strategy's minimum. These are the limits:
 
 - Once a segment has been ended early, the nodes have only two more rounds until the next order.
   Orders are also short while the time of a round is unknown, and around the retries of a node.
@@ -108,12 +109,18 @@ class SegmentScheduler:
                 end = min(end, next_evaluation + 1)
         return end
 
-    def renewal(self, order: SegmentOrder, live: Set[int], policy: Policy) -> Renewal | None:
-        """Return the rule for ending an order's segment early; None without standing orders."""
+    def renewal(
+        self, order: SegmentOrder, live: Set[int], policy: Policy, needed: int = 0
+    ) -> Renewal | None:
+        """Return the rule for ending an order's segment early; None without standing orders.
+
+        It ends soon if the ``live`` nodes become fewer than ``needed``.
+        """
         if not self._stands(policy):
             return None
         least_s = max(self._target_s, self._paying_s)
-        return Renewal(order, frozenset(order.tasks.keys() & live), least_s, self._longest_s / 2)
+        asked = frozenset(order.tasks.keys() & live)
+        return Renewal(order, asked, least_s, self._longest_s / 2, needed * (needed <= len(live)))
 
     def record_duration(self, rounds: int, seconds: float, wall_s: float) -> None:
         """Record how long a segment took.

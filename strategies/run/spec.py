@@ -72,6 +72,8 @@ class RunSpec:
     """As in :class:`.RunSetup`."""
     orders_models: bool = False
     """True if a project's strategy decides who trains which model, and which mean is computed."""
+    least_nodes: int = 0
+    """The number of nodes without which a project's strategy would not begin a round."""
     noise: SharedNoise | None = None
     """The noise that the nodes add inside their secure sums."""
 

@@ -47,8 +47,8 @@ rounds, with two exceptions:
 The ServerApp follows the nodes as they come and go. It learns of that at once, as a strategy with a
 server does on this clock; a deployment needs some seconds and up to two more rounds.
 
-- A segment begins once a node is online, or with ``serverless`` the strategy's minimum. Before that
-  wait, the server fetches the latest models, and passes them on if their holders leave meanwhile.
+- A segment begins once a node is online, or with ``serverless`` the strategy's minimum. Unlike in a
+  deployment, ``join_timeout`` does not end that wait.
 - It ends early if fewer of its nodes are left, or if those that are left are at most half of its
   nodes or of all that are online. Teleportation also draws anew if a node of the next round is
   offline.
@@ -144,8 +144,6 @@ class ClockOptions:
     is_recorded: bool
     """True if the states of the devices are collected."""
     max_seconds: float | None
-    least_nodes: int = 1
-    """The number of nodes that must be online for a round to begin."""
 
 
 class DeploymentSegments:
@@ -472,7 +470,7 @@ class RunClock(Timekeeper):
         if self._options.is_recorded:
             states = DeviceStates(self._plan.num_nodes, self.network.online)
         new_timeline = partial(_timeline_maker(self.spec), replans=replans, states=states)
-        least = self._options.least_nodes
+        least = max(1, self.spec.least_nodes)
         return new_timeline(self.network, self._plan, self._costs, segments, least_nodes=least)
 
     def _advice(self, times: list[float]) -> str:

@@ -89,8 +89,6 @@ def test_nobody_waits_for_a_first_device_that_leaves(name: str, later: Intervals
     [
         ("min_train_nodes", [ALWAYS, ALWAYS, [(600, inf)]], 630),
         ("min_available_nodes", [ALWAYS, ALWAYS, [(0, 15), (600, inf)]], 615),  # within a segment
-        # Those that have the model leave while the others are awaited.
-        ("min_train_nodes", [[(0, 15)], [(0, 99)], [(0, 99)], *[[(600, inf)]] * 3], 615),
     ],
 )
 def test_serverless_waits_for_the_minimum(
@@ -99,10 +97,18 @@ def test_serverless_waits_for_the_minimum(
     result = run(serverless(make(**{minimum: 3})), trace, 6)
     assert "The server waited" in caplog.text
     central = run(make(**{minimum: 3}), trace, 6)
-    assert central.simulated_seconds == seconds
-    # A planned round waits for the model of a node that has left, until peer_timeout.
-    assert result.simulated_seconds == seconds + 10 * (make is fedavg and len(trace) == 6)
+    assert result.simulated_seconds == central.simulated_seconds == seconds
     assert trainings(result) == pytest.approx(trainings(central))
+
+
+@pytest.mark.parametrize(("make", "seconds", "kept"), [(with_callback, 615, 6), (fedavg, 625, 3)])
+def test_only_an_ordered_run_keeps_the_model_whose_holders_leave_during_the_wait(
+    make: Any, seconds: float, kept: int, caplog: Any
+) -> None:
+    trace = [[(0, 15)], [(0, 99)], [(0, 99)], *[[(600, inf)]] * 3]
+    result = run(serverless(make(min_train_nodes=3)), trace, 6)
+    assert (result.simulated_seconds, trainings(result)) == (seconds, pytest.approx(kept))
+    assert ("all nodes that had the latest models went offline" in caplog.text) == (kept < 6)
 
 
 def test_a_minimum_that_never_comes_is_an_error() -> None:

@@ -20,7 +20,7 @@ from ...runs.devices import DeviceStates
 from ...secure.sizes import SumSizes
 from .clock import Clock
 from .distributions import Bools, Floats
-from .jobs import Job, Node, Round, Transfer
+from .jobs import Job, Round, Transfer
 from .networks import Network, cutting_on
 from .planned_averages import Exchange, SlotBytes
 from .presence import Presence
@@ -162,8 +162,7 @@ class AppTimeline(Timeline):
     If the link or ``message_s`` is given, the reports and the next order travel between two
     ``segments``, and the ServerApp follows the nodes as they come and go:
 
-    - A segment begins once ``least_nodes`` are online. Before the ServerApp waits for them, it
-      fetches the latest models, unless the run is secure, and stands in for holders that leave.
+    - A segment begins once ``least_nodes`` are online.
     - It ends early if fewer of its nodes are left, or if those that are left are at most half of
       its nodes or of all that are online. With idle nodes, it also ends if a node of the next round
       is offline. Work that fast nodes have begun for that round is dropped.
@@ -192,7 +191,6 @@ class AppTimeline(Timeline):
         self._before: Step | None = None
         self._kept = 0  # a round whose nodes must not be planned anew
         self._not_before_s = 0.0
-        self._saved: frozenset[tuple[int, int]] = frozenset()  # (round, slot) at the server
         self.began_s = 0.0  # of the latest segment
         self.waits = Waits()
         self._replans = replans and network.availability is not None
@@ -397,8 +395,6 @@ class AppTimeline(Timeline):
         if first > self._plan.num_rounds:
             return self._await_final_model(time_s)
         some_s = self._presence.time_with(1, time_s)
-        if self._presence.at(time_s).sum() < self._least_nodes:
-            time_s = self._save_models(first - 1, time_s)
         if first > self._kept:
             self.began_s = super()._replan(first, time_s)
         else:
@@ -406,29 +402,7 @@ class AppTimeline(Timeline):
         if self._least_nodes > 1:
             waited_s = self.waits.for_minimum + self.began_s - some_s
             self.waits = self.waits._replace(for_minimum=waited_s)
-        online, rate = self._online(self.began_s), self.network.server_bytes_per_s or inf
-        for slot, job in self._rounds[first - 1].jobs.items():
-            if (first - 1, slot) in self._saved and not online[job.node.node]:
-                job.node = Node(job.node.node, rate, rate, is_server=True)
         return self.began_s
-
-    def _save_models(self, round: int, time_s: float) -> float:
-        """Let the holders of a round that are online upload their models; return the end."""
-        online = self._online(time_s)
-        held = {
-            slot: job.node.node
-            for slot, job in self._rounds[round].jobs.items()
-            if job.trained and online[job.node.node] and (round, slot) not in self._saved
-        }
-        if self._secure or not held:
-            return time_s
-        self._saved = frozenset(one for one in self._saved if one[0] == round)
-        self._saved |= {(round, slot) for slot in held}
-        network, size = self.network, self._initial_bytes
-        nodes = np.array([*held.values()], np.int64)
-        self._server_bytes += len(nodes) * size
-        seconds = simultaneous_s(network.server_bytes_per_s or inf, network.rates(nodes)[0], size)
-        return time_s + float((seconds + network.server_latency(nodes, round)).max())
 
     def _await_final_model(self, time_s: float) -> float:
         """Return when a node that has trained the last round is online."""

@@ -41,7 +41,7 @@ class Node:
     up, down : float
         Upload and download rate in bytes per second, above 0, may be infinite.
     is_server : bool
-        Whether it is the server, perhaps in the place of a node whose model it has.
+        Whether it is the server.
     up_share, down_share : float
         The part of these rates that each running transfer gets. Dense graphs need them often.
     out, into, stalled : dict of Transfer

@@ -12,7 +12,7 @@ from weakref import WeakSet, WeakValueDictionary
 from flwr.app import RecordDict
 
 from ....server_free.arrays.layouts import Names
-from ....server_free.errors import ModelError
+from ....server_free.errors import ModelError, PeerError
 from ....server_free.flower_internals import record_with
 from ...loop.evaluating import Evaluated, add_evaluation
 from ...loop.preparation import readmit
@@ -82,8 +82,6 @@ class OrderedRounds:
         self._has_begun = False
         self._summed = SummedModels(self._store)
         self._held = HeldModel(initial)
-        # The few nodes that are left may be gone, with the model, by the time that others come.
-        run.runtime.time.before_waiting(partial(self._store.fetch_kept, without=()))
         if run.state.current is not None:
             resumed = self._known.content(self._store.add(run.state.current), self._is_old)
             self._held = HeldModel(resumed, replaces=initial)
@@ -211,6 +209,11 @@ class OrderedRounds:
                 self._held = HeldModel(final, replaces=self._held.replaces)
         self.complete(is_done=True)
         self._fetch_kept()
+
+    def save_models(self) -> None:
+        """Fetch the models that are still needed. One that is lost says so when it is used."""
+        with suppress(PeerError):
+            self._store.fetch_kept(without=())
 
     def rescue(self) -> None:
         """Fetch the models that code of the project has kept, before its error ends the run."""

@@ -1,0 +1,197 @@
+"""Sites that leave a deployment: it waits for the strategy's minimum, and draws only the others."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+from threading import Event
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+from flwr.app import MetricRecord
+from flwr.serverapp.strategy import FedAvg
+
+from common.apps import Calls, Crash, initial, over_grpc, peers, quadratic_app, to_vector
+from flwr_gossip.server_free.runs.reader import STOP
+from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.strategies import Teleportation, serverless
+from flwr_gossip.strategies.loop import minimum
+from flwr_gossip.strategies.nodes import arrivals
+from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
+from flwr_gossip.strategies.runtimes.deployment import Deployment
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes", "running_clock")]
+
+ROUNDS, LEAVES = 12, 4
+PATIENCE_S = 100.0
+X0 = initial("float64")
+
+
+@pytest.fixture
+def away(monkeypatch: pytest.MonkeyPatch) -> set[int]:
+    """The nodes that do not get back into the run, since no reply of theirs counts."""
+    nodes, read_reply = set(), arrivals.read_join_reply
+
+    def read(reply: Any) -> Any:
+        member = read_reply(reply)
+        return None if member and member.join_reply.partition in nodes else member
+
+    monkeypatch.setattr(arrivals, "read_join_reply", read)
+    return nodes
+
+
+@contextmanager
+def on_log(text: str, act: Callable[[], object]) -> Iterator[None]:
+    class Listener(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            if text in record.getMessage():
+                act()
+
+    logger, listener = logging.getLogger("flwr"), Listener()
+    logger.addHandler(listener)
+    try:
+        yield
+    finally:
+        logger.removeHandler(listener)
+
+
+def planned(**options: Any) -> FedAvg:
+    return FedAvg(fraction_evaluate=0.0, min_train_nodes=3, min_available_nodes=3, **options)
+
+
+def ordered() -> FedAvg:
+    return planned(train_metrics_aggr_fn=lambda *_: MetricRecord())
+
+
+@pytest.fixture
+def shortened(monkeypatch: pytest.MonkeyPatch) -> Event:
+    """Give the second order rounds 3 to 22; set once the ServerApp has ended a segment early."""
+    event, shorten, record = Event(), Deployment.shorten, SegmentScheduler.record_duration
+
+    def shorten_and_tell(*arguments: Any) -> int | None:
+        last = shorten(*arguments)
+        event.set()
+        return last
+
+    def record_slow(scheduler: SegmentScheduler, rounds: int, *_: float) -> None:
+        record(scheduler, rounds, rounds * 30.0, rounds * 30.0)
+
+    monkeypatch.setattr(Deployment, "shorten", shorten_and_tell)
+    monkeypatch.setattr(SegmentScheduler, "record_duration", record_slow)
+    return event
+
+
+@contextmanager
+def one_leaves(
+    calls: Calls, away: set[int], shortened: Event | None = None
+) -> Iterator[InProcessGrid]:
+    """Yield three sites, of which the last one leaves in round ``LEAVES``."""
+
+    def leave(node: int, round: int) -> None:
+        if (node, round) == (2, LEAVES):
+            away.add(2)
+            raise Crash("no power")
+        if shortened and round == LEAVES + 2:
+            assert shortened.wait(PATIENCE_S)
+
+    app = quadratic_app(calls, before_train=leave)
+    with peers(3) as hosts, InProcessGrid(app, 3, **over_grpc(hosts)) as grid:
+        yield grid
+
+
+def short_rounds(calls: Calls) -> list[int]:
+    counts = Counter(round for _, round in calls.trained)
+    return sorted(round for round, nodes in counts.items() if nodes < 3)
+
+
+def test_an_ordered_run_waits_like_fedavg_and_gets_its_result(away: set[int], caplog: Any) -> None:
+    calls = Calls()
+    with one_leaves(calls, away) as grid, on_log("Round 5 waits for up to", away.clear):
+        result = serverless(ordered()).start(grid, X0, ROUNDS)
+    assert short_rounds(calls) == [LEAVES]
+    assert "needed the mean model after 1 round" in caplog.text  # fetched before the wait
+
+    def fail(node: int, round: int) -> None:
+        if (node, round) == (2, LEAVES):
+            raise Crash("no power")
+
+    with InProcessGrid(quadratic_app(before_train=fail), 3) as central:
+        expected = ordered().start(central, X0, ROUNDS)
+    np.testing.assert_allclose(to_vector(result.arrays), to_vector(expected.arrays), atol=1e-12)
+
+
+def test_a_long_segment_ends_for_the_wait(away: set[int], shortened: Event, caplog: Any) -> None:
+    calls = Calls()
+    with one_leaves(calls, away, shortened) as grid, on_log("waits for up to", away.clear):
+        result = serverless(planned()).start(grid, X0, ROUNDS)
+    assert result.plan.num_rounds == ROUNDS
+    assert short_rounds(calls) in ([4, 5], [4, 5, 6], [4, 5, 6, 7])
+    assert "minimum is 3 nodes, and only 2 are left without node 2" in caplog.text
+
+
+@pytest.mark.parametrize("make", [planned, ordered])
+def test_after_join_timeout_the_run_goes_on_with_one_warning(
+    away: set[int], make: Any, caplog: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    minutes = SimpleNamespace(monotonic=count(0, 60).__next__, sleep=time.sleep)
+    monkeypatch.setattr(minimum, "time", minutes)
+    calls = Calls()
+    with one_leaves(calls, away) as grid:
+        serverless(make(), rounds_per_message=2).start(grid, X0, 8)
+    assert short_rounds(calls) == [4, 5, 6, 7, 8]
+    assert caplog.text.count("waits for up to") == 1
+    assert caplog.text.count("From round 5 on, the run has 2 nodes, although") == 1
+
+
+@pytest.mark.parametrize("make", [planned, ordered])
+def test_a_stop_ends_the_wait_without_another_round(
+    away: set[int], make: Any, tmp_path: Path
+) -> None:
+    calls = Calls()
+    with one_leaves(calls, away) as grid, on_log("waits for up to", (tmp_path / STOP).touch):
+        result = serverless(make(), rounds_per_message=2, folder=tmp_path).start(grid, X0, 8)
+    assert result.plan.num_rounds == max(round for _, round in calls.trained) == LEAVES
+    assert result.served_round == LEAVES
+
+
+def test_teleportation_draws_anew_when_a_site_has_left(away: set[int], shortened: Event) -> None:
+    left: list[tuple[int, int]] = []
+
+    def leave(node: int, round: int) -> None:
+        if round >= LEAVES and not left:
+            left.append((node, round))
+            away.add(node)
+            raise Crash("no power")
+        if round == LEAVES + 2:
+            assert shortened.wait(PATIENCE_S)
+
+    app = quadratic_app(before_train=leave)
+    with peers(4) as hosts, InProcessGrid(app, 4, **over_grpc(hosts)) as grid:
+        result = Teleportation(3, "complete", fraction_evaluate=0.0).start(grid, X0, ROUNDS)
+    ((node, _),) = left
+    assert all(node not in result.plan.active(round) for round in range(LEAVES + 4, ROUNDS + 1))
+
+
+def test_an_idle_site_that_is_lost_is_not_drawn(
+    away: set[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lose_an_idle_node(round: int, result: Any) -> bool:
+        if round == 2:
+            away.update(set(range(3)) - set(result.plan.active(2)))
+
+        return False
+
+    monkeypatch.setattr(Deployment, "unreached", lambda self: away & self._roster.live)
+    strategy = Teleportation(2, fraction_evaluate=0.0, evaluate_every=1)
+    with peers(3) as hosts, InProcessGrid(quadratic_app(), 3, **over_grpc(hosts)) as grid:
+        result = strategy.start(grid, X0, 6, should_stop=lose_an_idle_node)
+    assert len(away) == 1
+    assert all(away.isdisjoint(result.plan.active(round)) for round in range(3, 7))
+    assert result.missing_models == []
