@@ -43,7 +43,7 @@ from .contestants import (
     num_devices,
     sign,
 )
-from .race_rules import MARGIN, default_target, faster, parse_target
+from .race_rules import MARGIN, default_target, faster, parse_target, wrong_direction
 from .reading import SERVED, Reading, common_metrics, is_loss, metric_kind
 from .simulated_network import is_random, late_start
 from .verdicts import as_text
@@ -127,6 +127,7 @@ def race_of(readings: Sequence[Reading], wanted: str | None = None) -> Race | No
     headline, facts, advice = _answer(finalists, target_text(metric, target), is_fair, len(fair))
     facts = " ".join(filter(None, [facts, _further(finalists[0], fair, metric)]))
     warnings = [text for one in contestants for text in obstacles[one]]
+    warnings += filter(None, [wrong_direction(metric, curves)])
     warnings += _warnings(readings, finalists, others, metric)
     remarks = [*filter(None, [advice]), *_remarks(finalists, metric)]
     if wanted is None:

@@ -42,6 +42,18 @@ def default_target(curves: Sequence[Sequence[float]], is_loss: bool) -> float:
     return sign * min(best, round(below, digits))
 
 
+def wrong_direction(metric: str, curves: Sequence[Sequence[float]]) -> str:
+    """Return a sentence if a metric that must rise, judging by its name, falls in all draws."""
+    draws = [[value for value in curve if math.isfinite(value)] for curve in curves]
+    falls = all(len(draw) > 1 and median(draw[1:]) < draw[0] for draw in draws)
+    if reading.is_loss(metric) or not falls:
+        return ""
+    return (
+        f"The {metric} falls during the training, but counts as better if it rises. If less is "
+        "better, put 'loss' or 'error' into its name; or choose another metric with --target."
+    )
+
+
 def parse_target(text: str, values: Mapping[str, Sequence[float]]) -> tuple[str, float]:
     """Return the metric and the value of a target such as "90%", "0.9" or "loss=0.3".
 

@@ -37,7 +37,9 @@ from .delivery import Delivery
 from .wall_clock import WallClock
 
 MAX_SETTINGS = 100
-_LOSS = re.compile("loss|error|perplexity|ms[el]|mae|nll|entropy", re.IGNORECASE)
+_LOSS = re.compile(
+    "loss|error|perplexity|ms[el]|mae|nll|entropy|(?<![a-z])(wer|cer|ppl)(?![a-z])", re.IGNORECASE
+)
 _GAIN = re.compile("acc|f1|auc|precision|recall|score|r2|iou|dice|bleu", re.IGNORECASE)
 _FOLDERS = re.compile(r"(?<![\w/.:])/(?:[^\s/'\"]+/)+")
 SERVED = " of the mean model"

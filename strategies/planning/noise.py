@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from logging import INFO
+from logging import INFO, WARNING
 
 from msgspec.structs import replace
 
-from ...server_free.arrays.roles import Role, find_roles
+from ...server_free.arrays.roles import Role, chosen_roles, find_roles, in_doubt
 from ...server_free.errors import ModError
 from ...server_free.flower_internals import from_record
 from ...server_free.flower_strategies import CLIPPING_MOD, why_unsupported
@@ -28,6 +28,7 @@ def with_arrays(noise: SharedNoise, initial: InitialModel, settings: Settings) -
     """
     model = from_record(initial.whole)
     roles = find_roles(model, settings.roles or {})
+    doubted = in_doubt(model, roles, chosen_roles(model, settings.roles or {}))
     unchanged, variances = [], []
     for name, array in model.items():
         role = roles.found[name]
@@ -41,12 +42,20 @@ def with_arrays(noise: SharedNoise, initial: InitialModel, settings: Settings) -
     if unchanged:
         text = "These arrays get no noise, and so keep their initial values: %s."
         log(INFO, text, listed(unchanged))
+    guessed = [one for one in unchanged if one in doubted or roles.found[one] == Role.WEIGHTS]
+    if guessed:
+        text = (
+            "With shared noise, %s will never change, unlike with Flower. To train an array, make "
+            "it a float and write roles={%r: 'weights'}; the role 'constants' ends this warning."
+        )
+        log(WARNING, text, listed(guessed), guessed[0])
     if variances:
         text = (
             "These arrays look like variances, so a number keeps its value if the noise would take "
             "it to zero or below, unlike with Flower: %s. For weights, write roles={%r: 'weights'}."
         )
-        log(INFO, text, listed(variances), variances[0])
+        level = INFO if doubted.isdisjoint(variances) else WARNING
+        log(level, text, listed(variances), variances[0])
     return replace(noise, unchanged=tuple(unchanged), variances=tuple(variances))
 
 

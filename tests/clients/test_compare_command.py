@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from contextlib import closing, contextmanager
+from functools import partial
 from math import inf
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from typer.testing import CliRunner
 from flwr_gossip.clients.cli.app import app
 from flwr_gossip.clients.cli.compare.output import ProgressLine
 from flwr_gossip.clients.cli.compare.project import AppFlags, copy_project
-from flwr_gossip.clients.cli.compare.runners import LocalRunner
+from flwr_gossip.clients.cli.compare.runners import LocalRunner, RayRunner
 from flwr_gossip.clients.cli.compare.trials import Trials
 from flwr_gossip.clients.cli.compare.wording import code_of
 from flwr_gossip.clients.cli.network_flags import NetworkFlags
@@ -28,6 +29,7 @@ COMMAND = [sys.executable, "-m", "flwr_gossip.clients.cli"]
 NODES = 6
 DEADLINE_S = 250.0
 SLOW_SERVER = NetworkFlags("home", server_mbits=2.0)  # so that the way of the mean to it shows
+ONE_WORKER = partial(LocalRunner, width=1)
 
 PROJECT = """\
 [project]
@@ -91,12 +93,12 @@ def compare(project, *flags):
 
 
 @contextmanager
-def trials_of(project, scratch, server=None, network=SLOW_SERVER):
+def trials_of(project, scratch, server=None, network=SLOW_SERVER, make_runner=ONE_WORKER):
     """Yield a function that runs one trial of a project."""
     (scratch / "copy").mkdir()
     flags = AppFlags(NODES, [], [], server, [])
     copy = copy_project(project, scratch / "copy", flags, network, scratch)
-    with closing(LocalRunner(copy.folder, copy.libraries, 1)) as runner:
+    with closing(make_runner(copy.folder, copy.libraries)) as runner:
         trials = Trials(scratch, copy.digest, runner, ProgressLine(NODES, 1, None))
 
         def run(entrant, **limits):
@@ -137,6 +139,24 @@ def test_the_command_answers_changes_no_file_and_goes_on_after_ctrl_c(tmp_path):
     assert answer["winner"] == answer["rows"][0]["name"]
     assert answer["headline"] in Path(answer["report"]).read_text()
     assert not any(out.glob("unfinished-*"))
+
+
+@pytest.mark.slow
+def test_a_trial_on_ray_has_the_result_and_the_files_of_a_local_one(tmp_path, monkeypatch):
+    monkeypatch.setenv("RAY_ADDRESS", "local")  # not the cluster of another test
+    project = write_app(tmp_path / "pull")
+    (tmp_path / "ray").mkdir()
+    with trials_of(project, tmp_path) as run:
+        local = run(CONVERTED)
+    try:
+        with trials_of(project, tmp_path / "ray", make_runner=RayRunner) as run:
+            remote = run(CONVERTED)
+    finally:
+        sys.modules["ray"].shutdown()
+
+    assert (remote.error, remote.curve) == ("", local.curve)
+    [config] = (tmp_path / "ray").glob("trial-*/**/config.json")
+    assert read_run(config.parent).end.status == "finished"
 
 
 @pytest.mark.slow

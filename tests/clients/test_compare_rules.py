@@ -180,6 +180,7 @@ def test_an_app_that_needs_its_server_keeps_it_and_is_told_why(tmp_path, capsys)
         (0.05, "90%", "only gets to 50.0 %"),
         (0.1, "0%", "untrained model reaches"),
         (0.0, None, "does not improve"),
+        (-0.1, None, "falls during the training"),
         (0.1, "loss=0.3", "have accuracy"),
     ],
 )

@@ -348,6 +348,22 @@ def test_arrays_that_cannot_take_noise_stay_and_variances_stay_positive(grid):
     assert found["bn.running_mean"].min() < 0 < found["bn.running_var"].min()
 
 
+@pytest.mark.parametrize(
+    ("name", "array", "roles", "warns"),
+    [
+        ("bias", np.array([0.0, -1e9]), {}, True),
+        ("table", np.arange(5), {}, True),
+        ("bias", np.array([0.0, -1e9]), {"bias": "constants"}, False),
+        ("bn.num_batches_tracked", np.array(3), {}, False),
+    ],
+)
+@pytest.mark.parametrize("grid", ["in turn"], indirect=True)
+def test_an_array_that_a_guess_freezes_gets_a_warning(grid, name, array, roles, warns, caplog):
+    model = {"w": np.zeros(5), name: array}
+    Sites(lambda given, *_: given).run(private(roles=roles), 1, grid, model)
+    assert (f"{name} will never change" in caplog.text) == warns
+
+
 class Reading(FedAvg):
     def aggregate_train(self, server_round, replies):
         self.read = [{k: dict(v) for k, v in r.content.items() if k != "arrays"} for r in replies]

@@ -23,7 +23,7 @@ from msgspec import structs
 
 from ....server_free.comparison import CONVERTED, OWN, Entrant, Goal, Setup, Trial
 from ....server_free.errors import RunError
-from ....server_free.report.race_rules import default_target, parse_target
+from ....server_free.report.race_rules import default_target, parse_target, wrong_direction
 from ....server_free.report.reading import is_loss, metric_kind
 from ....server_free.report.verdicts import as_text
 from ....server_free.secure.protocol import SMALLEST_GROUP
@@ -226,6 +226,8 @@ def _goal(runs: Sequence[FinishedTrial], target: str | None) -> Goal:
         value = default_target([list(_values([one], metric)) for one in runs], is_loss(metric))
     else:
         metric, value = parse_target(target, {one: list(_values(runs, one)) for one in names})
+    if reason := wrong_direction(metric, [list(_values([one], metric)) for one in runs]):
+        raise RunError(reason)
     goal = Goal(metric, value, is_loss(metric))
     for one in runs:
         arrival = one.result.arrival(goal)
@@ -240,8 +242,8 @@ def _goal(runs: Sequence[FinishedTrial], target: str | None) -> Goal:
         if target is None:
             raise RunError(
                 f"with a server, the app does not improve its {metric} of {as_text(metric, best)}, "
-                "so there is nothing to compare. A metric has to rise, unless its name has "
-                f"'loss' or 'error' in it; --target chooses another. The app's output: {one.log}"
+                "so there is nothing to compare; --target chooses another metric. The app's "
+                f"output: {one.log}"
             )
         raise RunError(f"--target is {target!r}, which the untrained model reaches already.")
     return goal

@@ -60,6 +60,15 @@ def test_the_answer(
     assert race(tmp_path, gossip, target).answer.startswith(answer)
 
 
+@pytest.mark.parametrize(("metric", "warns"), [("regret", True), ("val_wer", False)])
+def test_a_metric_that_falls_against_its_name_gets_a_warning(
+    tmp_path: Path, metric: str, warns: bool
+) -> None:
+    noisy = {"metric": metric, "values": [0.9, 0.95, 0.5, 0.3]}
+    found = race(tmp_path, {"round_s": 5, **noisy}, **noisy)
+    assert any("falls during the training" in one for one in found.warnings) == warns
+
+
 def test_the_answer_without_a_server_to_compare_with(tmp_path: Path) -> None:
     runs = [write_on_network(tmp_path / str(s), "Gossip", round_s=s) for s in (5, 20)]
     found = race_of(read_all(runs), "0.7")
