@@ -43,15 +43,31 @@ NUM_COMMON = 8
 # --- docstrings -----------------------------------------------------------------------------------
 
 
-def markdown(text: str) -> str:
-    """Return part of a docstring as Markdown, with its examples as code blocks."""
-    prose, _, example = text.partition("::\n\n")
-    prose = re.sub(r":(?:class|func|attr|meth):`(?:\w+\.)*(\w+)`", r"`\1`", prose)
-    prose = prose.replace("``", "`")
-    prose = re.sub(r"docs/([\w/-]+\.md)", r"[\g<0>](../\1)", prose)
-    if not example:
-        return prose
-    return f"{prose}:\n\n```python\n{textwrap.dedent(example)}\n```"
+def markdown(text: str, language: str = "python") -> str:
+    """Return part of a docstring as Markdown. The indented lines after ``::`` are in a language."""
+    parts = []
+    for index, part in enumerate(re.split(r"::\n\n((?: {4}.*\n*)+)", text)):
+        if index % 2 == 0:
+            parts.append(_prose(part))
+        else:
+            parts.append(f":\n\n```{language}\n{textwrap.dedent(part).rstrip()}\n```\n\n")
+    return "".join(parts).rstrip()
+
+
+def _prose(text: str) -> str:
+    text = re.sub(r":(?:class|func|attr|meth):`[\w.~]*?(\w+)`", r"`\1`", text)
+    text = re.sub(r":mod:`[.~]*", "`", text)
+    text = re.sub(r"(?m)^(.+)\n-{3,}$", r"### \1\n", text)
+    text = text.replace("``", "`")
+    return re.sub(r"docs/([\w/-]+\.md)", r"[\g<0>](../\1)", text)
+
+
+def rules(path: str) -> str:
+    """Return the name of a source file and its docstring, whose blocks are mostly formulas."""
+    text = ast.get_docstring(ast.parse((DOCS.parent / path).read_text("utf-8")))
+    if text is None:
+        raise LookupError(f"{path} has no docstring")
+    return f"**`{path}`**\n\n{markdown(text, 'text')}"
 
 
 def parameters(owner: Callable[..., Any]) -> dict[str, tuple[str, str]]:
@@ -129,8 +145,8 @@ def _default(owner: Callable[..., Any], name: str) -> str:
 
 def _named_by(name: str) -> list[str]:
     links = []
-    for other, rules in TABLE.items():
-        named = [rule.where.name for rule in rules if isinstance(rule.where, Option)]
+    for other, row in TABLE.items():
+        named = [rule.where.name for rule in row if isinstance(rule.where, Option)]
         if other != name and {name, f"Teleportation's {name}"} & set(named):
             links.append(f"[`{other}`](#{other})")
     return links
@@ -154,10 +170,12 @@ def _exception(rule: Rule) -> str:
 
 
 def _values(option: Option) -> str:
+    """Describe the values; for algorithms, name the built-in ones among them."""
     if option.name == "algorithm" and option.values:
         chosen = [name for name in ALGORITHMS if name != Settings().algorithm]
         names = [f'"{name}"' for name in chosen if option.is_in({"algorithm": name})]
-        return ", ".join(names) or option.values
+        if names:
+            return f"{', '.join(names)} or one of your own {option.values}"
     return option.values
 
 
@@ -227,7 +245,8 @@ def _flag(parameter: inspect.Parameter) -> Flag:
     else:
         default = f"default `{parameter.default}`"
     panel = declared.rich_help_panel or ""
-    return Flag(names, value, default, declared.help or "", panel, declared.hidden)
+    text = (declared.help or "").replace("\\[", "[")  # the backslash is for Rich
+    return Flag(names, value, default, text, panel, declared.hidden)
 
 
 # --- metrics, formats and names -------------------------------------------------------------------
@@ -293,7 +312,7 @@ def pages() -> dict[Path, str]:
     )
     templates.filters.update(cell=cell, size=size, count="{:,}".format)
     facts = [aggregated, commands, comment, constant, formats, old_names, options]
-    facts += [prometheus_metrics, public_names, releases]
+    facts += [prometheus_metrics, public_names, releases, rules]
     templates.globals.update({fact.__name__: fact for fact in facts})
     return {
         DOCS / "reference" / Path(name).stem: FIRST_LINE + templates.get_template(name).render()

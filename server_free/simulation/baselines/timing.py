@@ -1,6 +1,6 @@
 """Strategies with a server, such as Flower's FedAvg, on the clock of a simulated network.
 
-A grid with a network passes its calls to a :class:`ServerTiming`. The clients run at once, and
+On a simulated network, a grid calls a :class:`ServerTiming`. The clients run at once, and
 their replies are held back until they arrive on the clock.
 
 These rules hold in both APIs, and the old API's ``History`` has ``simulated_seconds`` too:
