@@ -18,6 +18,7 @@ from ..server_free.arrays.layouts import UNRETURNED
 from ..server_free.arrays.models import check_dtypes
 from ..server_free.arrays.roles import check_option
 from ..server_free.arrays.weighting import EQUAL, EXAMPLES, WEIGHTINGS
+from ..server_free.compat.arguments import current_value
 from ..server_free.compression import Codec
 from ..server_free.errors import GossipError, ModelError, PlanError
 from ..server_free.flower_internals import from_record
@@ -469,8 +470,7 @@ class Settings:
         _ = self.method  # raises an error for an invalid algorithm or momentum
         for name in ("robust", "max_staleness"):
             object.__setattr__(self, name, check_int(name, getattr(self, name), least=0))
-        if self.unreachable == "relay":  # the old name
-            object.__setattr__(self, "unreachable", "forward")
+        object.__setattr__(self, "unreachable", current_value("unreachable", self.unreachable))
         if self.unreachable not in UNREACHABLE_MODES:
             raise PlanError(
                 f"unreachable is {self.unreachable!r}, allowed is one of {UNREACHABLE_MODES}."

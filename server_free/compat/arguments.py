@@ -1,4 +1,4 @@
-"""Decorators for the functions and constructors that once had other arguments."""
+"""Old values of options, and decorators for the callables that once had other arguments."""
 
 from __future__ import annotations
 
@@ -15,6 +15,13 @@ F = TypeVar("F", bound=Callable[..., Any])
 C = TypeVar("C", bound=type[Any])
 
 _OLD_FORMS: dict[str, Callable[..., Any]] = {}
+
+
+def current_value(option: str, value: object) -> object:
+    """Return the value of a strategy's option under the name that it has now."""
+    if option == "unreachable" and value == "relay":
+        return "forward"
+    return value
 
 
 def old_form(function: F) -> F:

@@ -16,7 +16,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
+from itertools import islice, product
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple, TypeGuard
@@ -24,6 +24,7 @@ from typing import Any, NamedTuple, TypeGuard
 import numpy as np
 
 from ..arrays.weighting import EXAMPLES
+from ..compat.arguments import current_value
 from ..errors import PlanError, RunError
 from ..messages import SITS_OUT
 from ..plans import Plan
@@ -303,13 +304,17 @@ def base_of(reading: Reading) -> str:
 
 def _names(settings: Sequence[dict[str, str]]) -> list[str]:
     """Return names such as "Gossip (ring)", with as few settings as tell the runs apart."""
-    # The number is the last resort, also for keys that the first run lacks.
-    keys = [*dict.fromkeys(key for own in settings for key in own if key != "run"), "run"]
+    keys = dict.fromkeys(key for own in settings for key in own if key != "run")
+    # A run of an earlier release lacks the newer options, which must not hide a real difference.
+    # So settings that all runs of a group have come first. The number is the last resort.
+    attempts = [*product([True, False], keys), (False, "run")]
     settings = [{**own, "run": str(number)} for number, own in enumerate(settings, start=1)]
     parts: list[tuple[str, ...]] = [()] * len(settings)
-    for key in keys:
+    for only_if_shared, key in attempts:
         for group in {part for part in parts if parts.count(part) > 1}:
             alike = [place for place, part in enumerate(parts) if part == group]
+            if only_if_shared and any(key not in settings[place] for place in alike):
+                continue
             values = [settings[place].get(key, "default") for place in alike]
             for place, value in zip(alike, values, strict=True):
                 if len(set(values)) > 1:
@@ -447,7 +452,8 @@ def _settings(config: RunConfig, plan: Plan | None) -> dict[str, str]:
         found["active nodes"] = f"{plan.num_slots:,}"
     found |= {"nodes": f"{config.num_nodes:,}", "rounds": f"{config.num_rounds:,}"}
     for group in (config.hyperparameters, config.strategy.get("settings")):
-        for key, value in islice(group.items() if isinstance(group, dict) else (), MAX_SETTINGS):
+        for key, stored in islice(group.items() if isinstance(group, dict) else (), MAX_SETTINGS):
+            value = current_value(key, stored)  # or an old run would differ from its repetition
             text = "default" if value is None else "none" if value in ("", []) else plain(value)
             found.setdefault(plain(key, 40), text)
     return found

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -21,6 +22,7 @@ from flwr_gossip.server_free.peers.late_models import AwaitedModel
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import Kind, ModelId
+from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.saved_models import list_models
 from stored_data import (
@@ -214,6 +216,29 @@ def test_run_folders_open_and_stay_unchanged(version, tmp_path):
     assert "skipped" not in command("report", runs / "failure", runs / "vectorized", "--out", page)
     assert "out of coffee" in page.read_text()
     assert {path: path.read_bytes() for path in runs.glob("*/*")} == before
+
+
+def test_a_report_takes_the_old_name_of_forwarding_for_the_new_one(tmp_path):
+    unpack("0.8.0+42b278d", tmp_path, "runs")
+    folders = [tmp_path / mode for mode in ("relay", "forward", "report")]
+    for folder in folders:
+        shutil.copytree(tmp_path / "runs" / "failure", folder)
+        config = json.loads((folder / "config.json").read_text())
+        config["strategy"]["settings"]["unreachable"] = folder.name
+        (folder / "config.json").write_text(json.dumps(config))
+    old, new, other = read_all(folders)
+    assert old.settings == new.settings != other.settings
+
+
+def test_options_that_an_old_run_lacks_do_not_hide_what_differs_from_it(tmp_path):
+    unpack(FIRST, tmp_path, "runs/failure")
+    old, new = tmp_path / "runs" / "failure", tmp_path / "new"
+    shutil.copytree(old, new)
+    config = json.loads((new / "config.json").read_text())
+    settings = config["strategy"]["settings"]
+    config["strategy"]["settings"] = {"secure": False, **settings, "codec": "bf16"}
+    (new / "config.json").write_text(json.dumps(config))
+    assert [one.name for one in read_all([new, old])] == ["codec=bf16", "codec=fp16"]
 
 
 def test_the_count_of_unlisted_missing_models_is_kept(tmp_path):
