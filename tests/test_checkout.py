@@ -68,3 +68,10 @@ def test_the_top_level_has_only_commands_and_they_find_the_harness(folder: str) 
 def test_editors_find_each_package_in_src() -> None:
     for package, folder in package_dirs().items():
         assert ROOT.joinpath("src", *package.split(".")).resolve() == ROOT / folder
+
+
+def test_each_script_of_make_bench_has_the_flag_quick() -> None:
+    makefile = (ROOT / "Makefile").read_text().replace("\\\n", " ")
+    (names,) = re.findall(r"(?m)^BENCHMARKS := (.+)", makefile)
+    for name in names.split():
+        assert '"--quick"' in (ROOT / "benchmarks" / f"{name}.py").read_text(), name

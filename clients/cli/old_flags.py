@@ -13,6 +13,7 @@ import typer
 
 from ...server_free.errors import PlanError
 from ...server_free.support.logs import BYTES_PER_MBIT
+from ...server_free.support.validation import check_int
 from .flags import parse_size
 
 
@@ -70,7 +71,7 @@ OLD_FLAGS = (
         "--model-parameters",
         "--model-bytes",
         "with four bytes for each parameter",
-        lambda count: str(4 * count),
+        lambda count: str(4 * check_int("--model-parameters", count)),
         kind=int,
     ),
     OldFlag(  # flwr run has this flag, so commands that were written for it have it too

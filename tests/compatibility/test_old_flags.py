@@ -56,3 +56,9 @@ def test_an_error_also_names_the_flag_that_was_given() -> None:
     assert refused.exit_code == 2
     assert "--drop-probability is 2.0" in refused.output
     assert "You gave it as --loss-probability" in refused.output
+
+
+def test_an_invalid_value_is_shown_as_it_was_given() -> None:
+    refused = run("topology --nodes 2 --model-parameters -5")
+    assert refused.exit_code == 2
+    assert "--model-parameters is -5" in refused.output
