@@ -137,8 +137,13 @@ def test_a_converted_app_trains_without_a_server(tmp_path: Path) -> None:
 @pytest.mark.parametrize("strategy", ["serverless(FedAvg())", "Gossip()", "Teleportation(2)"])
 @pytest.mark.parametrize(
     ("line", "prefix"),
-    [("from flwr_gossip import {}", ""), ("import flwr_gossip", "flwr_gossip.")],
-    ids=["from", "import"],
+    [
+        ("from flwr_gossip import {}", ""),
+        ("import flwr_gossip", "flwr_gossip."),
+        ("from flwr_gossip import *", ""),
+        ("from flwr_gossip.strategies import *\nfrom flwr_gossip.clients import *", ""),
+    ],
+    ids=["from", "import", "star", "star of a subpackage"],
 )
 def test_names_from_the_top_of_the_package_count_as_converted(
     tmp_path: Path, strategy: str, line: str, prefix: str

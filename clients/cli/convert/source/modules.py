@@ -32,6 +32,16 @@ def usual_name(name: str) -> str:
     return _USUAL_NAMES.get(name, name)
 
 
+def _own_starred(prefix: str) -> dict[str, str]:
+    """Return name -> full name for the strategies and the mod that ``import *`` brings in."""
+    found = {}
+    for top, usual in _USUAL_NAMES.items():
+        name = top.rpartition(".")[2]
+        if prefix + name in (top, usual):
+            found[name] = usual
+    return found
+
+
 class Module:
     """A parsed module, and edits of its text.
 
@@ -74,6 +84,7 @@ class Module:
                 prefix = f"{'.' * node.level}{node.module + '.' if node.module else ''}"
                 if node.names[0].name == "*":
                     self.starred.append(prefix)
+                    self.names |= _own_starred(prefix)
             for alias in node.names:
                 whole = bool(prefix or alias.asname)  # `import a.b` binds only `a`
                 self.names[_bound(alias)] = f"{prefix}{alias.name}" if whole else _bound(alias)
