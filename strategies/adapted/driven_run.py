@@ -220,8 +220,8 @@ class DrivenRun:
 
     def _end_last_round(self) -> None:
         self.rounds.complete()  # this may end the run
-        if not self.run.state.is_over:
-            self._loop.prepare()
+        if not self.run.state.is_over and not self._loop.prepare():
+            self.rounds.complete(is_done=True)
 
     def reach(self, round: int) -> None:
         """Let the run last until ``round``, if a loop of the project goes on beyond its end.

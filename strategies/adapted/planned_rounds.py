@@ -177,6 +177,8 @@ class PlannedRounds:
         if not self._policy.waits_for_metrics:
             if round == state.last and not state.is_over:
                 self.complete()
+            if round == state.last and not state.is_over and not self._loop.prepare():
+                self.complete(is_done=True)
             if round == state.last and not state.is_over:
                 self._advance({})  # the nodes evaluate a model before they train it
             if round < state.last:

@@ -52,6 +52,7 @@ class Leases:
     fallbacks: Fallbacks = field(default_factory=Fallbacks)
     _lock: threading.RLock = field(default_factory=threading.RLock)
     _leases: dict[int, Lease] = field(default_factory=dict)
+    _held: set[int] = field(default_factory=set)  # the sites of the latest call of hold
     _gate: Gate | None = None
     _needs_gate: bool = True  # the next leases are new for all nodes
     _due_at: float = math.inf
@@ -68,6 +69,7 @@ class Leases:
         that was only cut off returns over it.
         """
         with self._lock:
+            self._held = set(sites)
             self.contact.expect({node_id: site.name for node_id, site in sites.items()})
             for node_id in self._leases.keys() - sites.keys():
                 other = self._leases[node_id]
@@ -106,6 +108,19 @@ class Leases:
                 self._expire_all()
                 self.hold(sites)
             self._num_rounds += num_rounds
+
+    def keep(self, sites: Mapping[int, LeaseSite], removed: Collection[int] = ()) -> None:
+        """Keep the leases of a run that has no order yet, and renew them if that is due.
+
+        After ``flwr stop``, only leases that have begun can still deliver the final model.
+        """
+        with self._lock:
+            self._used_at = time.monotonic()
+            if self._used_at >= self._due_at:
+                self._expire_all()
+            # Not each time, or a site that is offline would be asked for a lease again and again.
+            if self._needs_gate or sites.keys() != self._held:
+                self.hold(sites, removed)
 
     def wait_for_turn(self) -> None:
         """Wait until the leases have begun, so that this time counts toward no order's timeout."""

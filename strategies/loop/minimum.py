@@ -1,9 +1,11 @@
-"""Lets a deployment wait between two segments until it has the strategy's minimum of nodes.
+"""Lets a deployment wait before a segment until it has the strategy's minimum of nodes.
 
 Flower's strategies wait without end. This wait ends after ``join_timeout``, so that a site that is
-gone for good does not cost the run. It begins again only after the minimum was reached once more.
-Rounds that were ordered before a node was missed are still trained; with a standing order, that is
-about two.
+gone for good does not cost the run; an outage does not count. It begins again only after the
+minimum was reached once more. There is no wait if removals have put the minimum out of reach.
+
+Rounds that were ordered before a node was missed are still trained, and a warning names them. With
+a standing order, that is about two.
 """
 
 from __future__ import annotations
@@ -13,19 +15,26 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
 
-from ...server_free.support.logs import WaitLog, log, node_list, time_text
+from ...server_free.runs.events import Event
+from ...server_free.support.logs import WaitLog, counted, log, node_list, rounds_text, time_text
+from ..live.contact import Stopwatch
+from ..nodes.messenger import Answers
+from ..records.chronicle import absences
+from ..run.outcome import Outcome
 from .preparation import readmit
 from .training_run import TrainingRun
 
 _LOOK_S = 0.25
 
 _WAITING = (
-    "Round %d waits for up to %s (join_timeout): the strategy's minimum is %d nodes, and only %d "
-    "are left without %s. To go on at once, lower that minimum."
+    "Round %d waits for up to %s (join_timeout): the strategy's minimum is %d nodes, and the run "
+    "has only %d without %s. To go on at once, lower that minimum."
 )
-_GOING_ON = (
-    "From round %d on, the run has %d nodes, although the strategy's minimum is %d. To wait longer "
-    "for the others, raise join_timeout."
+_GOING_ON = "From round %d on, the run has %s, although the strategy's minimum is %d.%s"
+_WAIT_LONGER = " To wait longer for the others, raise join_timeout."
+_ORDERED_BEFORE = (
+    "The run has trained %s with fewer nodes than the strategy's minimum of %d, since they were "
+    "ordered before %s left."
 )
 
 
@@ -35,48 +44,84 @@ class Minimum:
 
     run: TrainingRun
     _has_waited: bool = field(init=False)
+    _announced: int | None = None  # the number of nodes in the latest warning of going on
 
     def __post_init__(self) -> None:
         self._has_waited = self._is_short()  # a resumed run has done so when it met its nodes
-        if self._has_waited:
-            self._warn_of_going_on()
+        self._warn_of_going_on()
 
     def await_nodes(self, save_models: Callable[[], None], is_stopped: Callable[[], bool]) -> bool:
         """Wait if there are too few nodes; return False if the user has stopped the run meanwhile.
 
         The nodes that are left may leave during the wait, so ``save_models`` is called before it.
         """
-        if not self._is_short():
-            self._has_waited = False
-        elif not self._has_waited:
+        run = self.run
+        if self._can_grow() and self._is_short() and not self._has_waited:
             save_models()
             self._wait(is_stopped)
-            if is_stopped():
+            # As after any stop at its very beginning, a run trains one segment first.
+            if is_stopped() and run.state.last > run.spec.resumed:
                 return False
-            self._has_waited = self._is_short()
-            if self._has_waited:
-                self._warn_of_going_on()
+        self._has_waited = self._is_short()
+        self._warn_of_going_on()
         return True
+
+    def check_segment(self, first: int, answers: Answers) -> None:
+        """Warn if rounds of the segment from ``first`` on began after too many nodes had left."""
+        run = self.run
+        if self._has_waited or not self._is_short():
+            return
+        missing = [one for one in answers.missing if one.round >= first]
+        holders = {one.holder for one in missing}.intersection(answers.asked)
+        events = absences(run.roster, [(node, "") for node in holders], missing, first)
+        left = sorted((event.round, node) for event in events for node in event.nodes)
+        planned = run.state.plan.live_in(first) or range(run.state.plan.num_nodes)
+        num_spare = max(0, len(planned) - run.spec.least_nodes)
+        if len(left) <= num_spare:
+            return
+        # With a server too, the round in which a node leaves lacks its reply.
+        since = left[num_spare][0] + 1
+        if since <= answers.last:
+            rounds, nodes = rounds_text(since, answers.last), node_list(node for _, node in left)
+            log(WARNING, _ORDERED_BEFORE, rounds, run.spec.least_nodes, nodes)
 
     def _wait(self, is_stopped: Callable[[], bool]) -> None:
         run, present, least = self.run, self._present(), self.run.spec.least_nodes
         round, timeout_s = run.state.last + 1, run.spec.settings.join_timeout
         absent = node_list(set(range(len(run.roster.members))) - present)
         log(WARNING, _WAITING, round, time_text(timeout_s), least, len(present), absent)
-        began, waiting = time.monotonic(), WaitLog()
-        while time.monotonic() - began < timeout_s and not is_stopped():
-            if run.planner.arrivals.has_changes():
+        pause = Event.now("pause", round, present, f"the strategy's minimum is {least} nodes")
+        run.apply(Outcome(events=(pause,)))
+        began, stopwatch, waiting = time.monotonic(), Stopwatch(run.roster.grid), WaitLog()
+        while stopwatch.now() - began < timeout_s and self._can_grow() and not is_stopped():
+            run.runtime.keep_leases()
+            run.record_outages()
+            if not run.follow_outage() and run.planner.arrivals.has_changes():
                 readmit(run)
             if not self._is_short():
                 log(INFO, "Round %d begins after %s.", round, time_text(time.monotonic() - began))
-                return
-            run.record_outages()
+                break
             waiting.update(f"round {round} still waits for {least} nodes")
             time.sleep(_LOOK_S)
+        run.apply(Outcome(events=(pause.over(),)))
 
     def _warn_of_going_on(self) -> None:
+        """Say that the run has too few nodes, and again whenever it has still fewer."""
+        if not self._is_short():
+            self._announced = None
+            return
+        run, count = self.run, len(self._present())
+        if self._announced is None or count < self._announced:
+            self._announced = count
+            advice = _WAIT_LONGER if self._can_grow() else ""
+            details = run.state.last + 1, counted(count, "node"), run.spec.least_nodes, advice
+            log(WARNING, _GOING_ON, *details)
+
+    def _can_grow(self) -> bool:
+        """Return whether nodes that return or join could make up the minimum."""
         run = self.run
-        log(WARNING, _GOING_ON, run.state.last + 1, len(self._present()), run.spec.least_nodes)
+        num_members = len(run.roster.members) - len(run.roster.removed)
+        return run.planner.arrivals.admits or num_members >= run.spec.least_nodes
 
     def _is_short(self) -> bool:
         # A simulated network has its own wait, and in other simulations no node leaves.

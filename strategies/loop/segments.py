@@ -112,6 +112,7 @@ class SegmentLoop:
         self._provenance = Provenance(run.roster, run.runtime)
         self._last_complete = run.evaluations.last_complete(state, self.policy, state.last)
         self._prepared = -1  # the round after which the members were last decided
+        self._asked = -1  # the round after which should_stop was last called
         self._warned: set[str] = set()
 
     @property
@@ -130,18 +131,26 @@ class SegmentLoop:
         """The order of the earlier run whose rounds the next one is to adopt."""
         return self._adoption.work.order if self._adoption and self._adoption.work else None
 
-    def prepare(self) -> None:
-        """Decide, once, which nodes take part in the next segment."""
+    def prepare(self) -> bool:
+        """Decide, once, which nodes take part in the next segment.
+
+        Returns False if the user has stopped the run while it waited for the strategy's minimum of
+        nodes. The caller must then end it with :meth:`complete`.
+        """
         run = self.run
-        if self._prepared < run.state.last:
-            self._prepared = run.state.last
-            if order := self._unfinished:
-                plan = run.state.plan.with_live(order.first, order.live)
-            else:
-                readmit(run)
-                leave_out_unreached(run)
-                plan = run.planner.next_plan(run.spec, run.state)
-            run.apply(Outcome(plan=plan))
+        if self._prepared == run.state.last:
+            return True
+        self._prepared = run.state.last
+        if order := self._unfinished:
+            plan = run.state.plan.with_live(order.first, order.live)
+        else:
+            readmit(run)
+            if not self._minimum.await_nodes(self.save_models, self.is_stop_requested):
+                return False
+            leave_out_unreached(run)
+            plan = run.planner.next_plan(run.spec, run.state)
+        run.apply(Outcome(plan=plan))
+        return True
 
     def train(self, policy: Policy, configure: Configure) -> list[Evaluated]:
         """Train the next segment, and return the evaluations that were part of it."""
@@ -180,6 +189,7 @@ class SegmentLoop:
         renewal = run.planner.scheduler.renewal(order, run.roster.live, self.policy, needed)
         answers, wall_s = run.train(order, records, self.is_stop_requested, add_rounds, renewal)
         self._count_failures(order, answers)
+        self._minimum.check_segment(order.first, answers)
         if not is_adopted:  # replayed rounds take no time
             run.planner.scheduler.record_duration(
                 answers.last - order.first + 1, answers.rounds_s, wall_s
@@ -194,10 +204,7 @@ class SegmentLoop:
         run.apply(Outcome(is_trained=True, failures=run.roster.take_failures()))
 
     def complete(self, is_done: bool = False) -> None:
-        """End the run if that is asked for, and have the segment logged, recorded and saved.
-
-        Then wait until there are enough nodes for the next one.
-        """
+        """End the run if that is asked for, and have the segment logged, recorded and saved."""
         run, state = self.run, self.run.state
         if self._must_end(is_done) and not state.is_over:
             self._stop_early()
@@ -218,10 +225,6 @@ class SegmentLoop:
             has_stored_models=is_stored,
         )
         run.apply(Outcome(end=end))
-        if state.is_over:
-            return
-        if not self._minimum.await_nodes(self.save_models, self.is_stop_requested):
-            self.complete(is_done=True)
 
     def _add_rounds(self, metrics: SegmentMetrics, ended: EndedRounds) -> None:
         """Record and show rounds of the segment that is running."""
@@ -322,7 +325,9 @@ class SegmentLoop:
         """Return whether the user, the clock, privacy budgets or skipped sums end the run here."""
         run, state, should_stop = self.run, self.run.state, self.arguments.should_stop
         is_asked = False
-        if should_stop is not None:
+        # A run may end after its last segment was completed. A patience must not count twice.
+        if should_stop is not None and self._asked < state.last:
+            self._asked = state.last
             if run.checkpoint and self.arguments.own_state:
                 self.arguments.own_state.note_before_stop()
             with _recording_added_metrics(run):

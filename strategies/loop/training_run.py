@@ -198,6 +198,15 @@ class TrainingRun:
         leases, round = self.runtime.leases, max(self.state.last, self.state.reached.round) + 1
         self._add_events(leases.contact.outages.take_events(round, is_last) if leases else ())
 
+    def follow_outage(self) -> bool:
+        """Return whether there is an outage, and give up its nodes that are back under new ids."""
+        leases = self.runtime.leases
+        if leases is None or not leases.contact.is_in_outage:
+            return False
+        for node_id in self.planner.arrivals.restarted() & leases.contact.unheard():
+            leases.contact.dismiss(node_id, "its SuperNode has a new Flower node id")
+        return True
+
     def _add_events(self, events: Sequence[Event]) -> None:
         if events:
             self.apply(Outcome(events=tuple(events)))
@@ -222,10 +231,8 @@ class TrainingRun:
         far more arrays travel than before, when secure sums no longer open, and when a renewal
         ``is_due``. Without leases, another order would cost more than it gains.
         """
-        arrivals, leases = self.planner.arrivals, self.runtime.leases
-        if leases and leases.contact.is_in_outage:  # no peer would hear of the change
-            for node_id in arrivals.restarted() & leases.contact.unheard():
-                leases.contact.dismiss(node_id, "its SuperNode has a new Flower node id")
+        arrivals = self.planner.arrivals
+        if self.follow_outage():  # no peer would hear of the change
             return False
         if not (underway.has_begun and self.runtime.all_live):
             arrivals.look()

@@ -95,6 +95,11 @@ class Deployment(Runtime):
         contact, members = self.leases.contact, self._roster.members
         return {node for node in self._roster.live if contact.is_lost(members[node].node_id)}
 
+    def keep_leases(self) -> None:
+        """Keep the ClientApps of the live nodes running while the run waits for further ones."""
+        if self.leases:
+            self.leases.keep(self._sites(), self._gone())
+
     def take_crashed(self) -> set[int]:
         """Return the nodes whose ClientApps have died in a lease since the last call."""
         node_ids = self.leases.fallbacks.take_crashed() if self.leases else ()
@@ -187,9 +192,13 @@ class Deployment(Runtime):
         for node in self._roster.live.intersection(starting):
             node_id = members[node].node_id
             sites[node_id] = sites[node_id]._replace(initial=spec.initial.shared)
-        removed = {members[node].node_id for node in self._roster.removed}
-        self.leases.hold(sites, removed | self._roster.former_ids)
+        self.leases.hold(sites, self._gone())
         self.leases.wait_for_turn()
+
+    def _gone(self) -> set[int]:
+        """Return the Flower node ids that were removed or replaced."""
+        roster = self._roster
+        return {roster.members[node].node_id for node in roster.removed} | roster.former_ids
 
     def _sites(self) -> dict[int, LeaseSite]:
         """Return Flower node id -> site, for the live nodes."""

@@ -102,6 +102,10 @@ class Runtime(ABC):
         """Return the live nodes that the ServerApp has lost; their next message will fail."""
         return set()
 
+    def keep_leases(self) -> None:
+        """Keep the ClientApps of the live nodes running while the run waits for further ones."""
+        return None
+
     def line_rate(self) -> float | None:
         """Return ``Cutting.line_rate``, if transfers between the nodes' own peers were timed."""
         return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -19,7 +20,7 @@ from flwr.app import MetricRecord
 from flwr.serverapp.strategy import FedAvg
 
 from common.apps import Calls, Crash, initial, over_grpc, peers, quadratic_app, to_vector
-from flwr_gossip.server_free.runs.reader import STOP
+from flwr_gossip.server_free.runs.reader import REMOVED, STOP, read_config, read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Teleportation, serverless
 from flwr_gossip.strategies.loop import minimum
@@ -133,15 +134,27 @@ def test_a_long_segment_ends_for_the_wait(away: set[int], shortened: Event, capl
         result = serverless(planned()).start(grid, X0, ROUNDS)
     assert result.plan.num_rounds == ROUNDS
     assert short_rounds(calls) in ([4, 5], [4, 5, 6], [4, 5, 6, 7])
-    assert "minimum is 3 nodes, and only 2 are left without node 2" in caplog.text
+    assert "minimum is 3 nodes, and the run has only 2 without node 2" in caplog.text
+    assert "with fewer nodes than the strategy's minimum of 3" in caplog.text
+
+
+@pytest.mark.parametrize(("last", "short"), [(LEAVES, ""), (8, "rounds 5 to 8")])
+def test_a_warning_names_the_rounds_of_the_last_segment_that_lacked_the_minimum(
+    away: set[int], last: int, short: str, caplog: Any
+) -> None:
+    with one_leaves(Calls(), away) as grid:
+        serverless(planned(), rounds_per_message=8).start(grid, X0, last)
+    assert "".join(re.findall("has trained (.*) with fewer nodes", caplog.text)) == short
+    assert "waits for up to" not in caplog.text
 
 
 @pytest.mark.parametrize("make", [planned, ordered])
 def test_after_join_timeout_the_run_goes_on_with_one_warning(
     away: set[int], make: Any, caplog: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    minutes = SimpleNamespace(monotonic=count(0, 60).__next__, sleep=time.sleep)
-    monkeypatch.setattr(minimum, "time", minutes)
+    minutes = count(0, 60)
+    stopwatch = SimpleNamespace(now=lambda: time.monotonic() + next(minutes))
+    monkeypatch.setattr(minimum, "Stopwatch", lambda grid: stopwatch)
     calls = Calls()
     with one_leaves(calls, away) as grid:
         serverless(make(), rounds_per_message=2).start(grid, X0, 8)
@@ -159,6 +172,98 @@ def test_a_stop_ends_the_wait_without_another_round(
         result = serverless(make(), rounds_per_message=2, folder=tmp_path).start(grid, X0, 8)
     assert result.plan.num_rounds == max(round for _, round in calls.trained) == LEAVES
     assert result.served_round == LEAVES
+    (pause,) = (one for one in read_run(tmp_path).events if one.kind == "pause")
+    assert (pause.round, pause.nodes) == (LEAVES + 1, (0, 1))
+    assert pause.ended is not None
+
+
+def test_a_run_that_is_stopped_in_the_wait_asks_once_about_each_round_and_can_go_on(
+    away: set[int], tmp_path: Path
+) -> None:
+    calls, asked, shown = Calls(), [], []
+    start: dict[str, Any] = {
+        "should_stop": lambda round, _: bool(asked.append(round)),
+        "on_round": lambda round, _: shown.append(round),
+    }
+    folder, saved = tmp_path / "run", tmp_path / "checkpoint"
+    with one_leaves(calls, away) as grid, on_log("waits for up to", (folder / STOP).touch):
+        serverless(ordered(), folder=folder, checkpoint=saved).start(grid, X0, 6, **start)
+        assert asked == shown == [1, 2, 3, 4]
+        away.clear()
+        result = serverless(ordered(), resume=saved).start(grid, X0, 6)
+    assert short_rounds(calls) == [LEAVES]
+    assert result.served_round == 6
+
+
+@pytest.mark.parametrize("make", [planned, ordered])
+def test_a_run_that_dies_in_the_wait_is_resumed_with_the_minimum(
+    away: set[int], make: Any, tmp_path: Path
+) -> None:
+    def die() -> None:
+        raise KeyboardInterrupt
+
+    calls = Calls()
+    with one_leaves(calls, away) as grid:
+        with on_log("waits for up to", die), pytest.raises(KeyboardInterrupt):
+            serverless(make(), rounds_per_message=2, checkpoint=tmp_path).start(grid, X0, 6)
+        away.clear()
+        result = serverless(make(), rounds_per_message=2, resume=tmp_path).start(grid, X0, 6)
+    assert short_rounds(calls) == [LEAVES]
+    assert result.served_round == 6
+
+
+def test_a_loop_of_the_project_that_ends_early_waits_for_nobody(
+    away: set[int], caplog: Any
+) -> None:
+    class Shorter(FedAvg):
+        def start(self, grid: Any, initial_arrays: Any, num_rounds: int) -> Any:
+            return super().start(grid, initial_arrays, LEAVES)
+
+    with one_leaves(Calls(), away) as grid, on_log("waits for up to", away.clear):
+        result = serverless(Shorter(min_available_nodes=3)).start(grid, X0, ROUNDS)
+    assert result.plan.num_rounds == LEAVES
+    assert "waits for up to" not in caplog.text
+
+
+@pytest.mark.parametrize("admits", [True, False])
+def test_a_removal_below_the_minimum_is_noticed_before_the_next_round(
+    admits: bool, tmp_path: Path, caplog: Any
+) -> None:
+    def remove(round: int, _: Any) -> None:
+        if round == 2:
+            (tmp_path / REMOVED).write_text(read_config(tmp_path).nodes[2])
+
+    strategy = serverless(ordered(), folder=tmp_path, admit_new_nodes=admits)
+    with (
+        peers(3) as hosts,
+        InProcessGrid(quadratic_app(), 3, **over_grpc(hosts)) as grid,
+        on_log("waits for up to", (tmp_path / STOP).touch),
+    ):
+        result = strategy.start(grid, X0, 4, on_round=remove)
+    assert result.served_round == (2 if admits else 4)
+    assert ("Round 3 waits for up to" in caplog.text) == admits
+    assert ("From round 3 on, the run has 2 nodes" in caplog.text) != admits
+
+
+def test_leases_that_are_due_in_the_wait_are_renewed(
+    away: set[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without them, the run would have no final model after ``flwr stop``."""
+    keep, is_overdue = Deployment.keep_leases, Event()
+
+    def keep_until_renewed(deployment: Any) -> None:
+        if not is_overdue.is_set():
+            is_overdue.set()
+            deployment.leases._due_at = 0.0
+        keep(deployment)
+        if deployment.lease_s > 0 and deployment.start_at_once([0, 1]):
+            away.clear()
+
+    monkeypatch.setattr(Deployment, "keep_leases", keep_until_renewed)
+    calls = Calls()
+    with one_leaves(calls, away) as grid:
+        serverless(ordered()).start(grid, X0, 6)
+    assert short_rounds(calls) == [LEAVES]
 
 
 def test_teleportation_draws_anew_when_a_site_has_left(away: set[int], shortened: Event) -> None:

@@ -31,6 +31,7 @@ from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.strategies import Gossip, GossipResult, serverless
 from flwr_gossip.strategies.live import contact, leases, terms
 from flwr_gossip.strategies.live import grid as live_grid
+from flwr_gossip.strategies.runtimes.deployment import Deployment
 from message_fields import fields_of
 from superlink import SuperLink, hurry, superlink, wait_until
 
@@ -306,6 +307,33 @@ def test_nodes_that_have_ended_are_not_waited_for(how: str, monkeypatch: Any, ca
         cut_at_order(monkeypatch, end, lambda order: order.get("first") == 2)
         ordered(grid)
     assert "Outage" not in caplog.text
+
+
+def test_the_wait_for_the_minimum_stands_still_in_an_outage(monkeypatch: Any) -> None:
+    monkeypatch.setattr(live_grid, "_END_S", 0.1)
+    keep, looks, wait_s = Deployment.keep_leases, [], 3.0
+
+    def look(deployment: Deployment) -> None:
+        keep(deployment)
+        looks.append(is_in_outage(grid))
+        if len(looks) == 1:
+            until = time.monotonic() + wait_s
+            grid.cut(0, 1)
+            wait_until(lambda: is_in_outage(grid) and time.monotonic() > until)
+        elif len(looks) == 2:
+            grid.mend()
+
+    def cut(node: int, round: int) -> None:
+        if (node, round) == (2, 2):
+            grid.cut(2)
+        assert round < 3 or len(looks) > 1
+
+    monkeypatch.setattr(Deployment, "keep_leases", look)
+    strategy = serverless(FedAvg(min_available_nodes=3), join_timeout=wait_s)
+    with superlink(quadratic_app(before_train=cut), 3) as grid:
+        result = strategy.start(grid, X0, 3, TIMEOUT_S, evaluate_fn=read_model)
+    assert looks[:2] == [False, True]
+    assert list(result.failures) == [2]
 
 
 def test_sites_that_are_back_under_new_node_ids_end_an_outage(monkeypatch: Any) -> None:
