@@ -147,6 +147,10 @@ class ModelStore:
         for ref in [one for one in self._at_nodes if one not in without]:
             self.record(ref)
 
+    def single_replies(self) -> list[ModelRef]:
+        """Return the means that have only one node's model."""
+        return [ref for ref, model in self._at_nodes.items() if len(model.weights) == 1]
+
     def make_ready(self, ref: ModelRef, nodes: Sequence[int], trains: bool) -> tuple[int, ...]:
         """Let nodes store a model for an order, unless those of the order can average it at once.
 

@@ -18,7 +18,8 @@ a deployment would have each model, and moves it only when a training or the Ser
 - With ``wait_for``, a late node's update is fetched from that node in each round that uses it.
   The run ends without waiting for its last training, which a deployment does.
 - If all nodes that have a model are offline, the run waits for one, with a warning, unless the
-  server has that model too. The server fetches it before the strategy waits for more nodes.
+  server has that model too. The server fetches it before the strategy waits for more nodes,
+  unless it is the mean of a single reply.
 - If all nodes that have reported are offline at the end of an order, they count as failed, provided
   that the server or an online node has the model from before.
 - The time of a round in the report includes its mean, and the upload if your code reads it.

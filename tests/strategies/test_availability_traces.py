@@ -111,6 +111,13 @@ def test_only_an_ordered_run_keeps_the_model_whose_holders_leave_during_the_wait
     assert ("all nodes that had the latest models went offline" in caplog.text) == (kept < 6)
 
 
+def test_a_wait_does_not_bring_the_server_one_nodes_model(caplog: Any) -> None:
+    result = run(serverless(with_callback()), [ALWAYS, [(0, 7), (600, inf)]], 4)
+    assert trainings(result) == pytest.approx(4)
+    assert "The server waited" in caplog.text
+    assert "averages a single reply" not in caplog.text
+
+
 def test_a_minimum_that_never_comes_is_an_error() -> None:
     with pytest.raises(NoNodesLeft, match="3 of 3 are never online at once"):
         run(serverless(fedavg(min_train_nodes=3)), [ALWAYS, [(0, 9)], [(9, inf)]], 2)

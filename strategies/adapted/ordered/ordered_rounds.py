@@ -211,9 +211,9 @@ class OrderedRounds:
         self._fetch_kept()
 
     def save_models(self) -> None:
-        """Fetch the models that are still needed. One that is lost says so when it is used."""
-        with suppress(PeerError):
-            self._store.fetch_kept(without=())
+        """Fetch the models that are still needed, except for a single site's own."""
+        with suppress(PeerError):  # one that is lost says so when it is used
+            self._store.fetch_kept(without=self._store.single_replies())
 
     def rescue(self) -> None:
         """Fetch the models that code of the project has kept, before its error ends the run."""
