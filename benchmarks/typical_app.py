@@ -19,7 +19,7 @@ The main results are in docs/deployment-measured.md. These are further ones, fro
 round is without its training, and the models are those through the server in a round:
 
                                                       whole run   a round   models
-    old-api, converted                                     50 s    0.26 s      1.2
+    old-api, converted                                     43 s    0.18 s      1.2
     5 million parameters, 20 rounds: FedAvg               410 s    19.9 s     12.0
     the same, evaluate-fn, converted                       53 s    1.06 s      1.2
 
@@ -27,8 +27,8 @@ round is without its training, and the models are those through the server in a 
   does a weight differ from FedAvg's by more than 0.000002.
 - A Flower message to all nodes takes seconds because a SuperNode starts a process for each.
   ``deployment.py`` and ``edge_clock.py`` measure its cost in other setups.
-- A converted site sends 1.5 models to the others in a round. It first trains after 21 to 26 s, and
-  with FedAvg after 9 s.
+- A converted site sends its small model whole to the three others in a round. It first trains after
+  16 to 19 s, and with FedAvg after 6 s.
 - With ``--round-trip-ms 200``, a round takes 1.6 s with open ports (``--sites ca``), and 2.4 to 2.9
   s through a relay (``--sites closed``).
 
