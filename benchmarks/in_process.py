@@ -13,19 +13,20 @@ stores models. FedAvg in this process shows the cost of Flower's messages and re
 train function. The models have 650 parameters in 2 tensors, or 50,826 in 6. A round of FedAvg uses
 only some of the nodes, which hardly changes the cost per update.
 
-Two runs of an earlier version gave these results. With 650 parameters, Gossip made 27 and 49 times
-as many updates per second as in Flower's simulation (with 48 and 66 times less CPU time),
-Teleportation 23 and 21 times as many (31 and 24), and FedAvg 11 and 20 times as many (12 and 24).
-With 50,826 parameters it was 20, 15 and 14 times, and with a torch training of these 8, 5 and 7
-times, since the training takes most of the time then. Compared with Flower's FedAvg, Gossip and
-Teleportation make 7 to 9 times as many updates (4.5 with torch). FedAvg in this process shows that
-Flower's messages and records and the train function alone cost 0.4 to 0.5 ms of CPU time. Mixing
-and storing models costs another 0.3 to 0.8 ms.
+These are the updates per second in one process, and in brackets their ratios "to same" and "to
+FedAvg", with ``--cases linear,mlp-torch --shards 1,2``:
+
+                                       FedAvg           Gossip    Teleportation
+    650 parameters            1,745 (12, 12)    523 (14, 3.5)    444 (11, 2.9)
+    50,826, with torch        294 (5.2, 5.2)   161 (5.3, 2.8)   171 (4.6, 3.0)
+
+With the small model, Flower's messages and records and the train function alone cost 0.6 ms of CPU
+time. Mixing and storing models costs another 1.5 ms in Gossip.
 
 A second table is about the ShardedGrid. "together" is the share of a round in which both halves of
 the nodes trained. The updates per second with 16 and 64 cores are computed: the ServerApp's process
 works alone, and the rest of the CPU time is divided by the number of shards. With the torch model,
-two shards made 1.4 times as many updates as one process.
+two shards of Gossip made 1.5 times as many updates as one process.
 
 With --scaling, the only table has the CPU seconds of a round with all nodes in an InProcessGrid,
 for Flower's FedAvg and for serverless(FedAvg()). The time of a run of one round is subtracted.

@@ -18,10 +18,10 @@ steps in a round. They are the test accuracies of the mean model, over three see
 is 1 to 5 points:
 
     topology                 momentum   60 rounds   60 rounds with overlap   30 rounds
-    "complete"                      0      45.2 %                   39.5 %      34.5 %
-    "complete"                    0.9      52.6 %                   47.9 %      41.7 %
-    "one-peer-exponential"          0      37.4 %                   36.7 %      30.8 %
-    "one-peer-exponential"        0.9      47.5 %                   45.2 %      35.9 %
+    "complete"                      0      45.3 %                   39.6 %      34.5 %
+    "complete"                    0.9      52.8 %                   47.2 %      42.7 %
+    "one-peer-exponential"          0      37.7 %                   36.8 %      30.8 %
+    "one-peer-exponential"        0.9      47.4 %                   45.3 %      35.5 %
 
 At that rate, overlap needs about 1.1 to 1.45 times the rounds for the same accuracy.
 """

@@ -6,7 +6,7 @@ without a codec, and with Flower's FedAvg. A time runs from the call of ``start`
 has the final model. A method has FedAvg's accuracy if that model is at most one point below.
 Needs root, and takes over an hour, nearly all of it for FedAvg.
 
-A training takes 1 to 1.5 s. FedAvg's 32 GB alone need 2,680 s on the server's link (computed).
+A training takes about 1 s. FedAvg's 32 GB alone need 2,680 s on the server's link (computed).
 
     sudo python benchmarks/time_to_accuracy.py [--rounds 5] [--methods update:int4,FedAvg]
 """
