@@ -195,7 +195,8 @@ class Forecast:
     Parameters
     ----------
     seconds : float
-        The duration of the run.
+        The duration of the run, from the call of ``start``. It includes the time that the nodes
+        took to join the rehearsal, which a run's log leaves out.
     num_rounds, num_messages : int
         The rounds, and the Flower messages to each node for them: one for each lease, or for each
         order to train if the ServerApp cannot call all peers.

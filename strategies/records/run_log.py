@@ -62,7 +62,7 @@ class RunLog:
 
     def __init__(self, num_rounds: int) -> None:
         self.num_rounds = num_rounds
-        self._began = self._written = time.monotonic()
+        self._called = self._began = self._written = time.monotonic()
         self._trained_s: float | None = None
         self._table = LogTable(num_rounds)
         self._simulated: dict[int, tuple[float, int]] = {}  # round -> seconds and bytes until then
@@ -184,8 +184,12 @@ class RunLog:
             log(WARNING, "%s", verdict)
 
     def seconds(self) -> float:
-        """Return the seconds since the start."""
+        """Return the seconds since the nodes have joined."""
         return time.monotonic() - self._began
+
+    def joining_s(self) -> float:
+        """Return the seconds from the call of ``start`` until the nodes had joined."""
+        return self._began - self._called
 
     def _add_rows(self, done: int) -> None:
         """Add the evaluations up to round ``done``, or else a sign of life if one is due."""

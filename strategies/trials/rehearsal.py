@@ -313,7 +313,8 @@ class Rehearsal:
         end_s = max(0.0, self.arguments.log.seconds() - self._trained_s - self._message_s)
         start_s = max(0.0, self._first_s - self._message_s - first_round_s)
         warm_up_s = max(0.0, start_s - self._opened_s)
-        return Overheads(start_s, end_s, self.run.runtime.lease_start_s + warm_up_s)
+        renewal_s = self.run.runtime.lease_start_s + warm_up_s
+        return Overheads(self.arguments.log.joining_s() + start_s, end_s, renewal_s)
 
     def _policy(self) -> Policy:
         """Return the policy of the run to forecast, with the user's callbacks."""

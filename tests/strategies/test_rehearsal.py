@@ -35,6 +35,7 @@ from flwr_gossip.strategies import (
     serverless,
 )
 from flwr_gossip.strategies.live.leases import Leases
+from flwr_gossip.strategies.records import run_log
 from flwr_gossip.strategies.runtimes import deployment
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.strategies.trials import rehearsal
@@ -252,12 +253,13 @@ def test_each_renewal_of_the_leases_counts_as_long_as_their_start(
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() + waited_s[0])
     monkeypatch.setattr(Leases, "wait_for_turn", wait_long)
     monkeypatch.setattr(deployment, "time", clock)
+    monkeypatch.setattr(run_log, "time", clock)
     monkeypatch.setattr(rehearsal, "_LONGEST_S", 0.0)
     with peers(2) as hosts:
         strategy = Gossip(rehearsal=True, rounds_per_message=2)
         forecast = forecast_of(strategy, quadratic_app(), 2, 10, grid=over_grpc(hosts))
     assert forecast.num_messages == 5
-    assert 4000 < forecast.seconds < 5000
+    assert 5000 < forecast.seconds < 6000
 
 
 def test_a_node_that_fails_is_named() -> None:
