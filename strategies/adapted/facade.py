@@ -8,7 +8,7 @@ from logging import INFO, WARNING
 from typing import Any
 from weakref import WeakSet
 
-from flwr.app import Message, RecordDict
+from flwr.app import Message, MetricRecord, RecordDict
 
 from ...server_free.algorithms import DSGD
 from ...server_free.algorithms.server_optimizers import FedAdagrad
@@ -18,7 +18,7 @@ from ...server_free.arrays.weighting import EQUAL, EXAMPLES
 from ...server_free.compression import Codec
 from ...server_free.compression.codec import AUTO
 from ...server_free.errors import PlanError
-from ...server_free.messages import ReplyForm
+from ...server_free.messages import Report
 from ...server_free.options import refuse
 from ...server_free.plans import Plan
 from ...server_free.schedules import Chosen, Schedule
@@ -26,6 +26,7 @@ from ...server_free.secure.protocol import SMALLEST_GROUP
 from ...server_free.support.logs import log
 from ...server_free.topologies import Topology, from_spec
 from ..gossip import Gossip
+from ..nodes.replies import ByRound
 from ..own_state.snapshots import OwnState
 from ..planning.batches import batch_size, num_first_nodes
 from ..records.checkpoint import Checkpoint
@@ -110,8 +111,8 @@ class Serverless(Decentralized):
             given["algorithm"] = self.optimizer
         super().__init__(**given)
         self.traits = traits
-        self.trained: dict[int, dict[int, RecordDict]] = {}  # round -> node -> records
-        self.forms: dict[int, ReplyForm] = {}  # by node; both are those of the latest segment
+        self.reports: dict[int, Report] = {}  # by node, on the latest segment
+        self._trained: ByRound = {}  # until the project's strategy gets them
         self._options: Options = given
         self._gossip = Gossip(topology, **given)
         self._earlier: Plan | None = None
@@ -160,15 +161,26 @@ class Serverless(Decentralized):
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
         """Keep the nodes' records of each round for the project's strategy, and record them."""
         run = self._current
-        self.trained = run.metrics_by_round(replies)
-        reports = {node: one.report for node, one in run.answers.reports.items()}
-        self.forms = {node: one.form for node, one in reports.items() if one.form}
-        return None, self._add_train_metrics(self.trained)
+        self.reports = {node: one.report for node, one in run.answers.reports.items()}
+        return None, self._add_train_metrics(run.metrics_by_round(replies))
+
+    def take_trained(self) -> ByRound:
+        """Return the records of the rounds since the last call.
+
+        They include those of a node that has reported a round, and died before its reply.
+        """
+        trained, self._trained = self._trained, {}
+        return trained
 
     def add_round(self, round: int, records: dict[int, RecordDict]) -> None:
-        """Record the train metrics of one round."""
+        """Record the train metrics of one round, whose records the project's strategy has."""
         if records:
-            self._add_train_metrics({round: records})
+            super()._add_train_metrics({round: records})
+
+    def _add_train_metrics(self, trained: ByRound) -> MetricRecord | None:
+        for round, records in trained.items():
+            self._trained.setdefault(round, {}).update(records)
+        return super()._add_train_metrics(trained)
 
     def describe(self) -> str:
         """Return one line about the strategy and the topology."""

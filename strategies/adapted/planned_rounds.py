@@ -286,11 +286,19 @@ class PlannedRounds:
             policy = replace(policy, length=policy.length or 1)  # it runs in Flower's loop
         evaluations = self._loop.train(policy, lambda _: self._records(written))
         self._is_complete = False
-        self._forms |= self._strategy.forms
-        for round, records in self._strategy.trained.items():
+        trained = self._strategy.take_trained()
+        self._add_forms({node for records in trained.values() for node in records})
+        for round, records in trained.items():
             self._replies[round, False] = records
         for evaluated in evaluations:
             self._replies[evaluated.round, True] = _with_metrics(evaluated)
+
+    def _add_forms(self, nodes: set[int]) -> None:
+        """Note the forms of these nodes' replies. One that died before its first has another's."""
+        reports = self._strategy.reports
+        self._forms |= {node: one.form for node, one in reports.items() if one.form}
+        if usual := next(iter(self._forms.values()), None):
+            self._forms = dict.fromkeys(nodes - reports.keys(), usual) | self._forms
 
     def _records(self, written: Mapping[int, Sent]) -> UserRecords:
         """Return the records for a segment, which may go on beyond the round that was written."""

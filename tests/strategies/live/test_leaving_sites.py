@@ -300,3 +300,25 @@ def test_an_idle_site_that_is_lost_is_not_drawn(
     assert len(away) == 1
     assert all(away.isdisjoint(result.plan.active(round)) for round in range(3, 7))
     assert result.missing_models == []
+
+
+def test_the_strategy_gets_the_rounds_that_a_site_trained_before_it_died(
+    away: set[int], tmp_path: Path
+) -> None:
+    def leave(node: int, round: int) -> None:
+        if (node, round) == (2, LEAVES):
+            deadline = time.monotonic() + PATIENCE_S
+            while read_run(tmp_path).last_round < LEAVES - 1:
+                assert time.monotonic() < deadline
+                time.sleep(0.02)
+            away.add(2)
+            raise Crash("no power")
+
+    strategy = serverless(FedAvg(fraction_evaluate=0.0), rounds_per_message=6, folder=tmp_path)
+    app = quadratic_app(before_train=leave)
+    with peers(3) as hosts, InProcessGrid(app, 3, **over_grpc(hosts)) as grid:
+        result = strategy.start(grid, X0, 6)
+    # Node i has i + 1 examples, and the loss i + round.
+    expected = [round + (8 / 6 if round < LEAVES else 2 / 3) for round in range(1, 7)]
+    losses = [one["loss"] for one in result.train_metrics_clientapp.values()]
+    assert losses == pytest.approx(expected)
