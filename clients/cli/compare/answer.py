@@ -176,7 +176,7 @@ def _where(winner: Entrant, written: str) -> str:
         return f"in place of {written}(...), whose relay, checkpoint and the like you can keep"
     if winner.has_server:
         return "in your app"
-    return "in place of the serverless(...) that flwr-gossip convert writes"
+    return "on a line of its own, and remove the serverless(...) that flwr-gossip convert writes"
 
 
 def _row(standings: Standings, entrant: Entrant) -> EntrantRow:
