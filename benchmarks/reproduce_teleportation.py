@@ -45,25 +45,25 @@ tried are 0.25, 0.5, 1, 2 and 4. The final model is the mean of at most 16 slots
 ``fetch_models=16``. FedAvg is computed with the topology "complete": the active nodes are drawn at
 random, and start from the mean of the models of the round before. Since all nodes have equally many
 examples, that is FedAvg's weighted mean. In the table of docs/accuracy.md, the learning rate is 1
-for Teleportation and for Gossip with 375 rounds, and otherwise 2.
+for Teleportation, and otherwise 2.
 
     alpha 0.1             active   rounds   lr   final model   worst node
-    Gossip, ring             100       60    2    34.0 ± 1.3   13.9 ± 1.2
-    Teleportation, ring       16      375    2    63.5 ± 0.7   42.9 ± 6.8
-    Teleportation, ring        4    1,500    2    60.5 ± 1.4   54.4 ± 6.1
+    Gossip, ring             100       60    1    31.2 ± 0.3   16.8 ± 0.7
+    Teleportation, ring       16      375    2    64.0 ± 0.9   35.9 ± 2.1
+    Teleportation, ring        4    1,500    1    61.6 ± 1.7   57.1 ± 1.6
 
     alpha 10                  active   rounds   lr   final model   worst node
-    Gossip, ring                 100       60    2    37.3 ± 1.4   19.6 ± 1.7
-    Gossip, one-peer             100       60    1    40.0 ± 1.7   24.1 ± 0.5
+    Gossip, ring                 100       60    2    36.8 ± 2.0   19.1 ± 1.8
+    Gossip, one-peer             100       60    1    39.9 ± 1.7   24.2 ± 0.4
     FedAvg                       100       60    1    38.2 ± 1.5   38.2 ± 1.5
-    Teleportation, ring           16      375    2    63.9 ± 2.0   49.3 ± 0.7
-    Teleportation, one-peer       16      375    2    63.3 ± 1.1   42.2 ± 2.0
-    FedAvg                        16      375    2    58.2 ± 0.9   54.6 ± 0.6
-    Teleportation, ring            4    1,500    2    61.6 ± 1.5   56.7 ± 1.0
-    Teleportation, one-peer        4    1,500    2    62.9 ± 0.9   56.2 ± 0.6
-    FedAvg                         4    1,500    2    62.4 ± 1.3   58.1 ± 1.6
-    Gossip, one-peer             100      375    2    60.6 ± 1.4   42.0 ± 3.0
-    FedAvg                       100      375    2    56.8 ± 0.9   56.8 ± 0.9
+    Teleportation, ring           16      375    2    63.5 ± 0.6   50.6 ± 2.1
+    Teleportation, one-peer       16      375    2    63.4 ± 0.9   43.0 ± 3.7
+    FedAvg                        16      375    2    59.9 ± 1.1   56.1 ± 0.4
+    Teleportation, ring            4    1,500    2    62.5 ± 1.4   57.3 ± 1.7
+    Teleportation, one-peer        4    1,500    2    63.4 ± 0.3   53.6 ± 1.6
+    FedAvg                         4    1,500    2    61.7 ± 1.7   59.4 ± 0.9
+    Gossip, one-peer             100      375    2    60.1 ± 0.9   40.6 ± 2.5
+    FedAvg                       100      375    2    57.3 ± 0.8   57.3 ± 0.8
 
 **Clocks.** 32 nodes train the MLP of ``networks``, with three seeds, and the learning rates are
 chosen as there. Teleportation has four active nodes. All nodes have equally many examples, which
