@@ -53,5 +53,12 @@ def test_dead_machines_are_noticed_without_error_replies_from_flower(scenario: S
     assert run(scenario, seed=2, error_replies=False, **LIMITS).problems == ()
 
 
+@pytest.mark.slow
+def test_a_node_whose_reply_is_always_cut_is_given_up_before_the_timeout() -> None:
+    """With this seed, the node that is hit has to send the final model."""
+    [scenario] = (one for one in SCENARIOS if one.name == "half a model sent, always")
+    assert run(scenario, seed=3, **LIMITS).problems == ()
+
+
 def test_the_chosen_scenarios_exist() -> None:
     assert {one.name for one in SCENARIOS} >= set(CHOSEN)

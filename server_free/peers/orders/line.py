@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -27,6 +28,9 @@ TICK_S = 0.5
 """Silence is counted in ticks, so that a pause of this process is not held against a node."""
 END_S = 60.0
 """How long the end of a line is offered to a client that has not heard it, and may yet start."""
+_SHORT_S, _MOST_BREAKS = 2.0, 20
+"""If so many calls in a row break so soon after an answer and get no chunk across, their answers
+no longer count. The line may be cut at the same place each time, and would never seem silent."""
 CLOSED = "its client has closed its desk"
 
 
@@ -95,6 +99,8 @@ class OrderLine:
         self._num_orders = 0
         self._open_orders: set[int] = set()
         self._attempts = 0
+        self._answered_at = math.inf  # in the current call
+        self._num_breaks = 0
         self._silent_s = 0.0
         self._patience_s = REDIAL_S
         self._spare: Any = None  # a new channel, which takes over from a silent one
@@ -202,6 +208,7 @@ class OrderLine:
                 self._finish(f"its client has broken the protocol: {error}", crashed=True)
             finally:
                 call.cancel()
+                self._count_break()
             if self._finished:
                 return
             await asyncio.sleep(RETRY_S)
@@ -223,7 +230,8 @@ class OrderLine:
             if envelope is None:  # gRPC's result for bytes that it cannot parse
                 raise WireError("its peer sent an invalid message")
             if called_at is not None:
-                self.round_trip_s = time.monotonic() - called_at
+                self._answered_at = time.monotonic()
+                self.round_trip_s = self._answered_at - called_at
                 called_at = None
             # The peer speaks for a client that is busy, but not for one that was never heard.
             if self._last_told is not None and self._last_told is not Unanswered:
@@ -243,11 +251,13 @@ class OrderLine:
         accepted = self._stream.accept(frame)
         if accepted is None:
             return
-        self.problem = ""
-        self._hear()
-        if self._last_told is not DeskReport:
-            self._tell(AtDesk(self._node))
         parcel = accepted.parcel
+        if accepted.is_progress:
+            self._num_breaks = 0
+        if self._hear():
+            self.problem = ""
+            if self._last_told is not DeskReport:
+                self._tell(AtDesk(self._node))
         if self._last_told is Gone:
             return
         if self._ended_at is not None and self._stream.is_delivered:
@@ -267,9 +277,19 @@ class OrderLine:
             self._open_orders.remove(parcel.number)
         return DeskReport(self._node, parcel.number, parcel.data, is_final)
 
-    def _hear(self) -> None:
+    def _count_break(self) -> None:
+        lasted_s, self._answered_at = time.monotonic() - self._answered_at, math.inf
+        if lasted_s >= 0:
+            self._num_breaks = self._num_breaks + 1 if lasted_s < _SHORT_S else 0
+
+    def _hear(self) -> bool:
+        """Note an answer, and return whether it counts."""
+        now = time.monotonic()
+        if self._num_breaks >= _MOST_BREAKS and now - self._answered_at < _SHORT_S:
+            return False
         self._silent_s = 0.0
-        self.heard_at = time.monotonic()
+        self.heard_at = now
+        return True
 
     def _note(self, reason: str) -> None:
         if not self._finished:

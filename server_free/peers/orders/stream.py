@@ -136,6 +136,8 @@ class AcceptedFrame(NamedTuple):
     """The result of an authentic, new frame: the message that it completes, if any."""
 
     parcel: Parcel | None
+    is_progress: bool = False
+    """True if it has brought the next chunk, or has acknowledged one."""
 
 
 class Stream:
@@ -234,12 +236,14 @@ class Stream:
             if header.serial <= self._newest_serial:
                 return None
             self._newest_serial = header.serial
+            before = self._received, self.acknowledged
             self._note_answer(header)
             parcel = self._take(header, chunk)
+            is_progress = before != (self._received, self.acknowledged)
             has_work = self._owes_answer or header.missed
         if has_work:
             self._wake_writer()
-        return AcceptedFrame(parcel)
+        return AcceptedFrame(parcel, is_progress)
 
     def release(self, parcel: Parcel) -> None:
         """Make room for further messages."""
