@@ -11,15 +11,15 @@ imports and a run with a few devices. The speed of shared cores drifts, so the s
 repeated for as long as the large ones take, and their mean counts.
 
 It fails if the clock adds over 20 %, or if ten times the devices cost over twelve times as much.
-The results of an earlier version, with the growth of time and memory in the last column:
+The results of ``--nodes 500``, with the growth of time and memory in the last column:
 
                     devices   CPU s   the clock adds   MB with the clock   growth
-    FedAvg            1,000    15.4              2 %                  57
-                     10,000     159              3 %                 593   10.4, 10.5 times
-    Gossip            1,000    22.1              2 %                 106
-                     10,000     228              2 %               1,024   10.3, 9.7 times
-    Teleportation     1,000     2.7              0 %                  14
-                     10,000    21.4              5 %                 154   8.2, 10.8 times
+    FedAvg              500     6.7              3 %                  27
+                      5,000      72              2 %                 301   10.6, 11.0 times
+    Gossip              500    11.8              1 %                  67
+                      5,000     125             -1 %                 597   10.4, 8.9 times
+    Teleportation       500     1.4             -6 %                  13
+                      5,000    10.9              1 %                  85   8.3, 6.5 times
 
     python benchmarks/edge_scale.py [--nodes 1000] [--rounds 2] [--strategies gossip fedavg]
 """

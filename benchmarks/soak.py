@@ -11,7 +11,7 @@ equal that of the dense reference with the same models missing.
 At the same time, the machines take part in other runs, one after another, as a ring with a seventh
 member. This member is hostile: it answers each request in one of the ways of ``hostile.py``.
 
-With ``--rounds 10000 --every 50``, a peer of an earlier version stayed below 84 MB.
+With the defaults, a peer had 99 MB after half a minute, and 100 MB in the end.
 
     python benchmarks/soak.py [--rounds N] [--every M] [--seed S]
 """
