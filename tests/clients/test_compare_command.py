@@ -120,7 +120,10 @@ def test_the_command_answers_changes_no_file_and_goes_on_after_ctrl_c(tmp_path):
     project, out = write_app(tmp_path / "pull"), tmp_path / "out"
     before = files_in(project)
     words = ["compare", ".", "--nodes", str(NODES), "--network", "home", "--out", str(out)]
-    with subprocess.Popen([*COMMAND, *words], cwd=project, stderr=subprocess.PIPE) as first:
+    # If the tests run as a background job, their children would ignore Ctrl-C.
+    as_in_a_terminal = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)
+    options = {"cwd": project, "stderr": subprocess.PIPE, "preexec_fn": as_in_a_terminal}
+    with subprocess.Popen([*COMMAND, *words], **options) as first:
         deadline = time.monotonic() + DEADLINE_S
         while time.monotonic() < deadline and first.poll() is None and not any(out.glob("trial-*")):
             time.sleep(0.02)
