@@ -88,7 +88,7 @@ def serverless(
       Later ones join, unless you set ``admit_new_nodes=False`` or another option rules it out. It
       ends if the first training fails everywhere.
     - If nodes leave, the run waits for the strategy's minimum only for ``join_timeout``, and then
-      goes on with a warning. In a long segment, the others first train about two more rounds.
+      goes on with a warning. In a long segment, the others first train a few more rounds.
     - In long segments, a node whose ClientApp has crashed misses the rounds until its new one has
       started, and a node that fails again and again pauses.
     - A reply with NaN or infinite values counts as a failure of its node, and does not spoil the

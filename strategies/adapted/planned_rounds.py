@@ -294,7 +294,10 @@ class PlannedRounds:
             self._replies[evaluated.round, True] = _with_metrics(evaluated)
 
     def _add_forms(self, nodes: set[int]) -> None:
-        """Note the forms of these nodes' replies. One that died before its first has another's."""
+        """Note the forms of these nodes' replies.
+
+        Only a final reply has a form. A node that died before its first one gets another node's.
+        """
         reports = self._strategy.reports
         self._forms |= {node: one.form for node, one in reports.items() if one.form}
         if usual := next(iter(self._forms.values()), None):

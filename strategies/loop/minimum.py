@@ -5,7 +5,7 @@ gone for good does not cost the run; an outage does not count. It begins again o
 minimum was reached once more. There is no wait if removals have put the minimum out of reach.
 
 Rounds that were ordered before a node was missed are still trained, and a warning names them. With
-a standing order, that is about two.
+a standing order, these are a few.
 """
 
 from __future__ import annotations

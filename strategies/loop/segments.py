@@ -325,7 +325,7 @@ class SegmentLoop:
         """Return whether the user, the clock, privacy budgets or skipped sums end the run here."""
         run, state, should_stop = self.run, self.run.state, self.arguments.should_stop
         is_asked = False
-        # A run may end after its last segment was completed. A patience must not count twice.
+        # A stop may complete a segment a second time, and should_stop may count its calls.
         if should_stop is not None and self._asked < state.last:
             self._asked = state.last
             if run.checkpoint and self.arguments.own_state:

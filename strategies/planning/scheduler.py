@@ -120,7 +120,9 @@ class SegmentScheduler:
             return None
         least_s = max(self._target_s, self._paying_s)
         asked = frozenset(order.tasks.keys() & live)
-        return Renewal(order, asked, least_s, self._longest_s / 2, needed * (needed <= len(live)))
+        if len(live) < needed:  # the run goes on below its minimum, so no segment ends for that
+            needed = 0
+        return Renewal(order, asked, least_s, self._longest_s / 2, needed)
 
     def record_duration(self, rounds: int, seconds: float, wall_s: float) -> None:
         """Record how long a segment took.
