@@ -111,7 +111,7 @@ class Progress:
         backoff = self.backoff
         if training.fault:
             backoff = backoff.after_failure(plan, round)
-        elif training.call_s is not None:
+        elif training.metrics is not None:
             backoff = Backoff()
         layout = self.layout
         if training.names is not None:

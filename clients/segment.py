@@ -14,6 +14,7 @@ from pathlib import Path
 import numpy as np
 from flwr.app import ArrayRecord, Message, RecordDict
 
+from ..server_free.backoff import Backoff
 from ..server_free.errors import PlanMismatch, one_line
 from ..server_free.flower_internals import to_record
 from ..server_free.messages import BUDGET_RECORD, Findings, MeanTeam, SegmentRequest
@@ -114,7 +115,7 @@ def _work(
     session, request = node.session, told.request
     began = time.monotonic()
     rounds: list[RoundOutcome] = []
-    progress = Progress(request.run.layout)
+    progress = Progress(request.run.layout, request.backoff or Backoff())
     last_mixing, collected, fault = LastMixing(), None, None
     reporter = InterimReporter(request, node.code.metadata, session.exchange, saved)
     place = ""

@@ -107,8 +107,9 @@ def train_mixed(
     start, kept, observation = _start_of(node, told, slot, round, mixed, before.layout)
     # If no neighbour trains either, a pause helps nobody, and all might pause at once.
     others_train = bool(mixed.trained_by - {told.request.node})
+    pauses = before.backoff.pauses_in(start.round)
     with still_reporting(LocalStep(observation=observation), start.round, before):
-        if others_train and before.backoff.pauses_in(start.round):
+        if pauses and others_train:
             trained, training = None, TrainingOutcome()
         else:
             trained, training = node.trainer.train(told, start)
@@ -128,7 +129,10 @@ def train_mixed(
             h, findings = half_step(session.algorithm, mean, kept, training)
             h = replace(h, absent=pooled.absent, failed=pooled.failed)
             return h, LocalStep(training, observation, findings)
-        if reason and not session.passes_on:
+        # Neighbours that pause together may try in every round, which must not leave a lasting gap.
+        # With weights by examples, an untrained model would close none.
+        closes_gap = pauses and mixed.is_average and not session.run.options.weighted_by
+        if reason and not (session.passes_on or (training.fault and closes_gap)):
             return NoModel(reason, start.unchanged), LocalStep(training, observation)
         trained = trained or start.untrained()
         del start  # the algorithm needs the memory

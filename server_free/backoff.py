@@ -26,12 +26,16 @@ class Backoff:
         The last round of the current pause.
     is_harmless : bool
         Whether the latest failure has cost the other nodes nothing, so that no pause follows.
+    has_crashed : bool
+        Whether the latest failure has ended the node's client. Such a node is absent during its
+        pause; any other one passes models on.
     """
 
     count: int = 0
     since: int = 0
     paused_until: int = 0
     is_harmless: bool = False
+    has_crashed: bool = False
 
     def pauses_in(self, round: int) -> bool:
         """Return whether ``round`` belongs to the current pause."""
@@ -52,4 +56,4 @@ class Backoff:
         paused_until = self.paused_until
         if count >= PATIENCE and not is_harmless:
             paused_until = round + (round - since + 1) // 2
-        return Backoff(count, since, paused_until, is_harmless)
+        return Backoff(count, since, paused_until, is_harmless, has_crashed)

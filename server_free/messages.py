@@ -24,6 +24,7 @@ from .arrays.layouts import ArrayLayout, Names
 from .arrays.models import Signature, signature_bytes
 from .arrays.parts import Cutting
 from .arrays.roles import BY_NAME, Roles
+from .backoff import Backoff
 from .compat.members import OldStaleModel
 from .errors import PlanError, PlanMismatch
 from .files import to_json
@@ -392,7 +393,8 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
     also offers the mean to all others. The nodes that get a ``team`` share the work.
 
     A node that ``sits_out`` does not train, and its readers do without its models. One that holds
-    several slots in a round gets a request for each, which names it in ``trains_slot``.
+    several slots in a round gets a request for each, which names it in ``trains_slot``. ``backoff``
+    has the node's failures in a row before ``first``, so that a pause outlasts a segment.
 
     With an ``order`` id, the client saves each round, and replays those that it has saved under the
     same id. With ``survey``, it reports its :class:`.SiteProgress`.
@@ -421,6 +423,7 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
     team: MeanTeam | None = None
     sits_out: bool = False
     trains_slot: int = -1
+    backoff: Backoff | None = None
     max_epsilon: float = 0.0
     final_key: bytes = b""
     mean_holder: int = -1

@@ -1,6 +1,6 @@
 """The verdict on a run's final model, which the log, the result and the report all show.
 
-A round lacks a model if any node did not get it, or if it was planned without a node that had
+A round lacks a model if any node did not get it, or if a node did not train because it had
 failed. That is mentioned from four rounds on, or if they are most of the run. The count covers
 resumes and simulated networks.
 
@@ -61,7 +61,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         The number of models in the consensus distance of the last round.
     incomplete_rounds, num_rounds : int
         The rounds that lacked a model, and all rounds; both are 0 if none did. A round lacks a
-        model that any node did not get, and that of a node that is left out since it has failed.
+        model that any node did not get, and that of a node that did not train since it had failed.
     missing_nodes : tuple of int
         The nodes whose models they lacked, those with the most rounds first.
     shares, intended_shares : tuple of float

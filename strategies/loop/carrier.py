@@ -34,6 +34,7 @@ from ...server_free.peers.late_models import signed_text
 from ...server_free.plans import Plan, PlanContent, with_turn
 from ..nodes.interims import Interims
 from ..nodes.messenger import Answers, Meanwhile, Messenger
+from ..nodes.retries import Failing
 from ..nodes.roster import Roster
 from ..run.order import EvaluationOrder, Header, Order, SegmentOrder, UserRecords
 from ..run.spec import RunSpec
@@ -57,6 +58,7 @@ class Briefing:
     checkpoint: int
     """The round of the checkpoint, whose models the peers must keep; -1 if there is none."""
     cuttings: dict[int, Cutting]
+    failing: Failing = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -134,6 +136,8 @@ class MessageCarrier:
                 mean_holder=mean_holder,
                 save_as=self.strategy if mean_holder >= 0 else "",
                 order=order.id,
+                # A project's strategy decides by itself whom it asks again.
+                backoff=None if spec.orders_models else briefing.failing.get(node),
                 **asdict(order.tasks[node]),
                 **further.get(node, {}),
             )

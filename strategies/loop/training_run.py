@@ -150,7 +150,13 @@ class TrainingRun:
         saved = self.checkpoint.round if self.checkpoint else -1
         layout = self.state.layout(self.spec)
         briefing = Briefing(
-            self.spec, self.state.plan, layout, self.codecs.current, saved, self.state.cuttings
+            self.spec,
+            self.state.plan,
+            layout,
+            self.codecs.current,
+            saved,
+            self.state.cuttings,
+            self.state.failing,
         )
         send = partial(self.carrier.carry_out, briefing=briefing, meanwhile=meanwhile)
         answers = self.runtime.carry_out(self.state.plan, order, records, send)

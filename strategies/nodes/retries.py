@@ -20,10 +20,17 @@ exact diffusion, the node passes its model on untrained instead of having none.
   five invalid models in a row from all nodes end it, since the training has diverged.
 
 Outside an exact average, a failed attempt shifts the weights of the others by a few per cent, which
-later rounds make up for. During a pause they count alike; over some directed graphs, nodes with
-many readers count a little more. The node passes their models on untrained until the next order,
-which plans without it. It still evaluates and saves the final model. A checkpoint has the pauses,
-and the nodes that were lost in its last segment, so these return no earlier in a resumed run.
+later rounds make up for. During a pause they count alike: the node keeps its place, also its turns
+in Teleportation, and passes their models on untrained. It tries earlier if none of these was
+trained. So failed trainings give the same models for any length of the segments, in a simulation
+and in a deployment. With weights by examples, an untrained model has no weight, so nothing crosses
+such a node.
+
+A node that crashes misses the rest of its segment, and its pauses are planned without it. Over some
+directed graphs, nodes with many readers then count a little more.
+
+A node that pauses still evaluates and saves the final model. A checkpoint has the pauses, and the
+nodes that were lost in its last segment, so these return no earlier in a resumed run.
 """
 
 from __future__ import annotations
@@ -111,10 +118,13 @@ class Retries:
             return self.roster.live <= self._invalid & _persistent(failing)
         return self.roster.live <= self._failed or len(self._failed) >= _ENOUGH_NODES
 
-    def without_paused(
+    def without_crashing(
         self, failing: Failing, nodes: set[int], first: int, num_rounds: int
     ) -> set[int]:
-        """Return those of ``nodes`` that train in the segment that starts with ``first``.
+        """Log new pauses, and return those of ``nodes`` that take part from round ``first`` on.
+
+        Only a crash takes a node out of the plan. Any other pause can begin within a segment, whose
+        plan is fixed, so it must not change the plan between two segments either.
 
         If all of them keep failing, none pauses: there is nobody whom they could harm.
         """
@@ -130,16 +140,17 @@ class Retries:
             level = INFO if group <= self._logged.keys() else WARNING
             log(level, text, node_list(group), PATIENCE, attempt)
         self._logged |= new
-        return nodes - paused
+        return nodes - {node for node in paused if failing[node].has_crashed}
 
     def last_round(self, plan: Plan, failing: Failing, first: int, last: int) -> int:
-        """Return the end of a segment: the first round of a node that has failed repeatedly.
+        """Return the end of a segment: the first round of a node that has crashed repeatedly.
 
-        If it fails again, the others are then not left with a gap in their topology for long.
-        A segment also ends with a pause, since only the next one can take the node back.
+        If it crashes again, the others are then not left with a gap in their topology for long.
+        A segment also ends with its pause, since only the next one can take the node back.
         """
-        last = min([last, *(end for end in self._logged.values() if end >= first)])
-        doubtful = {n for n, one in failing.items() if one.count > 1 and not one.is_harmless}
+        doubtful = {node for node, one in failing.items() if one.count > 1 and one.has_crashed}
+        ends = (self._logged.get(node, 0) for node in doubtful)
+        last = min([last, *(end for end in ends if end >= first)])
         nodes = plan.live_in(first) or range(plan.num_nodes)
         if not doubtful or doubtful.isdisjoint(nodes) or doubtful.issuperset(nodes):
             return last

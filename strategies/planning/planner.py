@@ -46,7 +46,7 @@ class OrderPlanner:
     def next_plan(self, spec: RunSpec, state: RunState) -> Plan:
         """Return the plan with the nodes that can train from the next round on.
 
-        These are the live ones that neither pause, nor lack a privacy budget, nor are offline.
+        These are the live ones, unless they keep crashing, lack a privacy budget or are offline.
         """
         plan, first = state.plan, state.last + 1
         able = set(self.roster.live)
@@ -54,7 +54,7 @@ class OrderPlanner:
             able -= state.result.without_budget
         # A node that trains alone keeps its slot, or it would evaluate another node's model.
         if plan.topology.spec != "alone" and not spec.orders_models:
-            able = self.retries.without_paused(state.failing, able, first, plan.num_rounds)
+            able = self.retries.without_crashing(state.failing, able, first, plan.num_rounds)
         online = set(self.runtime.time.online(plan, first, able))
         new = plan.with_live(first, online)
         # Simulated absences come and go, and need no warning.

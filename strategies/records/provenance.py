@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import pairwise
 
 import numpy as np
@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from ...server_free.arrays.models import content_digest
 from ...server_free.arrays.weighting import EXAMPLES, is_examples
 from ...server_free.flower_internals import from_record, metrics_of
-from ...server_free.messages import MAX_TEXT, SITS_OUT, MissingModel
-from ...server_free.plans import VACANT, Plan
+from ...server_free.messages import MAX_TEXT, SITS_OUT
+from ...server_free.plans import VACANT
 from ...server_free.runs.verdict import MissingTally, Verdict, few_trainers, with_shares
 from ...server_free.support.logs import brief
 from ..nodes.interims import EndedRounds
@@ -118,8 +118,8 @@ class Provenance:
         verdict = Verdict(num_compared=num_compared, rounds_apart=apart)
         # Nodes that were removed, or have spent their privacy budget, are absent on purpose.
         failed = self._roster.failures.keys() - self._roster.removed - result.without_budget
+        history = History.of(state.contributions)
         if spec.has_final_model or isinstance(result, SearchResult):
-            history = History.of(state.contributions)
             shares = shares_of(
                 state.plan,
                 result,
@@ -146,7 +146,8 @@ class Provenance:
             )
             verdict = _with_shares(verdict, spec, state, history, shares)
         skipped = tuple(round for round, one in result.secure_sums.items() if one.skipped)
-        tally = _missing_rounds(state.plan, state.last, result.missing_models, failed, set(skipped))
+        untrained = {} if spec.orders_models else history.skipped
+        tally = _missing_rounds(state, untrained, failed, set(skipped))
         verdict = replace(verdict, is_secure=spec.settings.secure, skipped_rounds=skipped)
         return tally.added_to(verdict, state.last)
 
@@ -218,17 +219,22 @@ def reopened(state: RunState) -> Outcome:
 
 
 def _missing_rounds(
-    plan: Plan, last: int, missing: Iterable[MissingModel], failed: set[int], skipped: set[int]
+    state: RunState, untrained: Mapping[int, set[int]], failed: set[int], skipped: set[int]
 ) -> MissingTally:
-    """Count the rounds up to ``last`` that lacked models.
+    """Count the rounds that lacked models.
 
-    Once the plan goes on without a node that has ``failed``, nobody reports its models as missing
-    any more. These rounds lack them all the same. A node that has only ``skipped`` the secure sum
-    of a round does not count.
+    Nobody reports the models of a node that has ``failed`` as missing if the plan goes on without
+    it, or if it passes a model on and is thus among the ``untrained`` nodes of a round. These
+    rounds lack them all the same. A node that has only ``skipped`` a secure sum does not count.
     """
+    plan, last = state.plan, state.last
     holders: defaultdict[int, set[int]] = defaultdict(set)
-    for one in missing:
-        if not one.reason.endswith(SITS_OUT):
+    for round in untrained.keys() - skipped:
+        holders[round] = untrained[round] & failed
+    for one in state.result.missing_models:
+        if one.reason.endswith(SITS_OUT):
+            holders[one.round].discard(one.holder)
+        else:
             holders[one.round].add(one.holder)
             # If all trainings have failed, the slot that stands in for them has no entry.
             slot = None if one.round in skipped else one.untrained_slot

@@ -445,8 +445,8 @@ def test_a_failing_node_pauses_as_without_a_network() -> None:
 
     app, network = quadratic_app(before_train=fail), replace(UNEVEN, compute_per="example")
     plain, timed = (run(Teleportation(4), one, 5, 14, app) for one in (None, network))
-    assert plain.plan.live
-    assert (timed.digest, timed.plan.live) == (plain.digest, plain.plan.live)
+    assert plain.verdict.incomplete_rounds > len(plain.failures[2])
+    assert (timed.digest, timed.failures) == (plain.digest, plain.failures)
     assert timed.simulated_seconds > 14
 
 

@@ -139,6 +139,53 @@ def test_the_others_count_alike_if_a_node_keeps_failing(
     assert len(attempts) <= 13
 
 
+@pytest.mark.parametrize(
+    ("make", "length"),
+    [
+        (partial(Gossip, "star"), None),
+        (partial(Gossip, "one-peer-exponential", momentum=0.5), 4),
+        (partial(Teleportation, 3, "chain"), 7),
+    ],
+    ids=["hub", "directed", "teleportation"],
+)
+@pytest.mark.slow_but_first
+def test_a_pause_passes_models_on_wherever_segments_end(
+    make: Any, length: int | None, grid: dict[str, Any]
+) -> None:
+    attempts: list[int] = []
+
+    def fails(node: int, round: int) -> bool:
+        attempts.extend([round] * (node == 0))
+        return node == 0
+
+    def train(z: Vector, node: int, round: int) -> Vector:
+        return local_update(z, node, round) if node else z
+
+    strategy, x0 = make(fraction_evaluate=0.0, rounds_per_message=length), initial("float64")
+    result = play(strategy, quadratic_app(before_train=raising(fails)), NODES, 12, x0, grid=grid)
+    plan = strategy.plan(NODES, 12)
+    turns = [t for t in range(1, 13) if 0 in plan.active(t)]
+    due = turns[:5]
+    for round in turns[5:]:
+        if round > due[-1] + (due[-1] - due[0] + 1) // 2:
+            due.append(round)
+    assert attempts == due != turns
+    missing = [(slot, t, plan.slot(0, t)) for t in due for slot in range(plan.num_slots)]
+    expected = with_algorithm(plan, to_vector(x0), train, 12, missing).mean(axis=0)
+    np.testing.assert_allclose(to_vector(result.arrays), expected, atol=1e-12)
+    assert result.verdict.incomplete_rounds == len(turns)
+
+
+def test_the_others_count_alike_if_neighbours_pause_together() -> None:
+    def update(z: Vector, node: int, round: int) -> Vector:
+        return z + np.eye(z.size)[node] * (round == 10)
+
+    app = quadratic_app(update=update, before_train=raising(lambda node, round: node < 2))
+    strategy = Gossip("one-peer-exponential", fraction_evaluate=0.0)
+    result = play(strategy, app, 5, 12, to_record(np.zeros(11), "float64"))
+    np.testing.assert_allclose(to_vector(result.arrays)[2:5], 1 / 5)
+
+
 @pytest.mark.slow_but_first
 def test_a_node_that_has_recovered_trains_again(grid: dict[str, Any]) -> None:
     calls = Calls()
