@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from logging import WARNING
-from math import inf, nan
+from math import comb, inf, nan
 from os import PathLike
 from typing import NamedTuple
 from unicodedata import normalize
@@ -19,7 +19,7 @@ import numpy as np
 
 from ...errors import PlanError
 from ...files import read_saved_text
-from ...support.logs import log
+from ...support.logs import brief, log
 from ...support.tables import (
     AMBIGUOUS,
     COMMENT,
@@ -37,9 +37,37 @@ UNITS = {"rtt-ms": 0.5e-3, "rtt-s": 0.5, "one-way-ms": 1e-3, "one-way-s": 1.0}
 MAX_BYTES = 1 << 26
 """Enough for about 3,000 nodes."""
 
-_MISSING = frozenset(["", "-", "\u2013", "\u2014", "na", "n/a", "#n/a", "nan", "null", "none"])
-_WAYS = {"rtt": r"\b(rtts?|round ?trips?|pings?)\b", "one-way": r"\bone ?way\b"}
-_TIMES = {"ms": r"\b(ms|msec|milliseconds)\b", "s": r"\b(s|sec|seconds)\b"}
+_MISSING = frozenset(
+    ["", "-", "--", "\u2013", "\u2014", "x", "\u00d7", "na", "n/a", "#n/a", "nan", "null", "none"]
+)
+_STATED_UNITS = UNITS | {"rtt-us": 0.5e-6, "one-way-us": 1e-6, "rtt-ns": 0.5e-9, "one-way-ns": 1e-9}
+_WAYS = {"rtt": r"\b(rtts?|round\W*trips?|pings?)\b", "one-way": r"\bone\W*way\b"}
+_SCALED = (
+    r"\bhal(f|ved)\b|½|\b(divided|doubled)\b|[a-z)\]] ?(/ ?2|[*\u00d7] ?0?\.5)\b|\.5 ?[*x\u00d7]"
+)
+"""After "RTT/2" or "half the ping", the word for the way does not say what the numbers are."""
+
+# Most names of units are also words, or parts of them: "U.S.", "MS Azure", "every 10 seconds". So
+# they count only where a unit stands: in brackets, at the start of a phrase, or after the quantity.
+_BEFORE = (
+    r"(^[#\"]?|(?<!\w)[(\[]|[,:=]|\bin "
+    r"|\b(rtts?|ping|trip|way|times|latency|latencies|delays?)\W|time ) ?"
+)
+_LAST = r"(?= ?([)\],;:\"]|\.?$))"
+_TIMES = {
+    "s": rf"{_BEFORE}(sec(ond)?s\b|(?-i:sec|s)\s|(sec|s){_LAST})",
+    "ms": rf"(?<!\d )\b((?-i:ms)|msecs?|milliseconds)\b|{_BEFORE}ms{_LAST}",
+    "us": rf"(?<!\d )(\bµs(ec)?|\\xb5s|\busecs?|\bmicroseconds)\b|{_BEFORE}(?-i:us){_LAST}",
+    "ns": rf"(?<!\d )\b(nsecs?|nanoseconds)\b|{_BEFORE}(?-i:ns){_LAST}",
+}
+_MARKDOWN_RULE = re.compile(r"(?=.*\|)(?=.*(---|:-|-:))[-:| ]+")
+_PAIR_COLUMNS = re.compile(
+    r"(from|src|source|sender)\b.*,(to|dst|dest|destination|target|receiver)\b"
+)
+_NEEDED = (
+    "needed is a matrix with one row and one column for each node, not JSON or a list of pairs "
+    "(pivot_table of pandas makes one from pairs)"
+)
 _IMPLAUSIBLE_S = 5.0
 
 
@@ -63,7 +91,7 @@ def read_latencies(path: str | PathLike[str], unit: str | None = None) -> Floats
     Row i and column j have the time from node i to node j. The rows and the columns may have names.
     A zero, a negative number, an empty cell or a word such as ``NaN`` is a missing measurement. It
     is replaced by that of the opposite direction, or else by the median, with a warning. The
-    diagonal is ignored.
+    diagonal is ignored. If the names of rows and columns differ, the rows are the nodes.
 
     Parameters
     ----------
@@ -87,7 +115,7 @@ def read_latencies(path: str | PathLike[str], unit: str | None = None) -> Floats
         raise PlanError(f"the unit of the latencies is {unit!r}, allowed are {', '.join(UNITS)}.")
     layout = _layout(path, read_saved_text(path, MAX_BYTES))
     unit = _unit(path, layout.heading, unit)
-    seconds = _values(path, layout, unit.rpartition("-")[2]) * UNITS[unit]
+    seconds = _values(path, layout, unit.rpartition("-")[2]) * _STATED_UNITS[unit]
     np.fill_diagonal(seconds, nan)
     if np.isnan(seconds).all():
         raise PlanError(f"{path} has no latency above 0 between two nodes.")
@@ -116,12 +144,12 @@ def _completed(path: str | PathLike[str], seconds: Floats, median_s: float) -> F
 
 
 def _unit(path: str | PathLike[str], heading: str, given: str | None) -> str:
-    """Return the one of ``UNITS`` that the user or the file states."""
-    words = re.sub(r"[^a-z'\u2019]+", " ", heading.casefold())
-    ways = [way for way, pattern in _WAYS.items() if re.search(pattern, words)]
-    # The s of "Seattle's" is no unit.
-    words = re.sub(r"['\u2019]\w+", "", words)
-    times = [time for time, pattern in _TIMES.items() if re.search(pattern, words)]
+    """Return the unit that the user or the file states."""
+    words = re.sub(r"[_ \t]+", " ", heading)
+    ways = [way for way, pattern in _WAYS.items() if re.search(pattern, words, re.I)]
+    if ways != ["one-way"] and re.search(_SCALED, words, re.I):
+        ways = []
+    times = [time for time, pattern in _TIMES.items() if re.search(pattern, words, re.I | re.M)]
     if given is None:
         if len(ways) == len(times) == 1:
             return f"{ways[0]}-{times[0]}"
@@ -170,12 +198,13 @@ def _values(path: str | PathLike[str], layout: _Layout, time: str) -> Floats:
 def _layout(path: str | PathLike[str], text: str) -> _Layout:
     lines = list(enumerate(re.split(r"\r\n?|\n", text), start=1))
     content = [(n, line) for n, line in lines if line.strip() and not COMMENT.match(line)]
+    content = _without_markdown(content)
     separator = max(SEPARATORS, key=lambda one: _num_numbers(content[-5:], one))
     split = [_Line(number, split_cells(line, separator)) for number, line in content]
     split = [line for line in split if any(line.cells)]
     first = next((line for line in split if _has_values(line)), None)
     if first is None:
-        raise PlanError(f"{path} has no line of numbers; needed is a square matrix of latencies.")
+        raise PlanError(f"{path} has no line of numbers; {_NEEDED}.")
 
     # Above the first numbers may be titles, the names of the columns, and rows without any value.
     start, width = split.index(first), len(first.cells)
@@ -184,11 +213,26 @@ def _layout(path: str | PathLike[str], text: str) -> _Layout:
     named = [i for i in range(start) if _may_be_header(split[i], width)]
     start = named[-1] if named else split.index(first)
     header, rows = _header_and_rows(path, _trimmed(split[start:]), has_header=bool(named))
+    if _are_pairs(header, rows):
+        raise PlanError(f"{path} has a pair of nodes in each line; {_NEEDED}.")
 
-    has_corner = header is not None and len(header.cells) > len(rows)
+    has_corner = header is not None and len(header.cells) == len(rows[0].cells)
+    has_corner = has_corner and _has_names(header, rows)
     heading = [line for _, line in lines[: split[start].number - 1]]
     heading += header.cells[:1] if header and has_corner else []
-    return _Layout(_square(path, header, rows), " ".join(heading), separator)
+    return _Layout(_square(path, header, rows), "\n".join(heading), separator)
+
+
+def _without_markdown(lines: list[tuple[int, str]]) -> list[tuple[int, str]]:
+    """Return the rows of a Markdown table without their borders; any other file as it is."""
+    rules = {number for number, line in lines if _MARKDOWN_RULE.fullmatch(line)}
+    if not rules:
+        return lines
+    return [
+        (number, re.sub(r"^\||\|$|[*`]", "", line.strip()))
+        for number, line in lines
+        if "|" in line and number not in rules
+    ]
 
 
 def _num_numbers(lines: list[tuple[int, str]], separator: str) -> int:
@@ -196,6 +240,8 @@ def _num_numbers(lines: list[tuple[int, str]], separator: str) -> int:
 
 
 def _is_time(cell: str) -> bool:
+    if cell.count(".") == 3:  # an IP address, which may look like groups of thousands
+        return False
     return is_number(cell.removesuffix("s").removesuffix("m").strip())
 
 
@@ -217,8 +263,9 @@ def _may_be_header(line: _Line, width: int) -> bool:
 
 def _trimmed(lines: list[_Line]) -> list[_Line]:
     """Return the lines without the empty columns that a spreadsheet leaves around a table."""
-    used = [place for line in lines for place, cell in enumerate(line.cells) if cell]
-    return [_Line(line.number, line.cells[min(used) : max(used) + 1]) for line in lines]
+    used = {place for line in lines for place, cell in enumerate(line.cells) if cell}
+    table = slice(min(used), max(used) + 1)
+    return [_Line(line.number, line.cells[table]) for line in lines]
 
 
 def _header_and_rows(
@@ -249,27 +296,69 @@ def _keys(names: list[str]) -> list[str]:
     return [normalize("NFC", name.casefold()) for name in names]
 
 
+def _are_pairs(header: _Line | None, rows: list[_Line]) -> bool:
+    """Return whether each row begins with two nodes. Such a list may happen to be square."""
+    if header and _PAIR_COLUMNS.match(",".join(header.cells[:2]).casefold().replace("_", " ")):
+        return not _has_names(header, rows)
+    diagonal = {tuple(row.cells[place : place + 1]) for place, row in enumerate(rows)}
+    pairs = {tuple(row.cells[:2]) for row in rows}
+    nodes = {node for pair in pairs for node in pair}
+    if len(diagonal) == 1 or len(pairs) < len(rows) or len(nodes) < 3:
+        return False
+    links = {frozenset(pair) for pair in pairs if len(set(pair)) == 2}
+    return len(links) == comb(len(nodes), 2)
+
+
+def _has_names(header: _Line | None, rows: list[_Line]) -> bool:
+    """Return whether the first column has the names of the rows."""
+    names = [row.cells[0] for row in rows]
+    are_words = not any(map(_is_time, names)) and not _MISSING.issuperset(_keys(names))
+    may_be_names = bool(header) or _counts_up(names)
+    return are_words or (may_be_names and len(rows[0].cells) == len(rows) + 1)
+
+
 def _square(path: str | PathLike[str], header: _Line | None, rows: list[_Line]) -> list[_Line]:
     """Return the rows without their names, and with the columns in the order of the rows."""
-    size, names = len(rows), [row.cells[0] for row in rows]
-    are_words = not any(_is_time(name) or name.casefold() in _MISSING for name in names)
-    may_be_names = bool(header) or _counts_up(names)
-    has_names = are_words or (may_be_names and len(rows[0].cells) == size + 1)
-    for row in rows:
-        if len(row.cells) != size + has_names:
-            raise PlanError(
-                f"{path}, line {row.number}: {len(row.cells) - has_names} values, but the matrix "
-                f"has {size} rows; needed is one row and one column for each node."
-            )
-    places = list(range(has_names, size + has_names))
+    has_names = _has_names(header, rows)
+    width, expected = len(rows), f"the matrix has {len(rows)} rows"
     if header and has_names:
-        names, columns = _keys(names), _keys(header.cells[-size:])
-        if columns != names:
-            if len(set(names)) < size or sorted(columns) != sorted(names):
-                odd = min(set(columns) ^ set(names), default="a name that is used twice")
-                raise PlanError(
-                    f"{path}, line {header.number}: the columns and the rows must have the same "
-                    f"names, but they differ in {odd[:40]!r}."
-                )
-            places = [1 + columns.index(name) for name in names]
-    return [_Line(row.number, [row.cells[place] for place in places]) for row in rows]
+        width = len(rows[0].cells) - 1
+        expected = f"line {rows[0].number} has {width}"
+    for row in rows:
+        if len(row.cells) != width + has_names:
+            raise PlanError(
+                f"{path}, line {row.number}: {len(row.cells) - has_names} values, but {expected}; "
+                f"{_NEEDED}."
+            )
+    if header and has_names:
+        return _by_name(path, header, rows, width)
+    return [_Line(row.number, row.cells[has_names:]) for row in rows]
+
+
+def _by_name(
+    path: str | PathLike[str], header: _Line, rows: list[_Line], width: int
+) -> list[_Line]:
+    """Return the cell for each pair of the rows' names; an empty one if a name has no column."""
+    names = _keys([row.cells[0] for row in rows])
+    titles = _keys(header.cells)
+    columns = titles[-width:]
+    if columns == names:
+        return [_Line(row.number, row.cells[1:]) for row in rows]
+    odd = set(columns) ^ set(names)
+    differences = brief(", ".join(map(repr, sorted(odd))), 200) or "a name that is used twice"
+    has_repeats = len(set(names)) < len(names) or len(set(columns)) < width
+    # A node's name in the corner means that the rows lack a cell, and nothing says which.
+    is_shifted = len(titles) > width and titles[0] in odd
+    if has_repeats or is_shifted or "" in names or len(set(columns) - odd) < 2:
+        raise PlanError(
+            f"{path}, line {header.number}: the names of the columns and of the rows differ in "
+            f"{differences}; {_NEEDED}."
+        )
+    if odd:
+        text = "%s has only a row or only a column for %s. Its %d rows are taken as the nodes."
+        log(WARNING, text, path, differences, len(rows))
+    by_column = [dict(zip(columns, row.cells[1:], strict=True)) for row in rows]
+    return [
+        _Line(row.number, [cells.get(name, "") for name in names])
+        for row, cells in zip(rows, by_column, strict=True)
+    ]

@@ -39,6 +39,11 @@ def read(tmp_path):
         ",0,1,2\n0,0,20,41.5\n1,22,0,60\n2,40,62,0\n",
         "id,7,3,12\n7,0,20,41.5\n3,22,0,60\n12,40,62,0\n",
         ",Lima,Rome,Oslo\nOslo,20ms,41.5 ms,—\nLima,—,60ms,22ms\nRome,62ms,—,40ms\n",
+        ",X,Y,Z\nX,x,20,41.5\nY,22,x,60\nZ,40,62,x\n",
+        "X,20,41.5\n22,X,60\n40,62,X\n",
+        "# Sites\n\n| | a | b | c |\n|---|:-:|--:|--|\n| **a** | | 20 | 41.5 |\n| b | 22 | | 60 |\n"
+        "| c | 40 | 62 | |\n\nMeasured in May.\n",
+        ",@1,@2,@3\n@1,0,20,41.5\n@2,22,0,60\n@3,40,62,0\n".replace("@", "172.100.200.10"),
     ],
 )
 def test_all_forms_give_the_seconds_for_one_way(read, text, caplog):
@@ -54,6 +59,12 @@ def test_all_forms_give_the_seconds_for_one_way(read, text, caplog):
         ("RTT (ms),Oslo,Lima,New York\n" + NAMED, None, 0.5e-3),
         ("one_way_ms,Oslo,Lima,New York\n" + NAMED, None, 1e-3),
         ("# Seattle's round-trip times in seconds\n" + PLAIN, None, 0.5),
+        ("# RTT [s]\n" + PLAIN, None, 0.5),
+        ("rtt_s,Oslo,Lima,New York\n" + NAMED, None, 0.5),
+        ("# RTT (µs)\n" + PLAIN, None, 0.5e-6),
+        ("# one-way delay in us\n" + PLAIN, None, 1e-6),
+        ("# U.S. pings in ms, every 10 seconds\n" + PLAIN, None, 0.5e-3),
+        ("# RTT/2 (ms)\n" + PLAIN, "one-way-ms", 1e-3),
     ],
 )
 def test_the_user_or_the_file_states_the_unit(read, text, unit, factor, caplog):
@@ -66,6 +77,35 @@ def test_a_gap_gets_the_opposite_direction_or_the_median(read, gap, caplog):
     found = read(f"0,{gap},{gap}\n10,0,30\n{gap},80,0\n", "one-way-ms")
     np.testing.assert_allclose(1000 * found, [[0, 10, 30], [10, 0, 30], [30, 80, 0]])
     assert "lacks 3 of 6 latencies: 1 are taken from the opposite direction, and 2" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "title",
+    [
+        "Pings between U.S. sites",
+        "Pings in São Paulo",
+        "Pings in S. America",
+        "RTT in us-east",
+        "RTT (US)",
+        "RTT in MS Azure",
+        "RTT of our site(s)",
+        "Pings, a few seconds apart",
+        "Pings with a timeout of 500 ms",
+        "RTT (0.1 ms)",
+        "RTT/2 (ms)",
+        "Half the round trip in ms",
+    ],
+)
+def test_no_unit_is_guessed(read, title):
+    with pytest.raises(PlanError, match="does not say"):
+        read(f"# {title}\n{PLAIN}", None)
+    np.testing.assert_allclose(read(f"# {title}\n{PLAIN}", "rtt-ms"), RTT_MS / 2000)
+
+
+def test_rows_and_columns_may_differ_in_a_name(read, caplog):
+    found = read("one way (ms),b,d,a\na,10,99,\nb,,99,12\nc,30,99,20\n", None)
+    np.testing.assert_allclose(1000 * found, [[0, 10, 20], [12, 0, 30], [20, 30, 0]])
+    assert "only a row or only a column for 'c', 'd'" in caplog.text
 
 
 def test_a_triangle_is_mirrored(read):
@@ -89,7 +129,14 @@ def test_a_triangle_is_mirrored(read):
         ("0 inf\n1 0\n", "rtt-ms", "allowed: a finite number"),
         ("0;1.250\n7;0\n", "rtt-ms", "an unambiguous number: 1250"),
         (",20,40\n20,,60\n40,60,\n", "rtt-ms", "may be the numbers of the nodes, or latencies"),
-        (",Oslo,Lima,Rome\n" + NAMED, "rtt-ms", "differ in 'new york'"),
+        (",Oslo,Bern,Rome\n" + NAMED, "rtt-ms", "differ in 'bern', 'lima'"),
+        ("a b c\na 1 2\nb 3 4\nc 5 6\n", "rtt-ms", "differ in 'a'"),
+        (",Oslo,Lima,New York\n,-,-,-\n" + NAMED, "rtt-ms", "differ in ''"),
+        ("# RTT (µs)\n" + PLAIN, "rtt-ms", "says rtt and us"),
+        ("src,dst,ms\n0,1,30\n0,2,40\n0,3,50\n", "rtt-ms", "a pair of nodes in each line"),
+        ("0 1 30\n0 2 40\n1 2 50\n", "rtt-ms", "a pair of nodes in each line"),
+        ("src,dst,mean\na,b,30\nb,a,40\n", "rtt-ms", "list of pairs"),
+        ('{"a": {\n"a": 1,\n"b": 30\n},\n"b": {\n"a": 30,\n"b": 1\n}}', "rtt-ms", "not JSON"),
         ("0 0\n0 0\n", "rtt-ms", "no latency above 0"),
         ("", "rtt-ms", "no line of numbers"),
     ],
