@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
+from flwr_gossip.server_free.support.offline_ray import offline_ray_variables
 from running_clock import RunningClock
 
 settings.register_profile("tests", deadline=None, max_examples=50)  # a busy machine may be slow
@@ -84,6 +85,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # For sitecustomize.py, which lets Flower's programs start faster.
     paths = [str(TESTS / "startup"), os.environ.get("PYTHONPATH")]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+    os.environ.update(offline_ray_variables())
 
 
 @pytest.hookimpl(wrapper=True)

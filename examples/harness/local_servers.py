@@ -14,6 +14,7 @@ from importlib.metadata import version
 from pathlib import Path
 from urllib.error import URLError
 
+from flwr_gossip.server_free.support.offline_ray import offline_ray_variables
 from harness.local_processes import (
     LocalError,
     Program,
@@ -254,6 +255,7 @@ def environment(home: Path) -> dict[str, str]:
     return {
         **QUIET,
         **os.environ,
+        **offline_ray_variables(),
         **{name: str(folder) for name, folder in folders.items()},
         "PATH": path,
     }

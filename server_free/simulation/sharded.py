@@ -42,6 +42,7 @@ from ..peers.in_process_peer import InProcessPeer, new_address
 from ..peers.server.mailbox import Mailbox
 from ..peers.types import Answer, ModelId, NotComing, NotReady, Ready
 from ..support.logs import WaitLog, brief, log
+from ..support.offline_ray import offline_ray
 from ..support.platforms import machine_bytes
 from .in_process import FIRST_NODE_ID, InProcessGrid
 from .network.networks import Network
@@ -498,7 +499,8 @@ def start_ray(app_folder: Path | None = None, **options: Any) -> None:
 def _init_ray(paths: Sequence[str], environment: dict[str, Any], options: dict[str, Any]) -> None:
     # The app may come from a folder that only this process has in its search path.
     environment = {"env_vars": {"PYTHONPATH": os.pathsep.join(paths)}, **environment}
-    with warnings.catch_warnings():  # about a coming change that does not concern the user
+    with offline_ray(), warnings.catch_warnings():
+        # About a coming change that does not concern the user.
         warnings.simplefilter("ignore", FutureWarning)
         ray.init(runtime_env=environment, logging_level=WARNING, **options)
 

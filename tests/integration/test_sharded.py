@@ -209,6 +209,7 @@ def ray_node(machine: Machine, folder: Path, *options: str) -> Iterator[None]:
         "RAY_health_check_period_ms": "2000",
         "RAY_health_check_timeout_ms": "10000",
         "RAY_health_check_failure_threshold": "3",
+        "RAY_USAGE_STATS_REPORT_URL": "",  # `ray start` would report that its statistics are off
     }
     log = folder / f"{machine.name}.log"
     with log.open("w") as output, machine.inside():

@@ -15,6 +15,7 @@ from typing import TypeVar
 import msgspec
 
 from ....server_free.errors import GossipError
+from ....server_free.support.offline_ray import offline_ray_variables
 
 _CALL_S = 120.0
 _UNAVAILABLE = "SuperLink is unavailable"
@@ -154,4 +155,5 @@ def _environment() -> dict[str, str]:
     own = {
         name: v for name, v in os.environ.items() if name not in ("FORCE_COLOR", "TTY_COMPATIBLE")
     }
+    own |= offline_ray_variables()  # a local SuperLink simulates on Ray
     return own | plain | {"PATH": path, "FLWR_DISABLE_UPDATE_CHECK": "1"}

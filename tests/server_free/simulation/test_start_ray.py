@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
 
 from flwr_gossip.server_free.errors import PlanError
+from harness import local_servers
 
 ray = pytest.importorskip("ray")
 from flwr_gossip.server_free.simulation.sharded import start_ray  # noqa: E402
@@ -59,3 +63,54 @@ def test_an_app_that_is_too_large(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(ray, "init", refuse)
     with pytest.raises(PlanError, match=r"exceeds the maximum.* list large files in \.gitignore"):
         start_ray(tmp_path, address="127.0.0.1:6379")
+
+
+# Notes each HTTP request of Ray's processes instead of sending it.
+MOCK = """
+import os, sys
+
+def note(text):
+    with open(os.environ["NOTES"], "a") as file:
+        print(text, file=file)
+
+def refuse(session, method, url, **_):
+    note(url)
+    raise requests.ConnectionError
+
+if "/ray/" in sys.argv[0] or sys.argv[0] == "-c":
+    import requests
+    requests.Session.request = refuse
+if sys.argv[0].endswith("dashboard.py"):
+    note("mocked")
+"""
+START = """
+import os, pathlib, time, ray
+from flwr_gossip.server_free.simulation.sharded import start_ray
+
+path = os.environ["PYTHONPATH"]
+{start}(address="local", num_cpus=1, object_store_memory=100_000_000, include_dashboard=False)
+assert os.environ["PYTHONPATH"] == path
+assert ray.get(ray.remote(lambda: os.path.expanduser("~")).remote()) == os.environ["HOME"]
+log = pathlib.Path(os.environ["RAY_TMPDIR"], "ray/session_latest/logs/dashboard.log")
+while "Usage reporting is" not in log.read_text():  # follows the search for a cloud
+    time.sleep(0.2)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", ["start_ray", "ray.init"])
+def test_ray_asks_no_cloud_and_leaves_the_home_folder_alone(start, tmp_path, monkeypatch):
+    (tmp_path / "home").mkdir()
+    (tmp_path / "sitecustomize.py").write_text(MOCK)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("NOTES", str(tmp_path / "notes"))
+    with TemporaryDirectory() as short:  # for the paths of sockets
+        # In the demo and the benchmarks, Flower calls ray.init.
+        variables = (
+            local_servers.environment(Path(short)) if start == "ray.init" else dict(os.environ)
+        )
+        command = [sys.executable, "-c", START.format(start=start)]
+        subprocess.run(command, env=variables | {"RAY_TMPDIR": short}, check=True, timeout=280)
+    assert (tmp_path / "notes").read_text().split() == ["mocked"]
+    assert not list((tmp_path / "home").iterdir())
