@@ -17,21 +17,25 @@ Opacus samples at ``1 / len(loader)``. With ``drop_last=True`` that is more than
 examples. So any other rate gets a warning, and is rounded up to one over a whole number: 64 / 250
 counts as 1 / 3.
 
-Opacus draws its noise inside the train function, so a seed is only detected. These make epsilon
+On the CPU, PyTorch uses only 32 bits of any seed, also of ``torch.seed()``, and all of these can be
+tried. So from a process's first training on, a generator on the CPU gets 128 secret bits whenever
+Opacus draws noise or a batch from it. One on a GPU keeps its seed, of up to 64 bits.
+
+A seed that is evidently fixed stays, so that an experiment can be repeated. These make epsilon
 infinite:
 
 - A seed below 2^32, for the CPU or for CUDA, in the train function, or anywhere in a deployed
   ClientApp or a client's script. In a simulation of a ClientApp, a seed that was set before the run
   is replaced after the first training.
-- A ``noise_generator`` with such a seed or with PyTorch's default one, or one that repeats the
-  noise of an earlier training in the same process.
+- A ``noise_generator`` with such a seed or with PyTorch's default one, or one that begins as in
+  an earlier training in the same process.
 
 With ``max_epsilon``, the node publishes no such model and fails with the reason. If all nodes do,
 the run raises ``NoNodesLeft``.
 
-Other large seeds cannot be told from random ones. Nor is a seeded ``generator`` of the data loader
-detected, or a ``noise_generator`` in a thread of your own or in the call that first imports
-PyTorch.
+Other large seeds cannot be told from random ones: on the CPU they do not repeat the noise, and on a
+GPU they do so unnoticed. Nor is ``torch.mps.manual_seed`` detected, a seeded ``generator`` of the
+data loader, or a seeded ``noise_generator`` in a thread of your own.
 """
 
 from __future__ import annotations
@@ -40,9 +44,8 @@ import math
 import secrets
 import sys
 import time
-import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache
@@ -63,12 +66,14 @@ from ..server_free.flower_internals import (
     with_mods,
 )
 from ..server_free.messages import RunSetup
+from ..server_free.support.generators import fill_torch_state
+from ..server_free.support.import_hooks import ImportHook
 from .outcomes import Noise, TrainReply
 from .user.adapters import checked_reply
 from .user.records import records_of
 
 _SEEDS_BY_HAND = 2**32
-"""Seeds that people choose are below this number; PyTorch's own have 64 random bits."""
+"""Seeds that people choose are below this number, and PyTorch's random ones almost never."""
 
 _WAITING = "cuda"
 """The device of a seed that CUDA's generators will get when CUDA is initialized."""
@@ -87,7 +92,7 @@ class _Observed:
     Attributes
     ----------
     first_steps : dict
-        The app's own noise generators -> their states after the first step.
+        The app's own noise generators -> their states before the first step.
     script_seeds : list of int, optional
         The seeds of the global generators, if the training was that of a script.
     """
@@ -187,8 +192,7 @@ def _seeds(before: dict[str, _Generator], observed: _Observed, is_local: bool) -
                 # In a deployment each message has its own process, which sets the seed again.
                 is_predictable |= after.seed != earlier.seed or not is_local
     for generator, first in observed.first_steps.items():
-        default = type(generator)(generator.device).initial_seed()  # the same everywhere
-        if first.seed < _SEEDS_BY_HAND or first.seed == default or hash(first) in _SEEN:
+        if _is_fixed(first.seed, generator) or hash(first) in _SEEN:
             is_predictable = True
         _SEEN.add(hash(first))
     return drew_seeded, is_predictable
@@ -214,8 +218,7 @@ def as_script(function: Callable[[], Message]) -> Callable[[], Message]:
 
 @contextmanager
 def _observing(observed: _Observed) -> Iterator[None]:
-    if sys.modules.get("torch") is not None:
-        _watch_optimizers()
+    _watch_opacus()
     token = _OBSERVED.set(observed)
     try:
         yield
@@ -256,27 +259,47 @@ def _torch_generator(generator: Any) -> _Generator:
     return _Generator(generator.initial_seed(), generator.get_state().numpy().tobytes())
 
 
+def _is_fixed(seed: int, generator: Any) -> bool:
+    default = type(generator)(generator.device).initial_seed()  # the same everywhere
+    return seed < _SEEDS_BY_HAND or seed == default
+
+
 @cache
-def _watch_optimizers() -> None:
-    """Register the hook for good: its removal would disturb optimizers in other threads."""
-    from torch.optim.optimizer import register_optimizer_step_pre_hook
+def _watch_opacus() -> None:
+    """Patch Opacus for good: undoing that would disturb trainings in other threads."""
+    if sys.modules.get("opacus") is None:  # a train function may import it
+        sys.meta_path.insert(0, ImportHook("opacus", _patch_opacus))
+    else:
+        _patch_opacus()
 
-    register_optimizer_step_pre_hook(_note_noise_generator)
+
+def _patch_opacus() -> None:
+    from opacus.optimizers import DPOptimizer
+    from opacus.utils import uniform_sampler
+
+    def store(owner: Any, generator: Any) -> None:
+        vars(owner)["generator"] = generator
+
+    # Opacus has no hook before a draw, but all its subclasses read this attribute for each one.
+    for kind in (
+        DPOptimizer,
+        uniform_sampler.UniformWithReplacementSampler,
+        uniform_sampler.DistributedUniformWithReplacementSampler,
+    ):
+        kind.generator = property(_before_draw, store)
 
 
-def _note_noise_generator(*_: object) -> None:
-    """Note the ``noise_generator`` of the optimizer of Opacus that is taking a step, if any."""
+def _before_draw(owner: Any) -> Any:
+    """Return the generator of an optimizer or a sampler, after making its next numbers secret."""
+    own = vars(owner).get("generator")
+    generator = own or sys.modules["torch"].default_generator
     observed = _OBSERVED.get()
-    if "opacus" not in sys.modules or observed is None:
-        return
-    own = observed.first_steps
-    # PyTorch passes only the optimizer that Opacus wraps, so look for the wrapper in the stack.
-    for frame, _line in traceback.walk_stack(sys._getframe()):
-        if frame.f_globals.get("__name__", "").startswith("opacus."):
-            optimizer = frame.f_locals.get("self")
-            generator = getattr(optimizer, "generator", None)
-            if generator and generator not in own and not getattr(optimizer, "secure_mode", False):
-                own[generator] = _torch_generator(generator)
+    with suppress(RuntimeError):  # that of secure_mode has neither a seed nor a state
+        if own and observed and hasattr(owner, "secure_mode") and not owner.secure_mode:
+            observed.first_steps.setdefault(own, _torch_generator(own))
+        if not _is_fixed(generator.initial_seed(), generator):
+            fill_torch_state(generator)
+    return own
 
 
 def _like(trained: Model, given: Model) -> Model:

@@ -39,7 +39,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import ModuleSpec
 from types import FrameType, ModuleType
 from typing import Any
 
@@ -47,19 +47,18 @@ import numpy as np
 
 from ...server_free.support.generators import (
     bits_of,
+    fill_torch_state,
     generator_kinds,
     global_generators,
     is_torch_generator,
     set_state,
     state_of,
 )
+from ...server_free.support.import_hooks import ImportHook
 from ..noise import cuda_seeds
 
 SECRET_BYTES = 32
 
-# PyTorch's state on the CPU: its size, and the 624 words of the Mersenne Twister, of 8 bytes each.
-_TORCH_BYTES = 5056
-_TORCH_WORDS = slice(3, 627)
 _KERAS_STATE = "keras.src.backend.common.global_state"
 _SEED_FUNCTIONS: dict[str, Callable[..., Any]] = {"random": random.seed, "numpy": np.random.seed}
 
@@ -168,19 +167,7 @@ class GlobalGenerators:
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         """Return PyTorch's spec, with a loader that seeds it after the import."""
-        spec = PathFinder.find_spec(name, path) if name == "torch" else None
-        if spec is None or spec.loader is None:
-            return None
-        loader: Any = spec.loader
-        execute = loader.exec_module
-
-        def execute_and_seed(module: ModuleType) -> None:
-            del loader.exec_module
-            execute(module)
-            self._seed_one("torch")
-
-        loader.exec_module = execute_and_seed
-        return spec
+        return ImportHook("torch", partial(self._seed_one, "torch")).find_spec(name, path)
 
     def _note_seed(self, name: str, seed: Callable[..., Any], *given: Any, **named: Any) -> Any:
         is_fixed = next(iter([*given, *named.values()]), None) is not None
@@ -309,11 +296,7 @@ def reseed(generator: Any, secret: bytes) -> None:
         bits.state = type(bits)(number).state
     elif is_torch_generator(generator):
         generator.manual_seed(_short_seed(secret))
-        state = state_of(generator)
-        if len(state) == _TORCH_BYTES:  # on the CPU, manual_seed uses only 32 bits of a seed
-            words = np.random.SeedSequence(number).generate_state(624)
-            state.view(np.uint64)[_TORCH_WORDS] = words
-            set_state(generator, state)
+        fill_torch_state(generator, number)
     else:
         shape = state_of(generator).shape
         set_state(generator, np.random.default_rng(number).integers(2**31, size=shape))

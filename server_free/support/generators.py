@@ -8,6 +8,10 @@ from typing import Any
 
 import numpy as np
 
+# PyTorch's state on the CPU: its size, and the 624 words of the Mersenne Twister, of 8 bytes each.
+_TORCH_BYTES = 5056
+_TORCH_WORDS = slice(3, 627)
+
 
 def global_generators() -> dict[str, Any]:
     """Return the global generators of the libraries that are imported, by name."""
@@ -56,6 +60,17 @@ def set_state(generator: Any, state: Any) -> None:
         generator.set_state(sys.modules["torch"].from_numpy(np.array(state, np.uint8)))
     else:
         generator.state.assign(np.array(state, state_of(generator).dtype))
+
+
+def fill_torch_state(generator: Any, entropy: int | None = None) -> None:
+    """Fill the state of a generator of PyTorch on the CPU, where a seed gives it only 32 bits.
+
+    The default is 128 bits from the operating system. ``initial_seed()`` stays as it is.
+    """
+    state = state_of(generator)
+    if len(state) == _TORCH_BYTES:
+        state.view(np.uint64)[_TORCH_WORDS] = np.random.SeedSequence(entropy).generate_state(624)
+        set_state(generator, state)
 
 
 def bits_of(generator: np.random.Generator | np.random.BitGenerator) -> Any:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import secrets
+import subprocess
+import sys
 from collections.abc import Callable, Sequence
 from math import inf
 from pathlib import Path
@@ -397,6 +399,65 @@ def test_seeded_opacus_has_no_epsilon_and_cannot_keep_a_maximum(
     else:
         with pytest.raises(NoNodesLeft, match=r"max_epsilon is 50, but .* fixed seed"):
             run(app, 2, max_epsilon=50.0)
+
+
+def draws_of_opacus(seed: int, has_generator: bool = False) -> tuple[list[int], list[float]]:
+    """Return the first batch and the first noise, each drawn right after a seed."""
+    import torch
+    from opacus.optimizers import DPOptimizer
+    from opacus.utils.uniform_sampler import UniformWithReplacementSampler
+
+    own = torch.Generator() if has_generator else None
+    weights: Any = torch.nn.Parameter(torch.zeros(4))
+    weights.grad_sample = torch.zeros(1, 4)
+    sampler = UniformWithReplacementSampler(num_samples=99, sample_rate=0.5, generator=own)
+    sgd = torch.optim.SGD([weights], lr=1.0)
+    optimizer = DPOptimizer(
+        sgd, noise_multiplier=1.0, max_grad_norm=1.0, expected_batch_size=1, generator=own
+    )
+    (own or torch).manual_seed(seed)
+    batch = next(iter(sampler))
+    (own or torch).manual_seed(seed)
+    optimizer.step()
+    return batch, weights.tolist()
+
+
+def check_that_no_seed_repeats_opacus(has_generator: bool) -> None:
+    drawn = {}
+
+    def train(model: Arrays, node: int, round: int) -> Arrays:
+        import torch
+
+        seed = torch.seed()
+        drawn[seed % 2**32] = draws_of_opacus(seed, has_generator)
+        return model
+
+    epsilon = run(app_of(train, metrics=lambda *_: OPACUS), 2).epsilon["Opacus"]
+    assert epsilon == pytest.approx(dict.fromkeys(range(2), opacus_epsilon(2)))
+    for seed, (batch, noise) in drawn.items():
+        guess = draws_of_opacus(seed, has_generator)
+        assert guess == draws_of_opacus(seed, has_generator)
+        assert batch != guess[0] and noise != guess[1]
+    sys.modules["torch"].seed()
+
+
+@pytest.mark.parametrize("has_generator", [False, True])
+def test_32_bits_give_neither_the_noise_nor_the_batches(has_generator: bool) -> None:
+    pytest.importorskip("opacus")
+    check_that_no_seed_repeats_opacus(has_generator)
+
+
+@pytest.mark.slow
+def test_the_training_that_imports_opacus_has_secret_noise_too() -> None:
+    pytest.importorskip("opacus")
+    program = f"""
+import runpy, sys
+sys.path[:] = {sys.path!r}
+check = runpy.run_path({__file__!r})["check_that_no_seed_repeats_opacus"]
+assert "opacus" not in sys.modules
+check(False)
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 @pytest.mark.parametrize("steps", [2, 3, 4], ids="{} steps".format)

@@ -1,0 +1,33 @@
+"""Calls a function as soon as a project's code has imported a library."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
+from typing import Any
+
+
+@dataclass(frozen=True)
+class ImportHook:
+    """A finder for ``sys.meta_path``, which calls ``on_import`` after the import of ``module``."""
+
+    module: str
+    on_import: Callable[[], None]
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        """Return the module's spec, with a loader that makes the call."""
+        spec = PathFinder.find_spec(name, path) if name == self.module else None
+        if spec is None or spec.loader is None:
+            return None
+        loader: Any = spec.loader
+        execute = loader.exec_module
+
+        def execute_and_call(module: ModuleType) -> None:
+            del loader.exec_module
+            execute(module)
+            self.on_import()
+
+        loader.exec_module = execute_and_call
+        return spec
