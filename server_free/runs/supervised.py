@@ -22,6 +22,9 @@ NOTE = "training.json"
 PROGRESS = "The checkpoint has new rounds, so flwr-gossip run can go on from there."
 """Logged once in each attempt that has got further than the one before."""
 
+FIRST_ATTEMPT = "flwr-gossip run begins this run anew."
+"""Logged by an attempt that finds no note of an earlier one."""
+
 LOST_SUPERLINK = "the connection to the SuperLink broke"
 """Begins the message of the only exception after which a run is submitted again."""
 
@@ -54,6 +57,8 @@ class Note(msgspec.Struct, frozen=True):
     state: State = "running"
     starts: dict[int, StartNote] = {}
     """Those with a checkpoint, by their place among all calls."""
+    trained: frozenset[int] = frozenset()
+    """The places of the calls whose nodes may have trained; 0 for those in other threads."""
     format: int = SUPERVISION.number
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from logging import WARNING
 from threading import get_ident
 from typing import Any
 from unittest.mock import patch
@@ -23,7 +24,7 @@ from ...server_free.flower_internals import (
 )
 from ...server_free.flower_strategies import SECAGG_WORKFLOW
 from ...server_free.messages import OLD_METRICS, OLD_RESULT
-from ...server_free.support.logs import warn_once
+from ...server_free.support.logs import log, warn_once
 from ...server_free.topologies import Topology
 from ..own_state.values import Unstorable
 from ..results import GossipResult
@@ -31,6 +32,7 @@ from ..run.order import Header
 from ..run.outcome import HistoryMethod, Outcome
 from ..settings import Options
 from .arrays.stand_ins import Method
+from .central_dp import is_central_dp
 from .driven_run import DrivenRun
 from .earlier_rounds import fill_history, history_entry
 from .facade import Facade
@@ -42,6 +44,12 @@ _TIMEOUT_S = 12 * 3600.0
 
 _KEYS = ("arrays", "config")
 _NUMPY = "numpy.ndarray"
+
+_OPEN_FIRST_MODEL = (
+    "The strategy has no initial_parameters, so Flower takes the first model from one site's "
+    "get_parameters, without a mask or noise, and all sites get it. No epsilon covers that. If "
+    "this model depends on the site's data, give the strategy initial_parameters."
+)
 
 _OK = old.Status(old.Code.OK, "Success")
 
@@ -68,7 +76,12 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
         caller = _caller()
         if isinstance(caller, WorkflowCaller):
             _check_workflow(caller, self)
-        return self._strategy.initialize_parameters(client_manager=client_manager)
+        parameters = self._strategy.initialize_parameters(client_manager=client_manager)
+        _, options = self._arguments
+        is_protected = options.get("secure") or options.get("max_epsilon")
+        if parameters is None and (is_protected or is_central_dp(self._strategy)):
+            log(WARNING, _OPEN_FIRST_MODEL)
+        return parameters
 
     def evaluate(self, server_round: int, parameters: Any) -> Any:
         """Return the strategy's evaluation of the model."""

@@ -23,6 +23,7 @@ from ..records.provenance import Provenance
 from ..results import METRICS
 from ..run.order import Policy, SegmentOrder, UserRecords
 from ..run.outcome import Outcome, SegmentEnd
+from ..supervised.training import current_training
 from .adoption import Adoption
 from .contract import SegmentStrategy
 from .evaluating import (
@@ -94,10 +95,7 @@ class SegmentLoop:
 
     def __post_init__(self) -> None:
         run, state = self.run, self.run.state
-        if run.checkpoint and not run.checkpoint.saved:
-            run.checkpoint.begin(
-                type(self.strategy).__name__, run.spec, state.plan, run.roster.members
-            )
+        self._begin_records()
         self._adoption = None
         if run.checkpoint and run.runtime.deployed and state.plan.num_rounds:
             self._adoption = Adoption(run, run.checkpoint)
@@ -114,6 +112,26 @@ class SegmentLoop:
         self._prepared = -1  # the round after which the members were last decided
         self._asked = -1  # the round after which should_stop was last called
         self._warned: set[str] = set()
+
+    def _begin_records(self) -> None:
+        """Tell the privacy ledger about earlier attempts, and leave a record for later ones."""
+        run, saved = self.run, self.arguments.saved
+        ledger, plan = run.accounting.ledger, run.state.plan
+        training = None if ledger.is_alone else current_training()
+        if saved and saved.unfinished:
+            ledger.add_interrupted(saved.unfinished.tasks.keys())
+        if training and not saved and training.repeats_training(run.spec.settings):
+            ledger.add_restart(plan.num_nodes)
+        if run.checkpoint and not run.checkpoint.saved:
+            run.checkpoint.begin(type(self.strategy).__name__, run.spec, plan, run.roster.members)
+        if training:  # only now, or a death in between would look like a lost checkpoint
+            training.note_training()
+        if run.checkpoint and run.spec.settings.secure and run.runtime.sequential:
+            text = (
+                "secure is True, but this simulation stores each node's model unmasked in the "
+                "checkpoint %s. Protect it like the nodes' data, or simulate without a checkpoint."
+            )
+            log(WARNING, text, run.checkpoint.folder)
 
     @property
     def pauses(self) -> bool:

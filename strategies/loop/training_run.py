@@ -251,6 +251,8 @@ class TrainingRun:
         """Go on as a new training with these shapes, of which the peers have no models yet."""
         text = "The training returns other shapes than the initial ones: %s of %s from now on."
         log(INFO, text, counted(len(shapes), "array"), size_text(signature_bytes(shapes)))
+        if self.spec.run_no:  # the earlier run may have done so too, under an id that is lost
+            self.accounting.ledger.add_restart(self.state.plan.num_nodes)
         reshaped = Reshaped(new_training_id(), shapes)
         self._restart(reshaped, self.spec.reshaped(reshaped))
 

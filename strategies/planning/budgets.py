@@ -23,6 +23,9 @@ These situations have no ordinary count:
   since the start or resume. Epsilon: ``inf``, since those rounds may have had no noise.
 - Its peer has lost the count, or the run is resumed from a checkpoint without one. Epsilon:
   ``inf``.
+- ``flwr-gossip run`` begins a run or a rehearsal again without a checkpoint. Epsilon: ``inf``; with
+  ``max_epsilon`` such a run is refused.
+- The first training changes the model's shapes, and is interrupted and resumed. Epsilon: ``inf``.
 - Opacus draws from a generator with a fixed seed. Epsilon: ``inf``; with ``max_epsilon`` the node
   refuses such a round.
 - ``compare="cross-site"`` hands out a second model of each node. Epsilon: ``result.epsilon`` and
@@ -100,6 +103,8 @@ class PrivacyLedger:
     """The nodes that were asked to train, and have not reported a count since."""
     heard: set[int] = field(default_factory=set)
     """The nodes that have reported a count since the run was started or resumed."""
+    interrupted: Set[int] = frozenset()
+    """The nodes of the earlier run's unfinished order, until this run's first training."""
 
     def resume(self, num_nodes: int, live: Set[int], resumed: int) -> None:
         """Enter what is known of the rounds up to ``resumed``, before the first segment."""
@@ -120,6 +125,14 @@ class PrivacyLedger:
         """Enter nodes that may have trained for the earlier run, and now report nothing on that."""
         self.silent |= nodes
 
+    def add_interrupted(self, nodes: Set[int]) -> None:
+        """Enter the nodes of an unfinished order, which report on it only if they train again."""
+        self.interrupted = nodes
+
+    def add_restart(self, num_nodes: int) -> None:
+        """Enter that the nodes count from zero, although they may have trained for this run."""
+        self._add_gap(range(num_nodes), "the trainings of an earlier attempt are not counted")
+
     def add_uncounted(self, nodes: Iterable[int]) -> None:
         """Enter nodes whose peers may have lost a count that the checkpoint does not have."""
         self._add_gap(nodes, _LOST_COUNT)
@@ -129,6 +142,9 @@ class PrivacyLedger:
         self.unreported.update(dict.fromkeys(asked, num_rounds))
         had_none = without_budget(self.bounds)
         self.silent |= asked - replies.keys()
+        if asked:
+            self.silent |= self.interrupted - asked
+            self.interrupted = frozenset()
         if self.settings.max_epsilon is None:
             # Until it has a count, a node does not store that a round lacked the noise of Opacus.
             reason = "a report was lost before the first count. Set max_epsilon to rule out rounds"

@@ -17,6 +17,7 @@ from ...server_free.errors import RunError
 from ...server_free.files import FolderInUse, FolderLock, delete_folder, private_folder
 from ...server_free.runs.reader import STOP
 from ...server_free.runs.supervised import (
+    FIRST_ATTEMPT,
     NOTE,
     Note,
     StartNote,
@@ -62,6 +63,7 @@ class SupervisedTraining:
         self.ending: State = "completed"
         self.unsaved: list[Path] = []
         self._thread = threading.current_thread()
+        self._trained_earlier = self.note.trained
 
     def update(self, **changes: object) -> None:
         """Change fields of the note. A full disk must not end the run."""
@@ -110,6 +112,29 @@ class SupervisedTraining:
         if self.ending != "revoked":
             for place in self.note.starts:
                 delete_folder(self.folder / str(place))
+
+    @property
+    def _place(self) -> int:
+        return self.num_starts if threading.current_thread() is self._thread else 0
+
+    def note_training(self) -> None:
+        """Note that the nodes are about to train for the current ``start``."""
+        self.update(trained=self.note.trained | {self._place})
+
+    def repeats_training(self, settings: Settings) -> bool:
+        """Return whether a ``start`` that resumes nothing may have trained in an earlier attempt.
+
+        The nodes then count their privacy from zero, so this raises ``RunError`` if it is limited.
+        """
+        is_repeated = self._place in self._trained_earlier
+        # A rehearsal has its own budget, and must not block the resume of the run after it.
+        if is_repeated and settings.max_epsilon is not None and not settings.rehearsal:
+            raise RunError(
+                f"max_epsilon is {settings.max_epsilon:g}, but an earlier attempt of this run may "
+                "have spent that, and has left no checkpoint. To begin again with a second "
+                f"privacy budget, delete {self.folder}, and add up the epsilons of both."
+            )
+        return is_repeated
 
     def start_of(self, checkpoint: Path) -> StartNote:
         """Return what earlier attempts have noted about the ``start`` with this checkpoint."""
@@ -222,6 +247,8 @@ def working_on(name: str) -> Iterator[SupervisedTraining]:
         stack.callback(_lock(folder).release)
         _delete_ended(parent)
         training = SupervisedTraining(folder)
+        if not training.note.flower_run:
+            log(INFO, FIRST_ATTEMPT)
         _current.append(training)
         stack.callback(_current.remove, training)
         yield training

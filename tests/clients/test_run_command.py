@@ -26,6 +26,7 @@ from flwr_gossip.server_free import outages
 from flwr_gossip.server_free.files import FolderLock
 from flwr_gossip.server_free.flower_internals import app_files, build_bundle, files_in
 from flwr_gossip.server_free.runs.supervised import (
+    FIRST_ATTEMPT,
     LOST_SUPERLINK,
     NOTE,
     PROGRESS,
@@ -190,6 +191,12 @@ def test_a_run_that_has_ended_unknown_to_the_superlink_is_not_repeated(link: Lin
     assert len(link.trainings) == 1
 
 
+def test_a_server_app_that_has_lost_its_folder_is_named(link: Link) -> None:
+    link.lines = [f"INFO :      {FIRST_ATTEMPT}"]
+    result = link.command([None, DEAD, None, COMPLETED])
+    assert result.stderr.count("epsilon leaves out the earlier attempts") == 1
+
+
 def test_it_gives_up_only_without_progress(link: Link) -> None:
     many = 2 * supervisor.MAX_DEATHS
     result = link.command([*many * [None, DEAD], link.lines.clear, DEAD, *4 * [None, DEAD]])
@@ -202,6 +209,7 @@ def test_it_waits_for_the_superlink_and_shows_each_line_once(link: Link, monkeyp
     result = link.command([away, None, away, away, lambda: link.lines.append("more"), COMPLETED])
     assert (result.exit_code, result.stdout) == (0, "a line\nmore\n")
     assert result.stderr.count("Waiting for the SuperLink: no answer") == 2
+    assert result.stderr.count("wrong address, host name or CA") == 1
     monkeypatch.setattr(outages, "OUTAGE_S", 0.0)
     assert "Giving up: the SuperLink has been away" in link.command([away]).stderr
     assert link.command([FlwrError("no such connection")]).exit_code == 2

@@ -2,7 +2,8 @@
 
 - If the ServerApp dies, the command resumes the run. After five deaths in a row without a new
   round, it gives up with the exit code 1.
-- If the SuperLink is away, it waits and then resumes. After six hours, it gives up with 1.
+- If the SuperLink is away, it waits and then resumes. After six hours, it gives up with 1. Flower
+  reports a wrong address or CA in the same words.
 - If the app raises an error, or the model cannot be saved, it ends with 1 and keeps the checkpoint.
 - Ctrl-C and ``flwr stop`` stop the sites within two rounds and save the model. The exit code is 0,
   or 130 without a model.
@@ -16,6 +17,9 @@ stays at the ServerApp and in the sites' stores.
 If the command does not run as the SuperLink's user with the same ``FLWR_HOME``, a dead ServerApp
 takes a minute to notice, and the log ends at Ctrl-C. ``flwr stop`` keeps the model only while the
 run has leases, so not in the seconds in which these are renewed. Ctrl-C has no such gap.
+
+The command makes a new, unsigned bundle for each run, so SuperNodes with ``--trusted-entities``
+refuse it. With those, use ``flwr run`` and the options ``checkpoint`` and ``resume``.
 
 Before a resume is refused for missing sites or relays, the run waits up to six hours for them.
 """

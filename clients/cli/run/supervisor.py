@@ -12,7 +12,7 @@ from pathlib import Path
 from ....server_free import outages
 from ....server_free.files import delete_folder
 from ....server_free.runs.reader import STOP
-from ....server_free.runs.supervised import PROGRESS, trainings_folder
+from ....server_free.runs.supervised import FIRST_ATTEMPT, PROGRESS, trainings_folder
 from ....server_free.support.logs import time_text
 from .attempts import RunEnd, ending_of, look
 from .flwr_cli import FlowerRun, Flwr, FlwrError, LogStream, Unavailable
@@ -30,6 +30,15 @@ _REMINDER_S = 30.0
 """A wait is mentioned again after this time, and whenever that has doubled."""
 
 AGAIN = "The same command continues the run."
+
+_NEVER_ANSWERED = (
+    "Flower says the same for a wrong address, host name or CA. If the SuperLink is running, press "
+    "Ctrl-C, and check address and root-certificates in Flower's config.toml."
+)
+_LOST_FOLDER = (
+    "The ServerApp has lost this run's folder, so the training begins again, and epsilon leaves "
+    "out the earlier attempts. Keep its FLWR_HOME on a disk that survives a restart."
+)
 
 
 class GaveUp(Exception):
@@ -96,6 +105,7 @@ class Supervisor:
         self._terminal = terminal
         self._folder = trainings_folder() / record.content.training  # if it is on this machine
         self._has_answered = False
+        self._has_begun = False
         self._has_waited = False  # in the latest call of _runs
         self._interrupts = 0  # those that were dealt with
         self.run_id = record.content.run_id
@@ -155,7 +165,7 @@ class Supervisor:
 
     def _follow(self) -> tuple[RunEnd, bool]:
         """Show the log of the run; return its end, and whether it has got further."""
-        with closing(_Log(self._flwr, self.run_id, self._terminal.show)) as log:
+        with closing(_Log(self._flwr, self.run_id, self._show)) as log:
             asked_at = time.monotonic()
             while True:
                 time.sleep(_LOOK_S)
@@ -178,6 +188,13 @@ class Supervisor:
                     self._wait_for_server_app()
                 elif run.status in ("pending", "starting"):
                     self._terminal.say(f"Run {self.run_id} is still {run.status} at the SuperLink.")
+
+    def _show(self, line: str) -> None:
+        self._terminal.show(line)
+        if line.endswith(FIRST_ATTEMPT):
+            if self._has_begun:
+                self._terminal.say(_LOST_FOLDER)
+            self._has_begun = True
 
     def _wait_for_server_app(self) -> None:
         """Wait for a ServerApp on this machine, whose run is over for Flower."""
@@ -267,6 +284,8 @@ class Supervisor:
                     said_at = max(_REMINDER_S, 2 * waited_s)
                     since = f" since {time_text(waited_s)}" if self._has_waited else ""
                     self._terminal.say(f"Waiting for the SuperLink{since}: {error}")
+                if not (self._has_answered or self._has_waited):
+                    self._terminal.say(_NEVER_ANSWERED)
                 self._has_waited = True
             self._pause(min(10 * _RETRY_S, _RETRY_S + waited_s / 20))
             if self._terminal.interrupts() > interrupts:
