@@ -234,5 +234,5 @@ def _terminate(child: subprocess.Popen[bytes]) -> None:
         except subprocess.TimeoutExpired:
             child.kill()
             child.wait()
-    with suppress(ProcessLookupError):
+    with suppress(ProcessLookupError, PermissionError):  # macOS, for zombies
         os.killpg(child.pid, signal.SIGTERM)

@@ -141,7 +141,10 @@ def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context)
         process.generators.seed(None if is_pair and not targets.client else seed)
         process.run()
     if not calls:
-        raise PlanError(f"server-command {command!r} has ended without starting a server.")
+        raise PlanError(
+            f"server-command {command!r} has ended without starting a server in its own process. "
+            "If it hands the server to a pool or another process, call that function directly."
+        )
     if children.num_clients:
         _warn_of_left_out_clients(children.num_clients, grid)
 

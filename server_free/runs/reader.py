@@ -24,7 +24,7 @@ import msgspec
 from ..algorithms import DSGD
 from ..compat.arguments import old_run_fields
 from ..compat.members import OldRun
-from ..errors import RunError
+from ..errors import PlanError, RunError
 from ..files import to_json
 from ..messages import MissingModel
 from ..migrations.formats import RUN_CONFIG, RUN_ROWS
@@ -131,7 +131,12 @@ class RunConfig:
 
     @property
     def plan(self) -> Plan:
-        """The plan of the run; raises ``PlanError`` if it is invalid."""
+        """The plan of the run; raises ``PlanError`` if it has none, or an invalid one."""
+        if not self.plan_json:
+            raise PlanError(
+                "this run has no plan, since a server averaged its models. Check that plan_json "
+                "is not empty first."
+            )
         # The folder may come from anybody, so an algorithm that it names is not imported.
         return Plan.from_json(self.plan_json, DSGD())
 

@@ -19,6 +19,11 @@ each lease. If the process crashes, the message gets Flower's error reply, and t
 Without a checkpoint, ``Context.state`` and private layers are then as they were when the crashed
 lease began, and the log says so.
 
+The ClientApp is imported once for each lease, and by plain Flower once for each message. So a seed
+that is set at import, or a global variable that training changes, gives other numbers than with
+Flower. Leases end by the clock, so such a run cannot be repeated either. Seed inside the train
+function, and keep state in ``Context.state``.
+
 If the ServerApp does not reach a node's peer within 10 s, directly or through a relay, the log
 names the site once. Flower's messages then carry its orders, with the same result, and the others
 wait for it. The ServerApp tries again after ten minutes. A node that it has reached before gets

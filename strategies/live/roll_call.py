@@ -3,6 +3,9 @@
 Flower hands out a message once. If the connection breaks just then, or the machine restarts later,
 no reply comes, while the SuperNode is online. A SuperNode takes its messages one at a time, oldest
 first. So if it answers a later one, it has none from before.
+
+That holds for the tested releases, but Flower calls it temporary. Without it, a lease that is alive
+but silent would be taken for lost, so check it for each new release.
 """
 
 from __future__ import annotations

@@ -106,3 +106,16 @@ def test_a_node_config_for_all_nodes_is_numbered():
 def test_a_wrong_node_config_is_refused(texts):
     with pytest.raises(ValueError, match="--node-config is"):
         node_configs(texts, 3)
+
+
+@pytest.mark.parametrize("text", ["{partition_id}", "{partition-id:02d}", "{ node }"])
+def test_an_unknown_placeholder_is_named_once(text, caplog):
+    node_configs(['file="{partition-id}"'], 3)
+    assert node_configs([f'file="{text}"'], 3) == 3 * [{"file": text}]
+    (warning,) = caplog.messages
+    assert warning.startswith(f"--node-config has {text}")
+
+
+def test_too_many_nodes_are_refused_before_their_configs_are_made():
+    with pytest.raises(ValueError, match="--nodes is 10,000,001, above the limit"):
+        node_configs(["no pair"], 10_000_001)

@@ -154,3 +154,17 @@ def test_clients_of_several_runs_are_neither_mixed_nor_repeated(tmp_path, nodes)
     # The helper asserts that the command succeeds, and shows its output otherwise.
     with pytest.raises(AssertionError, match=r"simulate: error: .*clients for more than one run"):
         run_app_in_process(tmp_path, nodes, "")
+
+
+@pytest.mark.parametrize(
+    ("start", "is_named"),
+    [
+        ("multiprocessing.Pool().apply(serve)", True),
+        ("multiprocessing.Process(target=serve).start()", True),
+        ("threading.Thread(target=serve).start()", False),
+    ],
+)
+def test_a_server_in_another_process_is_named(tmp_path, start, is_named):
+    client = CONNECT.partition("children =")[0] + "connect(parts[0])"
+    conversion = plan(tmp_path, {"server.py": SERVE + start, "client.py": client})
+    assert any("hands its server to a pool" in note for note in conversion.notes) == is_named

@@ -245,7 +245,9 @@ def test_the_command_says_what_becomes_of_the_arguments_and_what_a_run_needs(tmp
     make(tmp_path, server=SERVER.replace("FedAvg(", "FedAvg(min_available_clients=2, "))
     first, second = (CliRunner().invoke(app, ["convert", str(tmp_path), "--apply"]) for _ in "12")
     dropped = re.findall(r"\n    ([\w, ]+): .*\.(?=\n)", first.output.partition("are dropped:")[2])
-    assert dropped == ["num_shares, reconstruction_threshold", "max_weight", "timeout"]
+    assert dropped == ["num_shares", "reconstruction_threshold", "max_weight", "timeout"]
+    assert "To keep the threshold, set gossip-min-group" in first.output
+    assert "needs site_metrics=True" in first.output
     for done in (first, second):
         assert done.exit_code == 0
         for words in ("refuses 2 nodes", "TLS", "gossip-min-group=3", "--nodes 3"):

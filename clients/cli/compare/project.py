@@ -32,7 +32,7 @@ _SKIPPED = {".git", "__pycache__", "node_modules", ".mypy_cache", ".ruff_cache",
 _LIBRARY = re.compile(
     rb"^\s*(?:from|import) ((?:torch|torchvision|sklearn|scipy|pandas)\b[\w.]*)", re.MULTILINE
 )
-"""Libraries that are slow to import, and safe to import before a fork."""
+"""Libraries that are slow to import, and safe to import before a fork on Linux."""
 
 
 @dataclass(frozen=True)

@@ -81,7 +81,7 @@ class LocalRunner:
             workers, self._started = self._started, []
         for worker in workers:
             if worker.returncode is None and hasattr(os, "killpg"):
-                with suppress(ProcessLookupError):
+                with suppress(ProcessLookupError, PermissionError):  # macOS, for zombies
                     os.killpg(worker.pid, signal.SIGKILL)  # with its trial
             worker.kill()
             worker.wait()

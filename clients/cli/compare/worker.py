@@ -1,7 +1,8 @@
 """The process that runs trials: each in a child of its own, since apps keep state in modules.
 
 It reads one job per line, and answers each with the exit code of its child. Forking saves the
-seconds in which Flower and torch are imported. Without ``fork``, the process runs one job and ends.
+seconds in which Flower and torch are imported. Without a safe ``fork``, the process runs one job
+and ends.
 """
 
 from __future__ import annotations
@@ -38,6 +39,9 @@ serve(run_trial, sys.argv[1:])
 
 RunTrial = Callable[..., TrialResult]
 
+_FORKS = hasattr(os, "fork") and sys.platform != "darwin"
+"""On macOS, a forked child can abort in system libraries, or hang in MPS."""
+
 _POLL_S = 0.05
 _ALWAYS = ("flwr.server", "flwr_gossip.strategies.adapted.old_api")
 
@@ -60,7 +64,7 @@ def serve(run_trial: RunTrial, libraries: list[str]) -> None:
             import_module(name)
     for line in sys.stdin.buffer:
         job = msgspec.json.decode(line, type=TrialJob)
-        child = os.fork() if hasattr(os, "fork") else 0
+        child = os.fork() if _FORKS else 0
         if not child:
             _work(run_trial, job)
         print(_exit_code(child), file=answers, flush=True)

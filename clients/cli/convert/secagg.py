@@ -26,11 +26,15 @@ _MOD_NAME = r"([\w.]+[.:])?secagg(plus)?_mod"
 _WORKFLOW_NAME = r"([\w.]+[.:])?SecAgg(Plus)?Workflow"
 _CONDITIONS = (ast.If, ast.IfExp, ast.BoolOp, ast.Match, ast.ExceptHandler)
 
-_SHARES = "the protocol has no secret shares; a sum needs a majority of the round's nodes"
+_THRESHOLD = (
+    "Flower opens no sum of fewer models than this, but secure=True opens one of three if the "
+    "other trainings fail. To keep the threshold, set gossip-min-group to that number of sites in "
+    "each site's node config; such sites refuse site_metrics=True"
+)
 _RANGES = "the range adapts to the updates, so the sum neither clips them nor overflows"
 _ARGUMENTS = {
-    "num_shares": _SHARES,
-    "reconstruction_threshold": _SHARES,
+    "num_shares": "the protocol has no secret shares",
+    "reconstruction_threshold": _THRESHOLD,
     "max_weight": _RANGES,
     "clipping_range": _RANGES,
     "quantization_range": _RANGES,
@@ -40,12 +44,15 @@ _ARGUMENTS = {
         "ServerConfig(round_timeout=...) sets a limit"
     ),
 }
-"""The arguments of Flower's workflows -> why they are not needed."""
+"""The arguments of Flower's workflows -> what takes their place."""
 
+_METRICS = (
+    "Unlike Flower's, it also pools the metrics and the numbers of examples: each reply has the "
+    "group's means, so code that filters, ranks or weights nodes by them needs site_metrics=True."
+)
 _REPLACED = (
-    "secure=True replaces Flower's secure aggregation. The strategy now gets the group's mean "
-    "metrics and mean number of examples in each reply; site_metrics=True gives it each node's "
-    "own. The workflow's arguments are dropped:"
+    f"secure=True replaces Flower's secure aggregation. {_METRICS} The workflow's arguments are "
+    "dropped:"
 )
 _SCRIPTS = (
     "scripts start it. Their app, serverless_app.py, will need serverless(strategy, secure=True) "
@@ -53,7 +60,8 @@ _SCRIPTS = (
 )
 _EDIT_WORKFLOW = (
     "Remove this workflow of Flower's secure aggregation, so that DefaultWorkflow() has no "
-    "arguments, and write serverless(strategy, secure=True) in its LegacyContext."
+    "arguments, and write serverless(strategy, secure=True) in its LegacyContext. "
+    f"{_METRICS} Mind reconstruction_threshold: {_THRESHOLD}."
 )
 _EDIT_STRATEGY = (
     "Write serverless(strategy, secure=True) here, around the outermost strategy (from "

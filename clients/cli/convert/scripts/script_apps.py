@@ -26,7 +26,7 @@ from ..source.project_settings import strategy_files
 from .commands import Command, as_flags, command_of, script_settings
 from .launches import Launch, LaunchGroup, find_runs
 from .script_arguments import Script, read_script, script_modules
-from .script_children import Parent, as_parent, note_optional_children
+from .script_children import Parent, as_parent, note_optional_children, note_server_children
 from .script_commands import (
     Decision,
     Read,
@@ -168,6 +168,8 @@ def _plan_commands(
         config |= entries
     else:
         conversion.notes[_SIDE_EFFECTS].append(script.name)
+    if "server-target" not in config:
+        note_server_children(script, conversion)
     commands = [*for_server.commands, *for_clients.commands]
     paths = [one.script.path for one in commands]
     modules = script_modules([*paths, *strategy_files(settings, [main.parent, folder])], folder)

@@ -113,6 +113,16 @@ def note_optional_children(script: Script, conversion: Conversion) -> None:
         ] += [conversion.place(one.module, one.call) for one in clients]
 
 
+def note_server_children(script: Script, conversion: Conversion) -> None:
+    """Add a note if a script may start its server in another process."""
+    for child in _children(script):
+        if "server" in child.roles and not ast.unparse(child.call.func).endswith("Thread"):
+            conversion.notes[
+                "The script hands its server to a pool or a process, but the app can run it only "
+                "in the script's own process. Call that function directly."
+            ].append(conversion.place(child.module, child.call))
+
+
 def _are_several(children: Sequence[Child]) -> bool:
     return len(children) > 1 or any(one.loops or not _is_single(one) for one in children)
 
