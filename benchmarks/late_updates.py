@@ -2,7 +2,8 @@
 
 Eight sites train a perceptron on digits. A training is ten steps with batches of 16. It takes one
 unit of time, and 5 or 20 at a slow site; transfers take none. Classes are spread by Dirichlet(0.3).
-In the rows "own class", the slow site instead has all images of one class, and no others.
+In the rows "own class", the slow site instead has all images of one class, and no others. In the
+rows "large", it has three quarters of the images, and is slow because it takes more steps.
 
     no slow site    FedAvg, or its server optimizer, if all sites are fast
     wait            the same rounds, each as long as the slowest training
@@ -37,7 +38,7 @@ from __future__ import annotations
 
 import argparse
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 
 import numpy as np
@@ -81,9 +82,11 @@ class Slow:
     count: int
     factor: int
     own_class: bool = False
+    is_large: bool = False
 
     def __str__(self) -> str:
-        return f"{self.count} x {self.factor}" + ", own class" * self.own_class
+        kind = ", own class" * self.own_class + ", large" * self.is_large
+        return f"{self.count} x {self.factor}{kind}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +106,7 @@ SETUPS = {
     "high rate": Setup(LocalTraining(0.4)),
     "BatchNorm": Setup(LocalTraining(0.05, batch_norm=True), variants=(REUSE_STATISTICS,)),
     "local Adam": Setup(LocalTraining(0.003, adam=True)),
+    "local momentum": Setup(LocalTraining(0.02, momentum=0.9)),
     "FedAvgM": Setup(SGD, FedAvgM(server_learning_rate=1.0, server_momentum=0.9)),
     "FedAdam": Setup(SGD, FedAdam(**ADAPTIVE)),
     "FedYogi": Setup(SGD, FedYogi(**ADAPTIVE)),
@@ -115,13 +119,17 @@ SLOW = (
     Slow(3, 20),
     Slow(1, 5, own_class=True),
     Slow(1, 20, own_class=True),
+    Slow(1, 10, is_large=True),
 )
 
 
 @cache
-def split(own_class: bool, seed: int) -> list[IntArray]:
+def split(own_class: bool, seed: int, is_large: bool = False) -> list[IntArray]:
     """Return the rows of the training data for each site."""
     _, targets = load("digits").train
+    if is_large:
+        parts = equal_dirichlet(targets, 4 * (SITES - 1), ALPHA, seed)
+        return [np.concatenate(parts[SITES - 1 :]), *parts[: SITES - 1]]
     if not own_class:
         return equal_dirichlet(targets, SITES, ALPHA, seed)
     others = np.flatnonzero(targets != OWN_CLASS)
@@ -134,7 +142,7 @@ def train(setup: Setup, slow: Slow, rule: str, rounds: int, seed: int) -> NDArra
     """Return the accuracy and the recall after each round, (rounds, 2), if no round waits."""
     data = load("digits")
     x, y = data.test
-    sites = Sites(data, split(slow.own_class, seed), setup.training, seed)
+    sites = Sites(data, split(slow.own_class, seed, slow.is_large), setup.training, seed)
     durations = np.where(np.arange(SITES) < slow.count, slow.factor, 1)
     takes_part = (np.arange(SITES) >= slow.count) | (rule != DROP)
     is_statistic = IS_STATISTIC & (rule != REUSE_STATISTICS)
@@ -148,9 +156,14 @@ def train(setup: Setup, slow: Slow, rule: str, rounds: int, seed: int) -> NDArra
         done = np.flatnonzero((round % durations == 0) & takes_part)
         began_from[done] = training_from[done]
         trained[done] = sites.train(done, began_from[done])
+        if slow.is_large and 0 in done:
+            for _ in range(slow.factor - 1):
+                trained[:1] = sites.train(done[:1], trained[:1])
         ages += 1
         ages[done] = durations[done] - 1 if rule == AGE_FROM_START else 0
-        mean = late_mean(z, trained, began_from, ages, sites.sizes, is_statistic)
+        mean = late_mean(
+            z, trained, began_from, ages, sites.sizes, is_statistic, durations=durations
+        )
         if setup.server:
             z, *moments = setup.server.step(round, mean, z, *moments)
         else:
@@ -169,9 +182,9 @@ def curves(setup: Setup, slow: Slow, rule: str, rounds: int, seeds: int) -> Curv
         return np.pad(delayed, ((0, 0), (slow.factor - 1, 0), (0, 0)))
     # Runs that do not depend on the slow sites' speed are computed once.
     if rule == NO_SLOW_SITE:
-        slow = Slow(0, 1, slow.own_class)
+        slow = replace(slow, count=0, factor=slow.factor if slow.is_large else 1)
     elif rule == DROP:
-        slow = Slow(slow.count, 1, slow.own_class)
+        slow = replace(slow, factor=1)
     return np.stack([train(setup, slow, rule, rounds, seed) for seed in range(seeds)])
 
 

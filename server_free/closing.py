@@ -1,4 +1,4 @@
-"""The rule by which ``wait_for`` closes an order before all its nodes have replied."""
+"""The rules by which ``wait_for`` closes an order early, and keeps the mean stable."""
 
 from __future__ import annotations
 
@@ -8,6 +8,14 @@ from math import floor, inf
 
 GRACE = 0.25
 """The share of an order's time so far that its other nodes get once enough are ready."""
+
+STABLE_DELAY = 0.5
+"""The mean delay of the models, in rounds, up to which old updates can be added in full."""
+
+
+def catch_up(delay: float) -> float:
+    """Return the factor c of :mod:`.stand_in_link` for models with this weighted mean delay."""
+    return STABLE_DELAY / max(STABLE_DELAY, delay)
 
 
 def num_needed(share: float, num_nodes: int) -> int:

@@ -32,6 +32,10 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
     """Which of the two updates at the node's peer it is."""
     examples: float
 
+    def delay(self, round: int) -> int:
+        """Return the rounds that its training has missed, or the next one has, if that is more."""
+        return max(self.arrived - self.round, round - self.arrived)
+
 
 class ModelAtNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A model that the nodes have, or can compute. The default is the initial model."""
@@ -51,6 +55,8 @@ class ModelAtNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """In a mean: the slot of each late node -> the update that stands in for its model, if any."""
     start: ModelAtNodes | None = None
     """With ``stand_ins``: the model from which ``round`` began, to which these are added."""
+    catch_up: float = 1.0
+    """With ``stand_ins``: the factor c of :mod:`.stand_in_link`. Below 1, it needs their models."""
 
 
 class ModelOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -126,17 +126,21 @@ def late_mean(
     sizes: ArrayLike,
     is_statistic: ArrayLike = False,
     max_age: int = 20,
+    durations: ArrayLike = 1,
 ) -> Vector:
-    """Return the mean of a round that does not wait: z + sum q_i u_i / sum q_i, (d,).
+    """Return the mean of a round that does not wait: sum s_i (h_i + c (z - z_i)), (d,).
 
-    ``trained`` has each site's newest model, (n, d), and u = ``trained - began_from``. ``ages`` are
-    the rounds since that model has arrived: 0 in the round of its arrival, and infinite if there is
-    none. An update stands in for its site up to ``max_age``, as in MIFA (X. Gu et al. 2021). The
-    numbers that ``is_statistic`` marks, (d,), are averaged over the sites that began from z.
+    Each site has ``trained`` its newest model h_i, (n, d), in ``durations`` rounds, and z_i is
+    ``began_from``. ``ages`` are the rounds since that model has arrived: 0 in the round of its
+    arrival, and infinite if there is none. It counts up to ``max_age``, with the share s_i. The
+    factor c is min(1, 0.5 / sum s_i (d_i - 1)), where d_i is the larger of duration and age + 1.
+    The numbers that ``is_statistic`` marks, (d,), are averaged over the sites that began from z.
     """
     q = np.where(np.less_equal(ages, max_age), sizes, 0.0)
     timely = q * np.equal(ages, 0) * (began_from == z).all(axis=1)
-    mean = z + q @ (trained - began_from) / q.sum()
+    d = np.maximum(durations, np.minimum(ages, max_age) + 1)
+    c = 0.5 / max(0.5, q @ (d - 1) / q.sum())
+    mean = q @ (trained + c * (z - began_from)) / q.sum()
     return np.where(is_statistic, timely @ trained / timely.sum(), mean)
 
 

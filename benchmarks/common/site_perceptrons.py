@@ -102,10 +102,11 @@ class LocalTraining:
     rate: float
     adam: bool = False
     batch_norm: bool = False
+    momentum: float = 0.0
 
 
 class Sites:
-    """Sites with the rows ``parts`` of the training data. Each keeps the state of its Adam."""
+    """Sites with the rows ``parts`` of the training data. Each keeps its optimizer's state."""
 
     def __init__(
         self, data: Dataset, parts: Sequence[IntArray], training: LocalTraining, seed: int
@@ -128,6 +129,10 @@ class Sites:
             found = gradients(models, self._x[batch], self._y[batch], training.batch_norm)
             if training.adam:
                 found = np.where(IS_STATISTIC, found, self._adam(sites, found))
+            elif training.momentum:
+                velocity = training.momentum * self._moments[0, sites] + found
+                self._moments[0, sites] = np.where(np.abs(velocity) < 1e-30, 0, velocity)
+                found = np.where(IS_STATISTIC, found, velocity)
             models -= rates * found
         return models
 

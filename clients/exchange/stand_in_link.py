@@ -1,10 +1,15 @@
 """Lets the newest updates of late nodes stand in for their models in an ordered mean.
 
-Where a way of averaging asks for such a model or a part of it, it gets z + u: the model from which
-the round began, moved by the late node's update. The mean is then that of MIFA (X. Gu et al., "Fast
-Federated Learning in the Presence of Arbitrary Device Unavailability", NeurIPS 2021)::
+A late node i has trained h_i from z_i, and the round began from z. If a way of averaging asks for
+that node's model or a part of it, it gets::
 
-    z + sum_i q_i u_i / sum_i q_i
+    h_i + c (z - z_i)          c = min(1, 0.5 / sum_i s_i (d_i - 1))
+
+Here s_i is a node's share of the mean's weight, and d_i the rounds that it needs for a training.
+With any c, the mean comes to rest where that of FedAvg does. With c = 1, it is that of MIFA (X. Gu
+et al., "Fast Federated Learning in the Presence of Arbitrary Device Unavailability", NeurIPS 2021),
+and only the update u = h_i - z_i is fetched. That adds one update d_i times, which diverges if late
+nodes have much of the weight. An array that the training has not changed is taken from z.
 
 Only weights are reused. All other arrays, such as BatchNorm's statistics, are averaged over the
 nodes that were on time: an old step can take a variance below zero. So a stand-in notes that it is
@@ -20,6 +25,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -28,7 +34,7 @@ from ...server_free.arrays.models import Model, metadata_of, with_metadata
 from ...server_free.arrays.roles import Array
 from ...server_free.errors import PeerError, WireError
 from ...server_free.messages import Finding
-from ...server_free.ordered_models import INITIAL_NUMBER, ModelAtNodes, Update
+from ...server_free.ordered_models import INITIAL_NUMBER, ModelAtNodes
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.client.interface import NO_DESTINATIONS, Destinations
 from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
@@ -38,7 +44,17 @@ from .averaging import Mixed
 from .fetcher import initial_arrays, without_waiting
 from .model_parts import ModelParts
 from .notes import Notes
-from .stored_updates import Cut, cuts_of, has_cut, is_of_round, num_pieces, piece_id, signed_in
+from .stored_updates import (
+    Cut,
+    cuts_of,
+    has_cut,
+    has_model,
+    is_of_round,
+    model_place,
+    num_pieces,
+    piece_id,
+    signed_in,
+)
 from .validator import ModelValidator, Received
 
 
@@ -65,7 +81,7 @@ class StandInLink:
             for slot, update in mean.stand_ins.items()
             if update and slot in mean.weights
         }
-        self._joined: tuple[int, Model | Missing] | None = None  # the latest one, with its node
+        self._joined: dict[int, dict[int, Model | Missing]] = {}  # by place, of the latest node
         self._findings: set[tuple[Finding, str]] = set()
 
     def __getattr__(self, name: str) -> Any:
@@ -84,14 +100,14 @@ class StandInLink:
     ) -> Iterator[Model | Missing]:
         """Yield the answers; pieces of updates are fetched together with all other messages."""
         asked = [self._asked_for(id) for id in wants]
-        answers = iter(self._link.fetch_each([id for id in asked if id], timeouts, oldest, into))
+        answers = iter(self._link.fetch_each(list(chain(*asked)), timeouts, oldest, into))
         for id, instead in zip(wants, asked, strict=True):
-            if instead is None:
+            if not instead:
                 yield Missing(id, "known", f"node {id.node} is still training")
-            elif instead == id:
+            elif instead == [id]:
                 yield next(answers)
             else:
-                yield self._stand_in(id, next(answers))
+                yield self._stand_in(id, [next(answers) for _ in instead])
 
     def completed(self, mixed: Mixed) -> Mixed:
         """Return an average of the mean's models, with what the ServerApp is to learn of it."""
@@ -102,25 +118,28 @@ class StandInLink:
         ]
         return replace(mixed, missing=missing, findings=mixed.findings | self._findings)
 
-    def _asked_for(self, id: ModelId) -> ModelId | None:
-        """Return the id to fetch for ``id``; None if it is of a late node without an update."""
+    def _asked_for(self, id: ModelId) -> list[ModelId]:
+        """Return the ids to fetch for ``id``; none if it is of a late node without an update."""
         is_trained = id.round == self._mean.round and id.kind in (Kind.HALF_STEP, Kind.PART)
         if not is_trained or id.node not in self._slots:
-            return id
-        update = self._updates.get(id.node)
-        return piece_id(id.node, update.place, self._number(id)) if update else None
+            return [id]
+        if id.node not in self._updates:
+            return []
+        place = self._updates[id.node].place
+        places = [place, model_place(place)] if self._mean.catch_up < 1 else [place]
+        return [piece_id(id.node, one, self._number(id)) for one in places]
 
     def _number(self, id: ModelId) -> int:
         """Return which part of its model ``id`` is."""
         names = self._parts.part_slots(self._slots[id.node], id.round)
         return names.index(id.slot) if id.kind == Kind.PART else 0
 
-    def _stand_in(self, id: ModelId, fetched: Model | Missing) -> Model | Missing:
-        """Return the message ``id``, from the piece of the update that has the same number."""
+    def _stand_in(self, id: ModelId, fetched: Sequence[Model | Missing]) -> Model | Missing:
+        """Return the message ``id``, from the answers to :meth:`_asked_for`."""
         slot, signature = self._slots[id.node], self._parts.signature
         update = self._updates[id.node]
         cut = cuts_of(self._parts, slot, id.round)[self._number(id)]
-        piece = self._piece(id.node, update, cut, fetched)
+        piece = self._piece(id.node, update.place, cut, fetched[0])
         if isinstance(piece, Missing):
             return Missing(id, piece.kind, piece.reason)
         try:
@@ -130,13 +149,24 @@ class StandInLink:
         model = dict(self._start)
         if id.kind == Kind.PART:
             model = self._parts.part(id.round, id.slot, of_slot=slot).of(model)
+        catch_up = self._mean.catch_up
+        # Without h, the stand-in is z + c u, which is stable too.
+        trained: Model | Missing = model
+        if catch_up < 1 and has_model(piece):
+            trained = self._piece(id.node, model_place(update.place), cut, fetched[1])
+        if isinstance(trained, Missing):
+            return Missing(id, trained.kind, trained.reason)
         signed = signed_in(piece, signature)
         for name, step in piece.items():
             z = model.get(name)
-            fits = z is not None and (step.dtype, step.shape) == (z.dtype, (z.size,))
+            fits = z is not None and _fits(step, z) and _fits(trained.get(name), z)
             if z is None or not fits or not self._validator.roles.is_trained(name, z):
                 return Missing(id, "refused", f"the update of node {id.node} has other arrays")
-            moved = np.add(z.reshape(-1), step).reshape(z.shape)
+            moved = np.add(z.reshape(-1), step.reshape(-1))
+            if catch_up < 1:
+                h = trained[name].reshape(-1)
+                moved = (h + catch_up * (moved - h)).astype(z.dtype, copy=False)
+            moved = moved.reshape(z.shape)
             model[name] = moved if name in signed else self._kept_positive(name, moved, z)
         for name in ties.left_out(notes.tied, signature) & model.keys():
             if id.kind == Kind.PART:
@@ -156,26 +186,27 @@ class StandInLink:
             self._findings.add(("update kept positive", name))
         return kept
 
-    def _piece(
-        self, node: int, update: Update, cut: Cut, fetched: Model | Missing
-    ) -> Model | Missing:
-        """Return a cut of an update, which is usually the piece that was ``fetched``."""
+    def _piece(self, node: int, place: int, cut: Cut, fetched: Model | Missing) -> Model | Missing:
+        """Return a cut of an update or its model: usually the piece that was ``fetched``."""
         if isinstance(fetched, Missing):
             if fetched.kind != "dropped":  # else the update may only have fewer pieces
                 return fetched
-        elif is_of_round(fetched, update.round) and has_cut(fetched, cut):
+        elif is_of_round(fetched, self._updates[node].round) and has_cut(fetched, cut):
             return fetched
-        if self._joined is None or self._joined[0] != node:
-            self._joined = node, self._whole_update(node, update)
-        whole = self._joined[1]
+        if node not in self._joined:
+            self._joined = {node: {}}
+        if place not in self._joined[node]:
+            self._joined[node][place] = self._whole(node, place)
+        whole = self._joined[node][place]
         if isinstance(whole, Missing):
             return whole
         piece = {name: whole[name][where] for name, where in cut if name in whole}
         return with_metadata(piece, **metadata_of(whole))
 
-    def _whole_update(self, node: int, update: Update) -> Model | Missing:
+    def _whole(self, node: int, place: int) -> Model | Missing:
         """Return the flattened arrays of all pieces, with the metadata of the first."""
-        id = partial(piece_id, node, update.place)
+        update = self._updates[node]
+        id = partial(piece_id, node, place)
         (first,) = self._link.fetch([id(0)], self._timeouts)
         if isinstance(first, Missing):
             return first
@@ -211,3 +242,7 @@ class StandInLink:
             f"no node has delivered the model from which round {self._mean.round} began; it was at "
             f"{node_list(start.holders)}. {advice}"
         )
+
+
+def _fits(array: Array | None, z: Array) -> bool:
+    return array is not None and array.dtype == z.dtype and array.size == z.size

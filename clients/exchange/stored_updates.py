@@ -1,8 +1,8 @@
 """A node's newest update, which its peer keeps for the rounds that do not wait for the node.
 
-The update is u = h - z for the weights that the training has changed. It is cut like the node's
-model, so that whoever adds up a part fetches only that piece. Each piece says which cut it is of:
-after the members have changed, a reader joins all pieces and cuts them anew.
+The update is u = h - z for the weights that the training has changed, and h is kept beside it. Both
+are cut like the node's model, so that whoever adds up a part fetches only that piece. Each piece
+says which cut it is of: after the members have changed, a reader joins all and cuts them anew.
 """
 
 from __future__ import annotations
@@ -10,8 +10,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-
-import numpy as np
 
 from ...server_free.arrays.models import Model, Signature, metadata_of, same_bits, with_metadata
 from ...server_free.arrays.roles import Roles
@@ -27,10 +25,16 @@ Cut = Sequence[tuple[str, slice]]
 """The name of each array of a piece, and its slice when the array is flattened."""
 
 _CUT, _PIECES, _SIGNED = "cut", "pieces", "signed"
+_HAS_MODEL = "has-model"
+
+
+def model_place(place: int) -> int:
+    """Return the place of the model h, whose update has one of the places 0 and 1."""
+    return place + 2 * MOST_IN_CELL
 
 
 def piece_id(node: int, place: int, piece: int) -> ModelId:
-    """Return the id of a piece of the update that a node has stored in one of its two places."""
+    """Return the id of a piece of the update or the model that a node has stored in a place."""
     return ModelId(0, 2 * piece + place, node, Kind.UPDATE)
 
 
@@ -48,6 +52,11 @@ def is_of_round(piece: Model, round: int) -> bool:
 def has_cut(piece: Model, cut: Cut) -> bool:
     """Return whether a piece says that it is of this cut."""
     return metadata_of(piece).get(_CUT) == _digest(cut)
+
+
+def has_model(piece: Model) -> bool:
+    """Return whether a piece says that h is stored too. Before version 0.10 it was not."""
+    return _HAS_MODEL in metadata_of(piece)
 
 
 def num_pieces(piece: Model) -> int:
@@ -87,14 +96,13 @@ class UpdatePublisher:
         cuts = cuts_of(self.parts, slot, round)
         publications = []
         for number, cut in enumerate(cuts):
-            piece = {
-                name: np.subtract(h[name].reshape(-1)[where], z[name].reshape(-1)[where])
-                for name, where in cut
-                if name in changed
-            }
-            about = {_CUT: _digest(cut), _PIECES: str(len(cuts)), _SIGNED: marks}
-            message = with_metadata(notes.attached_to(piece, signature), **about)
-            publications.append(Publication(piece_id(node, self.place, number), message, ()))
+            slices = {name: where for name, where in cut if name in changed}
+            trained = {name: h[name].reshape(-1)[where] for name, where in slices.items()}
+            update = {name: trained[name] - z[name].reshape(-1)[slices[name]] for name in slices}
+            about = {_CUT: _digest(cut), _PIECES: str(len(cuts)), _SIGNED: marks, _HAS_MODEL: "1"}
+            for place, piece in ((model_place(self.place), trained), (self.place, update)):
+                message = with_metadata(notes.attached_to(piece, signature), **about)
+                publications.append(Publication(piece_id(node, place, number), message, ()))
         self.link.publish_all(publications)
 
 

@@ -12,7 +12,7 @@ from ..errors import PeerError
 from ..membership import NO_MEMBERS, Membership
 from ..reachability import RelayAccess, Relayed
 
-WIRE_VERSION = 13
+WIRE_VERSION = 14
 """Version of the protocol between peers; peers with different versions refuse each other."""
 KEY_BYTES = 32
 MAX_TENSORS = 1 << 17
@@ -60,8 +60,8 @@ class Kind(StrEnum):
     BESIDE = "beside"
     """The records that travel with such a model, and the state of a server optimizer."""
     UPDATE = "update"
-    """A piece of a node's update for ``wait_for``, with round 0. The node keeps two updates, and
-    each training replaces the older one."""
+    """A piece of a node's update for ``wait_for``, with round 0. The node keeps two updates with
+    their models, and each training replaces the older one."""
     FINAL = "final"
     """The final model. It has round 0, so it does not become outdated, and absent nodes can
     ask for it without knowing after which round the run has ended."""

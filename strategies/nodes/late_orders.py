@@ -2,7 +2,7 @@
 
 A late training is collected by the order of a later round, or given up. A late evaluation is given
 up at once, but its node gets the next order only when it is free: that order's model might be gone
-by then. The reply to an order that was given up is read only for a failure.
+by then. The reply to an order that was given up is read only for a failure and a size.
 """
 
 from __future__ import annotations
@@ -73,16 +73,19 @@ class LateOrder:
         is_same_node = roster.members[node].node_id == self.message.metadata.dst_node_id
         return is_same_node and node in roster.live
 
-    def failure_in(self, reply: Message) -> str:
+    def failure_in(self, reply: Message, roster: Roster) -> str:
         """Return why its ClientApp has died or its training has failed; "" if neither has.
 
         A node that could not get a model is not at fault, since the others have not waited for it.
+        The ``roster`` learns the node's size.
         """
         if reply.has_error():
             reason = reason_of(reply.error)
             return "" if lacks_evaluate(reason) else reason
         try:
-            failed = read_reply(self.request, reply.content).report.failed_rounds
+            reported = read_reply(self.request, reply.content)
+            roster.record_examples(reported)
+            failed = reported.report.failed_rounds
             reason = "; ".join(f"round {round}: {text}" for round, text in failed.items())
         except GossipError as error:
             reason = str(error)
@@ -96,7 +99,7 @@ def without_ended(
     orders = dict(late)
     for reply in unread.pull():
         node = roster.node_of(reply.metadata.src_node_id)
-        if node in orders and (reason := orders.pop(node).failure_in(reply)):
+        if node in orders and (reason := orders.pop(node).failure_in(reply, roster)):
             roster.record_failure(node, reason)
     return orders
 

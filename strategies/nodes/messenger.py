@@ -377,6 +377,7 @@ class _Inbox:
             new = [one for one in dict.fromkeys(reported.missing) if one not in self._known]
             self._known.update(new)
             self._roster.add_report(node, new, reported.report.probed)
+            self._roster.record_examples(reported)
             evaluating = isinstance(reported.request, EvaluationRequest)
             self._add_failures(node, reported.report, evaluating)
         self._held = []

@@ -15,13 +15,14 @@ from typing import NoReturn
 from flwr.serverapp import Grid
 
 from ...server_free.errors import NoNodesLeft
-from ...server_free.messages import MissingModel
+from ...server_free.messages import MissingModel, SegmentRequest
 from ...server_free.peers.types import FAILED
 from ...server_free.reachability import Probed
 from ...server_free.secure.orders import LEFT_OUT
 from ...server_free.support.logs import brief, log, node_list
 from .connections import Connections
 from .joining import Member
+from .replies import Reported
 
 _NUMBER = re.compile(r"(?<!line )\b\d+")
 """Numbers in a failure, except for line numbers, which tell two failures apart."""
@@ -61,6 +62,8 @@ class Roster:
     """The nodes whose apps have an evaluate function, as far as is known."""
     missing: list[MissingModel] = field(default_factory=list)
     """The models that the nodes newly report as missing in the current exchange of messages."""
+    examples: dict[int, float] = field(default_factory=dict)
+    """Node -> the weight of its latest training, even if that came too late to count."""
     _first_read: int = 0  # the first round whose models are read in this exchange
     _nodes: dict[int, int] = field(default_factory=dict)  # Flower node id -> node
     _new_failures: list[tuple[int, str]] = field(default_factory=list)
@@ -99,6 +102,11 @@ class Roster:
     def mark_unserved(self, node: int, reason: str) -> None:
         """Note that nobody can read the last models of a removed node, which is no failure."""
         self._unserved[node] = reason
+
+    def record_examples(self, reported: Reported) -> None:
+        """Record the weight of a node's training, if it reports one."""
+        if isinstance(reported.request, SegmentRequest) and reported.report.rounds:
+            self.examples[reported.request.node] = reported.examples
 
     def record_failure(self, node: int, reason: str, traceback: str = "") -> None:
         """Record a failure of ``node``, which stays live.

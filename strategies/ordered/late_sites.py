@@ -6,16 +6,20 @@ site's data stay in the model until it replies again.
 
 An update is not reused once its node has failed, was not asked in a round, or was left out of the
 last mean of the round in which it replied. Nor is any reused if the strategy samples its nodes.
+
+A warning names a late node and its share of the weight if its update has become too old, if it has
+had none for 20 rounds, or if it has none when the run ends.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from logging import INFO
+from logging import INFO, WARNING
 from math import isclose
 
-from ...server_free.closing import Closing, StillWorking
+from ...server_free.arrays.weighting import EXAMPLES
+from ...server_free.closing import Closing, StillWorking, catch_up
 from ...server_free.ordered_models import Update
 from ...server_free.support.logs import log, node_list, warn_once
 from ..loop.training_run import TrainingRun
@@ -24,6 +28,11 @@ from ..results import LateUpdate
 from ..run.outcome import Contributions, Outcome
 
 MAX_AGE = 20
+
+_LOST = (
+    "wait_for has lost %s of the weight: it has left out %s, with no usable model from the last %d "
+    "rounds. Raise wait_for, or give slow nodes less work in a round."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +69,15 @@ class Attendance:
             return dict(weights)
         return {**weights, **{slot: examples / ratios[0] for slot, examples in reused.items()}}
 
+    def catch_up(self, weights: Mapping[int, float]) -> float:
+        """Return ``ModelAtNodes.catch_up`` for the mean with these completed weights."""
+        delay = sum(
+            weights.get(slot, 0.0) * update.delay(self.round)
+            for slot, update in self.stand_ins.items()
+            if update
+        )
+        return catch_up(delay / sum(weights.values()))
+
     def outcome(self, averaged: Collection[int]) -> Outcome:
         """Return the outcome of the round, whose last mean has the ``averaged`` slots."""
         used = {s: one for s, one in {**self.late, **self.replied}.items() if s in averaged}
@@ -87,6 +105,8 @@ class LateSites:
     working: StillWorking = field(default_factory=StillWorking)
     _logged: set[str] = field(default_factory=set)
     _places: dict[int, int] = field(default_factory=dict)  # node -> that of its latest training
+    _due: dict[int, int] = field(default_factory=dict)  # left-out node -> the round of its warning
+    _named: set[int] = field(default_factory=set)  # the nodes in these warnings
 
     @property
     def share(self) -> float:
@@ -136,6 +156,36 @@ class LateSites:
                 "compared with those of all nodes: stop early or choose a model by evaluate_fn."
             )
             warn_once(self._logged, "evaluation", text, round, node_list(lacking))
+
+    def note_left_out(self, attendance: Attendance) -> None:
+        """Take note of the nodes for which nothing stands in, and warn of those that are due."""
+        round, sizes = attendance.round, self.run.roster.examples
+        for slot, update in attendance.late.items():
+            node = attendance.nodes[slot]
+            if not update:
+                last = self.run.state.updates.get(node)
+                self._due.setdefault(node, (last.arrived + 1 if last else round) + MAX_AGE)
+        # A real node tells its size only in its first reply, so its warning waits for that.
+        self._warn_of_lost({n for n, due in self._due.items() if due <= round and n in sizes})
+        for slot in attendance.replied:
+            self._due.pop(attendance.nodes[slot], None)
+
+    def finish(self) -> None:
+        """Warn of the late nodes that the final model lacks."""
+        self._warn_of_lost(set(self._due))
+
+    def _warn_of_lost(self, nodes: set[int]) -> None:
+        sizes = self.run.roster.examples
+        if self.run.spec.settings.weighting != EXAMPLES:
+            sizes = dict.fromkeys(nodes.union(sizes), 1.0)
+        lost = {node for node in nodes - self._named if sizes.get(node) != 0}
+        if not lost:
+            return
+        self._named |= lost
+        share = "an unknown share"
+        if lost <= sizes.keys():
+            share = f"{100 * sum(sizes[node] for node in lost) / sum(sizes.values()):.3g} %"
+        log(WARNING, _LOST, share, node_list(lost), MAX_AGE)
 
     def attendance(self, round: int, nodes: Sequence[int], answers: Answers) -> Attendance:
         """Return the nodes of a round with these ``answers``; ``nodes`` is by slot."""

@@ -129,7 +129,12 @@ class OrderedSteps:
         self._run.apply(Outcome(contributions=(Contributions(weights={round: complete}),)))
         mean = ModelAtNodes(round=round, weights=complete, names=names)
         if attendance and attendance.stand_ins:
-            return structs.replace(mean, stand_ins=attendance.stand_ins, start=self._start)
+            return structs.replace(
+                mean,
+                stand_ins=attendance.stand_ins,
+                start=self._start,
+                catch_up=attendance.catch_up(complete),
+            )
         return mean
 
     def evaluate(self, wave: Wave) -> tuple[Evaluated, Silent]:
@@ -171,6 +176,7 @@ class OrderedSteps:
         self._check_late()
         lacking = save_at_nodes(self.store, ref, strategy)
         self._check_late()  # a late site has saved only after its training has ended
+        self._late.finish()
         lacking |= self._late.working.busy - roster.live
         run.apply(Outcome(without_final_model=frozenset(lacking - roster.removed)))
 
@@ -200,6 +206,7 @@ class OrderedSteps:
         if closing:
             self._note_working(answers)
             self._attendance = late.attendance(order.first, turn, answers)
+            late.note_left_out(self._attendance)
             self._start = store.as_start(wave.model)
         return answers
 

@@ -16,7 +16,8 @@ a deployment would have each model, and moves it only when a training or the Ser
   long is given up. If it has reported, it is left out of the mean, and listed in
   ``result.missing_models``.
 - With ``wait_for``, a late node's update is fetched from that node in each round that uses it.
-  The run ends without waiting for its last training, which a deployment does.
+  So is its model, if late nodes have much of the weight. The run ends without waiting for its last
+  training, which a deployment does.
 - If all nodes that have a model are offline, the run waits for one, with a warning, unless the
   server has that model too. The server fetches it before the strategy waits for more nodes,
   unless it is the mean of a single reply.
@@ -405,7 +406,7 @@ class OrderClock(Timekeeper):
         if model.number not in self._lacking:
             active = plan.active(model.round)
             slots = [slot for slot, weight in model.weights.items() if weight]
-            mean = self._mean(plan, slots)._replace(is_read=is_read)
+            mean = self._mean(plan, slots, model.catch_up)._replace(is_read=is_read)
             averaged = self._where.average(model.number, mean, model.round)
             self._round = replace(self._round, is_shared=True)
             self._latest = model.number
@@ -431,13 +432,14 @@ class OrderClock(Timekeeper):
         weights = {slot: one for slot, one in model.weights.items() if slot not in lacking}
         return structs.replace(model, weights=weights)
 
-    def _mean(self, plan: Plan, slots: Collection[int]) -> MeanWork:
+    def _mean(self, plan: Plan, slots: Collection[int], catch_up: float = 1.0) -> MeanWork:
         """Return how a deployment averages these slots of the latest round."""
         round, spec = self._round, self.spec
         active = plan.active(round.number)
+        late_bytes = spec.model_bytes * (2 if catch_up < 1 else 1)
         sizes: Counter[int] = Counter()
         for slot in slots:
-            sizes[active[slot]] += round.sizes.get(slot, spec.model_bytes)  # or a late update
+            sizes[active[slot]] += round.sizes.get(slot, late_bytes)
         if round.summed:
             return MeanWork(sizes, holders=round.summed.holders)
         if round.is_shared or not spec.allows_parts or has_repeats(plan, round.number):

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import ceil
 from statistics import median
 
-from ...server_free.closing import GRACE, num_needed
+from ...server_free.closing import GRACE, STABLE_DELAY, num_needed
 from ...server_free.errors import PlanError
 from ...server_free.forecast import STANDS_OUT, MeasuredSpeed
 from ...server_free.options import Chosen, Place, refuse
@@ -25,6 +25,17 @@ def without_waiting(speed: MeasuredSpeed, share: float) -> MeasuredSpeed:
         round_s=_closed(speed.round_s, share),
         evaluation_s=_closed(speed.evaluation_s, share),
     )
+
+
+def more_rounds(speed: MeasuredSpeed, share: float, examples: Mapping[int, float]) -> float:
+    """Return how many rounds count as much as one that waits, for nodes of these sizes."""
+    closed_s = max(_closed(speed.round_s, share))
+    delays = [
+        max(0.0, speed.round_s[node] / closed_s - 1) * size for node, size in examples.items()
+    ]
+    delay = sum(delays) / (sum(examples.values()) or 1)
+    # Late models hold the mean back by their age, which is between one delay and two.
+    return MORE_ROUNDS + 1.5 * max(0.0, delay - STABLE_DELAY)
 
 
 def advised_share(

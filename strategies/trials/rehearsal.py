@@ -31,8 +31,8 @@ model took from the moment when it was ready. Waiting for slow nodes is in neith
   at least 1.5 times the median. With ``codec="auto"``, a rehearsal does not compress the models,
   and the advice says how much time "bf16" saves.
 - It waits for all nodes, also with ``wait_for``, so that it can time them. It recommends that
-  option for the slow sites if it pays with 1.3 times as many rounds, unless nodes are sampled. The
-  forecast of the traffic is that of a run without it.
+  option for the slow sites if it pays with 1.3 times as many rounds, or more if they have much of
+  the weight, unless nodes are sampled. The forecast of the traffic is that of a run without it.
 - With ``secure``, a round is timed with its sums, so a site's own time is that of its train
   function. The only codecs that it recommends are those of secure sums.
 - In a simulation, it forecasts the duration of the simulation, and says nothing of ``overlap`` and
@@ -504,7 +504,8 @@ class Rehearsal:
         found: dict[str, Course] = {}
         places = self.run.runtime.places
         if share := late_forecast.advised_share(plan, course.speed, settings.changed(), places):
-            longer = replace(plan, num_rounds=ceil(late_forecast.MORE_ROUNDS * plan.num_rounds))
+            factor = late_forecast.more_rounds(course.speed, share, self.run.roster.examples)
+            longer = replace(plan, num_rounds=ceil(factor * plan.num_rounds))
             found[f"wait_for={share}"] = self._waiting_for(share, course._replace(plan=longer))
         if spec.sum_sizes:
             found |= self._secure_codecs(course, spec.sum_sizes)

@@ -22,13 +22,15 @@ def test_the_rule_is_fedavg_if_all_are_on_time():
     np.testing.assert_allclose(found, np.average(trained, axis=0, weights=sizes))
 
 
-@pytest.mark.parametrize(("age", "weight"), [(0, 17.0), (20, 17.0), (21, 11.0), (inf, 11.0)])
+@pytest.mark.parametrize(
+    ("age", "weight"), [(0, 17.0), (1, 15.5), (20, 12.65), (21, 11.0), (inf, 11.0)]
+)
 def test_a_late_update_counts_for_twenty_rounds_but_not_for_statistics(age, weight):
     z = np.full(2, 10.0)
     began_from = np.array([z, [4.0, 4.0]])
     trained = began_from + np.array([[1.0], [9.0]])
     found = late_mean(z, trained, began_from, [0, age], [1, 3], is_statistic=[False, True])
-    assert found.tolist() == [weight, 11.0]
+    assert found.tolist() == pytest.approx([weight, 11.0])
 
 
 @pytest.mark.slow

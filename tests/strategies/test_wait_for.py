@@ -19,8 +19,9 @@ from common.apps import Crash, CrashingApp, by_flower, over_grpc, peers
 from common.reference import late_mean
 from flower_projects import INITIAL, SIZES, Project, assert_close
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.clients.exchange import Exchange
+from flwr_gossip.clients.exchange import Exchange, stored_updates
 from flwr_gossip.server_free.arrays import trees
+from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.closing import Closing, ReadyCount, StillWorking
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
@@ -36,7 +37,7 @@ from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.server_free.simulation import InProcessGrid, LogNormal, Network, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.nodes.late_orders import ClosingWait, LateOrder
-from flwr_gossip.strategies.ordered import ordered_steps
+from flwr_gossip.strategies.ordered import late_sites, ordered_steps
 from flwr_gossip.strategies.results import lateness
 from flwr_gossip.strategies.trials import rehearsal
 from flwr_gossip.strategies.trials.late_forecast import share_without_slow_nodes
@@ -141,7 +142,8 @@ class Sites:
             trained = np.array([flat(step(models[n], n, began[n])) for n in nodes])
             sizes = [1 if equal else SIZES[node % 6] for node in nodes]
             starts = np.array([z[round] for round in began])
-            z[t + 1] = late_mean(z[t], trained, starts, ages, sizes, is_statistic)
+            took = t - np.add(began, ages) + 1
+            z[t + 1] = late_mean(z[t], trained, starts, ages, sizes, is_statistic, durations=took)
         for (_, round), given in self.given.items():
             np.testing.assert_allclose(given, z[round], rtol=1e-9, atol=1e-12)
         final = from_record(result.arrays)
@@ -195,6 +197,7 @@ def test_failed_nodes_are_not_ready():
 # ----- on the clock
 
 ONE_SLOW = Network(compute_s=[1.0, 1.0, 1.0, 4.5])
+SMALL_SLOW = (30, 30, 30, 10)  # sizes with which its update is added in full
 
 
 @pytest.mark.parametrize(
@@ -328,6 +331,50 @@ def train(strategy, first, step, rounds, sizes=(10, 10, 10, 10), network=ONE_SLO
         return strategy.start(grid, to_record(first), rounds)
 
 
+def toward_own_number(z, node):
+    return {"w": z["w"] + np.array([0.7, 1.0]) * (node - 1.5 - z["w"])}
+
+
+def lost(caplog):
+    return re.findall(r"wait_for has lost (.+) of the weight: it has left out (.+?),", caplog.text)
+
+
+@pytest.mark.slow_but_first
+@pytest.mark.parametrize(
+    ("sizes", "slow_s"), [((1, 1, 1, 8), 5.0), ((0, 1, 1, 100), 10.0), ((1, 1, 1, 0), 30.0)]
+)
+def test_a_slow_site_of_any_size_ends_at_the_model_of_fedavg(sizes, slow_s, caplog):
+    strategy, network = without_server(fraction_evaluate=0), Network(compute_s=[1, 1, 1, slow_s])
+    result = train(strategy, {"w": -np.ones(2)}, toward_own_number, 70, sizes, network)
+    expected = np.average(np.arange(4) - 1.5, weights=sizes)
+    np.testing.assert_allclose(from_record(result.arrays)["w"], expected, atol=0.01)
+    assert not lost(caplog)
+
+
+@pytest.mark.slow_but_first
+@pytest.mark.parametrize(
+    ("rounds", "weighting", "share"),
+    [(3, "examples", "70 %"), (3, "equal", "25 %"), (25, "examples", "70 %")],
+)
+def test_a_warning_names_the_share_of_a_site_that_is_too_slow(rounds, weighting, share, caplog):
+    strategy = Gossip(wait_for=0.75, weighting=weighting, fraction_evaluate=0)
+    network = Network(compute_s=[1.0, 1.0, 1.0, 24.0])
+    train(strategy, {"w": -np.ones(2)}, toward_own_number, rounds, (1, 1, 1, 7), network)
+    assert lost(caplog) == [(share, "node 3")]
+
+
+def test_an_update_that_was_stored_without_its_model_is_scaled_down(monkeypatch):
+    monkeypatch.setattr(stored_updates, "with_metadata", without_the_model_mark)
+    strategy = without_server(fraction_evaluate=0)
+    result = train(strategy, {"w": np.zeros(3)}, lambda z, node: {"w": z["w"] - (node == 3)}, 7)
+    assert from_record(result.arrays)["w"].tolist() == [-3 * 0.5 / 4] * 3  # c is 0.5
+
+
+def without_the_model_mark(model, **texts):
+    del texts["has-model"]
+    return with_metadata(model, **texts)
+
+
 def test_nodes_without_examples_do_not_close_a_round():
     strategy = without_server(0.5, fraction_evaluate=0)
     network, sizes = Network(compute_s=[0.1, 0.1, 1.0, 1.0]), (0, 0, 10, 10)
@@ -342,7 +389,7 @@ def test_an_old_update_keeps_a_variance_of_any_name_positive_and_the_log_says_so
         seen.append(z["sigma2"].min())
         return {"sigma2": 0.5 * z["sigma2"] + 0.005}
 
-    train(without_server(fraction_evaluate=0), {"sigma2": np.ones(16)}, shrink, 9)
+    train(without_server(fraction_evaluate=0), {"sigma2": np.ones(16)}, shrink, 9, SMALL_SLOW)
     assert min(seen) > 0
     assert sum("no negative number so far: sigma2" in one for one in caplog.messages) == 1
 
@@ -351,8 +398,12 @@ def test_an_array_that_only_the_late_node_makes_negative_is_no_variance(caplog):
     def own_head(z, node):
         return {"head": z["head"] - (node == 3)}
 
-    result = train(without_server(fraction_evaluate=0), {"head": np.zeros(16)}, own_head, 7)
-    assert from_record(result.arrays)["head"].tolist() == [-3 / 4] * 16  # in rounds 5 to 7
+    result = train(
+        without_server(fraction_evaluate=0), {"head": np.zeros(16)}, own_head, 7, SMALL_SLOW
+    )
+    assert from_record(result.arrays)["head"].tolist() == pytest.approx(
+        [-0.3] * 16
+    )  # in rounds 5 to 7
     assert "no negative number" not in caplog.text
 
 
@@ -426,8 +477,10 @@ def test_a_rehearsal_advises_the_option_where_it_is_allowed_and_pays(monkeypatch
         ]
     # A round has the grace of 25 s whenever the slow node begins, which is in every fifth.
     assert closing.seconds == pytest.approx(1000 * 105, rel=0.1)
-    assert waiting.savings["wait_for=0.7"] == pytest.approx(1 - 1.3 * 105 / 500, abs=0.03)
-    assert "wait_for=0.7 would save about 7" in str(waiting)
+    delay = SIZES[2] / sum(SIZES[:3]) * (500 / 105 - 1)
+    more = 1.3 + 1.5 * max(0, delay - 0.5)
+    assert waiting.savings["wait_for=0.7"] == pytest.approx(1 - more * 105 / 500, abs=0.03)
+    assert "wait_for=0.7 would save about" in str(waiting)
     assert not any("wait_for" in str(one) for one in others)
 
 
@@ -594,6 +647,21 @@ def test_an_update_is_cut_anew_when_a_node_has_gone():
     assert 4 not in result.plan.active(10)
     assert uses(result, 1)[10] == uses(result, 1)[11] == 1
     assert not result.missing_models
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("begins", [1, 2], ids=["it never arrives", "it becomes too old"])
+def test_real_peers_name_the_lost_share(begins, monkeypatch, caplog):
+    slow = Slow(3, lambda kind, round: 5 if (kind, round) == ("train", begins) else 0)
+
+    def release(kind, node, round):
+        if (kind, round) == ("evaluate", 4):
+            slow("train", 0, 5)
+
+    monkeypatch.setattr(late_sites, "MAX_AGE", 2)
+    with peers(4) as hosts:
+        Sites(slow=slow, before=release).run(without_server(), 4, hosts=hosts)
+    assert lost(caplog) == [(f"{100 * SIZES[3] / sum(SIZES[:4]):.3g} %", "node 3")]
 
 
 def late_once(rounds=3):
