@@ -145,10 +145,10 @@ class UnmaskedMean:
         group = group_of(inputs, self.secure)
         terms = Terms.of_training(frozenset(one.node for one in row))
         members = frozenset(inputs)
-        if reason := terms.shortage(members, group.hiding):
+        heads = Heads(self.secure, group)
+        if reason := heads.shortage(terms):
             return _Sum(None, _skipped(row, round, dict(lacking), reason), Heard(notes), members)
 
-        heads = Heads(self.secure, group)
         total = added_up([Vector(heads.head(own)) for own in inputs.values()])
         weight = heads.weight(total.head)
         trainers = [source for source in row if source.node in heads.with_model]
@@ -207,6 +207,7 @@ class UnmaskedMean:
         """Yield each source with its answer, and with its input if it is a member."""
         wanted = [ModelId(round, source.slot, source.node) for source in sources]
         left_out = self._left_out(round)
+        base = None
         messages = self.link.fetch_each(wanted, self.timeouts)
         for source, id, message in zip(sources, wanted, messages, strict=True):
             answer = self.fetcher.accept(id, message)
@@ -220,7 +221,10 @@ class UnmaskedMean:
                 # The node's own weight: in ``answer``, that of an order has replaced it.
                 notes = Notes.of(message, id.node, self.signature)
                 reply = Reply({}, {}) if notes.is_trained else None
-                own = Input.of_training(reply, notes.examples or 0.0, self.options.weighted_by)
+                base = base or self._base(round, source)
+                is_unchanged = base.equals(answer.model)
+                examples, weighted_by = notes.examples or 0.0, self.options.weighted_by
+                own = Input.of_training(reply, examples, weighted_by, self.secure, is_unchanged)
                 yield source, answer, own
 
     def _unchanged(self, slot: int, round: int, summed: _Sum) -> Mixed:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from flwr.app import ArrayRecord, RecordDict
+from msgspec import structs
 
 from ...server_free.arrays.models import Model, content_digest
 from ...server_free.errors import ModelError
@@ -16,7 +17,7 @@ from ...server_free.secure.metrics import Reply
 from ...server_free.secure.orders import Secure, SumReport
 from ...server_free.secure.pooling import NO_MODEL, Heads, Input
 from ...server_free.secure.protocol import SMALLEST_GROUP, Skipped, Terms
-from ...server_free.secure.updates import StartModel
+from ...server_free.secure.updates import StartModel, swallowed
 from ...server_free.support.logs import RateLimitedLog, brief
 from ..outcomes import EvaluationOutcome, Fault, TrainingOutcome
 from ..session import Session
@@ -61,14 +62,12 @@ class SecureGroup:
     ) -> Pooled:
         """Return the group's mean of a training from ``start``, which received these ``records``.
 
-        A node without a ``trained`` model adds zeros: it counts toward the majority, and does its
-        share of the work. ``charge`` counts the privacy that a sum with shared noise costs.
+        A node without a ``trained`` model adds zeros, and does its share of the work. ``charge``
+        counts the privacy that a sum with shared noise costs.
         """
         options, active = self.session.run.options, self.session.plan.active(round)
         base = StartModel(start)
-        own = Input.of_training(_reply_of(training), training.examples, options.weighted_by)
-        if trained is None:
-            own = NO_MODEL
+        own = training_input(base, trained, training, options.weighted_by, self.secure)
         trained = trained or start
         survey: tuple[int, ...] = ()
         if not self.secure.noise:
@@ -83,18 +82,23 @@ class SecureGroup:
         planned = frozenset(active) - {VACANT}
         sums = self._sums(key, round, records, own, Terms.of_training(planned))
         if self.secure.noise:
-            end, retries, mean = sums.add_noisy_updates(base, trained, self.secure.noise, charge)
+            summed = sums.add_noisy_updates(base, trained, self.secure.noise, charge)
         else:
-            end, retries, mean = sums.add_updates(base, trained, survey)
+            summed = sums.add_updates(base, trained, survey)
+        end, retries, mean, bounds = summed
         if isinstance(end, Skipped):
             self._log_skip(f"round {round}", end)
             return Pooled(None, _without_result(training, end, retries))
 
         heads = Heads(self.secure, end.group)
-        pooled, report = heads.result(own, end.total.head, retries)
+        pooled, report = heads.result(self._node, own, end.total.head, retries)
         if mean is None:
             return Pooled(None, replace(training, secure_sum=report))
         total_weight, with_model = heads.weight(end.total.head), heads.with_model
+        if bounds and own.hides:
+            limits = base.limits(trained, self.secure.update_bits, options.roles)
+            names = swallowed(limits, base.bounds(bounds), total_weight)
+            report = structs.replace(report, swallowed=names)
         training = replace(
             training,
             metrics=pooled and pooled.metrics,
@@ -117,19 +121,24 @@ class SecureGroup:
             transport_of(self.session, round, Purpose.EVALUATION, self.log).decline()
             return own
         run = self.session.run
-        given = Input.of_evaluation(Reply(own.metrics, own.records), run.options.weighted_by)
+        given = Input.of_evaluation(Reply(own.metrics, own.records), self.secure)
         key = digest("evaluate", content_digest(run.layout.arranged(model)))
         terms = Terms.of_evaluation(frozenset(run.evaluators))
-        end, retries, _ = self._sums(key, round, records, given, terms).add_metrics()
+        end, retries, *_ = self._sums(key, round, records, given, terms).add_metrics()
         if isinstance(end, Skipped):
             self._log_skip(f"the evaluation after round {round}", end)
             report = SumReport(retries=retries, skipped=end.reason, is_refusal=end.is_refusal)
             return EvaluationOutcome(round, own.seconds, secure_sum=report)
-        pooled, report = Heads(self.secure, end.group).result(given, end.total.head, retries)
+        heads = Heads(self.secure, end.group)
+        pooled, report = heads.result(self._node, given, end.total.head, retries)
         means = pooled or Reply({}, {})
         return EvaluationOutcome(
             round, own.seconds, means.metrics, means.records, secure_sum=report
         )
+
+    @property
+    def _node(self) -> int:
+        return self.session.link.context.node
 
     def _log_skip(self, subject: str, end: Skipped) -> None:
         reason = brief(end.reason, 500)
@@ -168,8 +177,18 @@ def secure_group(session: Session, code: UserCode) -> SecureGroup | None:
     return SecureGroup(session, secure, minimum or SMALLEST_GROUP, ledger, kind)
 
 
-def _reply_of(training: TrainingOutcome) -> Reply | None:
-    return None if training.metrics is None else Reply(training.metrics, training.records)
+def training_input(
+    base: StartModel,
+    trained: Model | None,
+    training: TrainingOutcome,
+    weighted_by: str,
+    secure: Secure,
+) -> Input:
+    """Return a node's input to the sums of a training."""
+    if trained is None:
+        return NO_MODEL
+    reply = None if training.metrics is None else Reply(training.metrics, training.records)
+    return Input.of_training(reply, training.examples, weighted_by, secure, base.equals(trained))
 
 
 def _without_result(training: TrainingOutcome, end: Skipped, retries: int) -> TrainingOutcome:

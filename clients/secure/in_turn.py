@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from flwr.app import RecordDict
+from msgspec import structs
 
 from ...server_free.arrays.models import Model, content_digest
 from ...server_free.errors import ModelError
@@ -21,7 +22,7 @@ from ...server_free.secure.updates import StartModel
 from ..outcomes import EvaluationOutcome, Fault, TrainingOutcome
 from ..session import Session
 from ..user.user_code import UserCode
-from .group import Pooled, SecureGroup, plain_contents, secure_group
+from .group import Pooled, SecureGroup, plain_contents, secure_group, training_input
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,17 +45,24 @@ class InTurnGroup:
 
         Shared noise is counted at once, since the node does not learn if its sum is skipped.
         """
-        weighted_by = self.session.run.options.weighted_by
-        weight = Input.of_training(None, training.examples, weighted_by).weight
+        options, base = self.session.run.options, StartModel(start)
+        given = training_input(base, trained, training, options.weighted_by, self.secure)
         own = Unsummed(content_digest(start), _config_of(records))
         if trained is not None and self.secure.noise:
-            own = Unsummed(own.model, own.config, weight, binds=True)
+            own = Unsummed(own.model, own.config, given.weight, True, given.is_unchanged)
             if training.metrics is not None:
                 charge()
         elif trained is not None:
             try:
-                bounds = StartModel(start).survey(trained, weight)[: len(start)]
-                own = Unsummed(own.model, own.config, weight, binds=any(bounds))
+                bounds = base.bounds(base.survey(trained, given.weight))
+                own = structs.replace(
+                    own,
+                    weight=given.weight,
+                    binds=any(bounds.values()),
+                    is_unchanged=given.is_unchanged,
+                    bounds=bounds,
+                    limits=base.limits(trained, self.secure.update_bits, options.roles),
+                )
             except ModelError as error:
                 training = TrainingOutcome(training.call_s, Fault(str(error), is_invalid=True))
                 trained = None
@@ -67,7 +75,7 @@ class InTurnGroup:
         if self.secure.site_metrics or model is None or own is None or own.fault:
             return own
         run = self.session.run
-        given = Input.of_evaluation(Reply(own.metrics, own.records), run.options.weighted_by)
+        given = Input.of_evaluation(Reply(own.metrics, own.records), self.secure)
         digest = content_digest(run.layout.arranged(model))
         unsummed = Unsummed(digest, _config_of(records), given.weight, binds=True)
         return replace(own, secure_sum=SumReport(unsummed=unsummed))

@@ -99,7 +99,10 @@ def _objection(run: RunSetup) -> str:
     if secure and run.training == OF_THE_SITE:
         return f"this run's training id is {OF_THE_SITE!r}, which the site reserves for itself."
     site_metrics = secure is not None and secure.site_metrics
-    return site_objection(secure is not None, site_metrics, run.options.weighted_by)
+    objection = site_objection(secure is not None, site_metrics, run.options.weighted_by)
+    if secure and (secure.weighs_trainings or secure.weighs_evaluations):
+        return objection or site_objection(True, site_metrics, secure.count_key)
+    return objection
 
 
 def _insists(minimum: int) -> str:

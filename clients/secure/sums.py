@@ -30,6 +30,8 @@ class Summed(NamedTuple):
     end: Opened | Skipped
     retries: int
     mean: Model | None = None
+    bounds: tuple[int, ...] = ()
+    """The total of the survey, if there was one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +78,7 @@ class NodeSums:
         retries = first.attempt + second.attempt
         if isinstance(end, Skipped) or not self.own.has_model:
             return Summed(end, retries)
-        return self._with_mean(end, retries, bodies.mean)
+        return self._with_mean(end, retries, bodies.mean)._replace(bounds=bounds)
 
     def add_noisy_updates(
         self, base: StartModel, trained: Model, noise: SharedNoise, charge: Callable[[], None]
@@ -117,7 +119,11 @@ class NodeSums:
 
     def _member(self, terms: Terms, input_for: Callable[[Group], Vector]) -> Member:
         node, about = self.session.link.context.node, self.own.about(self.secure)
-        return Member(node, terms, self.own.hides, about, input_for)
+
+        def shortage_in(group: Group) -> str:
+            return Heads(self.secure, group).shortage(self.terms)
+
+        return Member(node, terms, self.own.hides, about, input_for, shortage_in=shortage_in)
 
     def _transport(self, purpose: Purpose) -> Transport:
         return transport_of(self.session, self.round, purpose, self.log)

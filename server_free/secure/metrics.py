@@ -1,9 +1,9 @@
 """The metrics of a training or an evaluation as integers, and the group's means from their sum.
 
-Each number becomes its mean over the members, with the weights of their models. A count of examples
-becomes its plain mean, rounded if it is an integer, so that the counts in all replies add up to
-about the true total. A metric that is NaN, infinite or, times its weight, above 1e42 at any member
-becomes NaN.
+Each number becomes its weighted mean over the members. A second mean with other weights would show
+too much: if all sites but one are equally large, the two give that one's value. The total of the
+examples is divided evenly among the replies. A metric that is NaN, infinite or, times its weight,
+above 1e42 at any member becomes NaN.
 
 The members see the names of each other's metrics, the lengths of lists, and which values are
 integers. Only metrics that all have are summed. The others stay at their node, as do texts and
@@ -122,26 +122,28 @@ class MetricSum:
     count_key: str
     layout: MetricLayout = field(default_factory=MetricLayout)
 
-    def words(self, reply: Reply | None, weight: float, hides: bool) -> tuple[int, ...]:
+    def words(
+        self, reply: Reply | None, model_weight: float, weight: float, hides: bool
+    ) -> tuple[int, ...]:
         """Return a member's head. Its metrics count only if it ``hides``; then it has them all."""
         values = _values(reply) if reply and hides else {}
-        words = [_fixed(weight), _fixed(weight) if values else 0, int(reply is not None)]
+        words = [_fixed(model_weight), _fixed(weight) if values else 0]
         for entry in self.layout.entries:
             value = values.get((entry.record, entry.name), [0] * entry.size)
             factor = 1 if self._is_count(entry) else weight
             for number in value if isinstance(value, list) else [value]:
                 is_valid = abs(number) < LARGEST and abs(number * factor) < LARGEST
                 product = round(Fraction(number) * Fraction(factor) * ONE) if is_valid else 0
-                words += [product % MODULUS, int(not is_valid)]
+                words += [product % MODULUS, int(factor > 0 and not is_valid)]
         return tuple(words)
 
     def weight(self, total: Sequence[int]) -> float:
         """Return the sum of the members' weights."""
         return total[0] / ONE
 
-    def reply(self, total: Sequence[int]) -> Reply:
-        """Return the reply of each member, from the sum of the heads."""
-        _, weight, num_replies, *rest = total
+    def reply(self, total: Sequence[int], place: int, num_replies: int) -> Reply:
+        """Return the reply at a ``place`` among all, from the sum of the heads."""
+        _, weight, *rest = total
         pairs = zip(rest[::2], rest[1::2], strict=True)
         metrics: dict[str, Any] = {}
         records: PlainRecords = {key: (kind, {}) for key, kind in self.layout.records}
@@ -149,7 +151,7 @@ class MetricSum:
             divisor = num_replies * ONE if self._is_count(entry) else weight
             sums = [next(pairs) for _ in range(entry.size)]
             means = [signed(s) / divisor if divisor and not odd else math.nan for s, odd in sums]
-            numbers = self._typed(entry, means)
+            numbers = self._typed(entry, means, (place + 0.5) / num_replies)
             values = metrics if entry.record is None else records[entry.record][1]
             values[entry.name] = numbers[0] if entry.length == _SCALAR else numbers
         return Reply(metrics, records)
@@ -164,12 +166,15 @@ class MetricSum:
     def _is_count(self, entry: Entry) -> bool:
         return entry.name == self.count_key or (entry.record, entry.name) == _OLD_COUNT
 
-    def _typed(self, entry: Entry, means: list[float]) -> Sequence[float]:
-        """Return means of integers as integers, if that loses nothing or they are counts."""
+    def _typed(self, entry: Entry, means: list[float], offset: float) -> Sequence[float]:
+        """Return means of integers as integers, if that loses nothing or they are counts.
+
+        The replies' offsets are spread evenly from 0 to 1, so their counts have the true total.
+        """
         if entry in self.layout.floats or not all(abs(mean) < _EXACT for mean in means):
             return means
         if self._is_count(entry):
-            return [max(round(mean), int(mean > 0)) for mean in means]
+            return [max(math.floor(mean + offset), int(mean > 0)) for mean in means]
         return [int(mean) for mean in means] if all(m.is_integer() for m in means) else means
 
 

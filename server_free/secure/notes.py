@@ -19,7 +19,7 @@ MOST_ABOUT_BYTES = 1 << 16
 
 _MOST_NOTE_BYTES = WORD_BYTES * MOST_WORDS + 1024
 _NOTE = "note"
-_RINGS = frozenset(map(np.dtype, ("u1", "u2", "u4")))
+_RINGS = frozenset(map(np.dtype, ("u1", "u2", "u4", "u8")))
 
 Node = Annotated[int, msgspec.Meta(ge=0, lt=1 << 20)]
 Secret = Annotated[bytes, msgspec.Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]

@@ -20,7 +20,7 @@ STANDARD_COUNT = "num-examples"
 """The only metric by which such a site lets its update be weighted."""
 
 MOST_WITHHELD = 20
-"""The largest number of names in ``SumReport.withheld``."""
+"""The largest number of names in a list of a ``SumReport``."""
 
 LEFT_OUT = "did not take part in the secure sum"
 """Follows a node in the reason why its model is missing; also its value in ``Arrived.missing``."""
@@ -65,6 +65,11 @@ class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     in_turn: bool = False
     """True in a simulation whose clients cannot wait for each other, and so use no masks."""
     noise: SharedNoise | None = None
+    weighs_trainings: bool = False
+    """True if train metrics are weighted by examples, whichever weights the models have."""
+    weighs_evaluations: bool = False
+    compares_sizes: bool = False
+    """True if the members find out whether their numbers of examples differ much."""
 
 
 class Unsummed(msgspec.Struct, frozen=True):
@@ -78,6 +83,11 @@ class Unsummed(msgspec.Struct, frozen=True):
     """None if it has no model."""
     binds: bool = False
     """False if it has changed nothing, so that other nodes may sum from that model again."""
+    is_unchanged: bool = False
+    """See :class:`.Input`."""
+    bounds: dict[str, float] = {}
+    limits: dict[str, float] = {}
+    """See :class:`.StartModel` for both."""
 
 
 class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -89,9 +99,13 @@ class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     skipped: Annotated[str, msgspec.Meta(max_length=1000)] = ""
     """The reason why this node has no result, or ""."""
     is_refusal: bool = False
-    """True if that reason is an earlier sum from the same model, with other members."""
+    """True if that reason is an earlier sum from the same model, on other terms."""
     withheld: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
     """Names of values that stay at the node: they are not numbers, or some members lack them."""
+    swallowed: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
+    """Names of arrays whose step was too coarse for some of this node's numbers."""
+    is_uneven: bool = False
+    """True if members with very different numbers of examples have counted alike."""
     unsummed: Unsummed | None = None
     """Set only in a simulation without masks, whose ServerApp then fills in the other fields."""
 

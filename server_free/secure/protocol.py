@@ -105,6 +105,13 @@ class Terms:
         """Return those of an evaluation. It needs no majority, since two results do no harm."""
         return Terms(b"", planned, SMALLEST_GROUP)
 
+    @property
+    def rule(self) -> str:
+        """The words for the ``minimum`` in a reason."""
+        if self.minimum > SMALLEST_GROUP:
+            return f"{MIN_GROUP_KEY} is {self.minimum} at this node"
+        return f"{SMALLEST_GROUP} are needed"
+
     def shortage(self, members: frozenset[int], hiding: frozenset[int]) -> str:
         """Return why these members are too few for a sum, or ""."""
         minimum = max(self.minimum, SMALLEST_GROUP)
@@ -114,10 +121,7 @@ class Terms:
                 f"model and config, and {self.quorum} are needed"
             )
         if len(hiding) < minimum:
-            rule = f"{minimum} are needed"
-            if minimum > SMALLEST_GROUP:
-                rule = f"{MIN_GROUP_KEY} is {minimum} at this node"
-            return f"only {counted(len(hiding), 'node')} had a result to add, and {rule}"
+            return f"only {counted(len(hiding), 'node')} had a result to add, and {self.rule}"
         return ""
 
     def refusal(self) -> Skipped:
@@ -188,6 +192,8 @@ class Member:
         Returns its input for a group, in new arrays. All members' inputs need the same shape.
     secret : bytes
         The source of all its keys. It is never stored, and never used for another sum.
+    shortage_in : callable, optional
+        Returns why the statements of a group rule out a sum, or "".
 
     Attributes
     ----------
@@ -201,6 +207,7 @@ class Member:
     about: bytes
     input_for: Callable[[Group], Vector]
     secret: bytes = field(default_factory=lambda: os.urandom(masks.SECRET_BYTES), repr=False)
+    shortage_in: Callable[[Group], str] | None = None
     exposed_with: frozenset[int] | None = None
     attempt: int = 0
     _step: Step = Step.HELLO
@@ -248,6 +255,8 @@ class Member:
             return skipped
         if self.terms.bound_to not in (None, group.hiding):
             return self.terms.refusal()
+        if self.shortage_in and (reason := self.shortage_in(group)):
+            return Skipped(reason)
         self.exposed_with = None  # enough members have given up the attempt before
         agreed = msgspec.msgpack.encode([self.terms.label, self.attempt, self._hellos])
         context = hashlib.sha256(agreed).digest()

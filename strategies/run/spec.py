@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from flwr.app import ConfigRecord
 
 from ...server_free.arrays.models import Signature, signature
+from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.compression import Codec, coded_sizes
 from ...server_free.compression.codec import NONE
 from ...server_free.flower_internals import from_record
@@ -76,6 +77,8 @@ class RunSpec:
     """The number of nodes without which a project's strategy would not begin a round."""
     noise: SharedNoise | None = None
     """The noise that the nodes add inside their secure sums."""
+    compares_sizes: bool = False
+    """True if a warning is due when nodes of very different sizes count alike."""
 
     key: bytes = field(default_factory=new_key, repr=False)
     """The key from which clients make the tokens for models. It is new for every run."""
@@ -116,12 +119,17 @@ class RunSpec:
         settings = self.settings
         if not settings.secure:
             return None
+        # Flower's strategies weight metrics by examples, and so does the usual function of a user.
+        by_examples = self.as_sent or settings.weighting == EXAMPLES
         return Secure(
             count_key=settings.weighted_by_key,
             site_metrics=settings.site_metrics,
             update_bits=UPDATE_BITS[settings.codec],
             in_turn=in_turn,
             noise=self.noise,
+            weighs_trainings=by_examples or bool(settings.train_metrics_aggr_fn),
+            weighs_evaluations=by_examples or bool(settings.evaluate_metrics_aggr_fn),
+            compares_sizes=self.compares_sizes and settings.pools_metrics,
         )
 
     @cached_property

@@ -7,7 +7,7 @@ anything else reads them. The members of each sum are decided here too, and the 
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from copy import copy
 from dataclasses import dataclass, field, replace
@@ -24,6 +24,7 @@ from ...server_free.secure.orders import LEFT_OUT, Secure, SumReport, Unsummed
 from ...server_free.secure.pooling import NO_MODEL, Heads, Input, group_of
 from ...server_free.secure.protocol import SMALLEST_GROUP, Terms
 from ...server_free.secure.sizes import SumSizes, pair_bytes
+from ...server_free.secure.updates import swallowed
 from ..nodes.messenger import Answers
 from ..nodes.replies import Reported, read_reply
 
@@ -60,11 +61,11 @@ class UnmaskedSums:
         request = next((answers.reports[node].request for node in statements), None)
         if request is None or request.run.options.secure is None:
             return answers
+        secure, terms = request.run.options.secure, _terms_of(request)
         inputs = {
-            node: _input_of(answers.reports[node], answers.replies[node], statements[node])
+            node: _input_of(answers.reports[node], answers.replies[node], statements[node], secure)
             for node in statements
         }
-        secure, terms = request.run.options.secure, _terms_of(request)
         trains = isinstance(request, SegmentRequest)
         alike = defaultdict[tuple[str, str], list[int]](list)
         for node in statements.keys() - set(absent):
@@ -77,7 +78,7 @@ class UnmaskedSums:
             members = _roster({node: inputs[node] for node in nodes}, terms, ledger)
             largest = max(largest, members, key=len)
             results |= dict.fromkeys(set(nodes) - members, (None, _REFUSED))
-            results |= _summed({node: inputs[node] for node in members}, terms, secure)
+            results |= _summed({node: inputs[node] for node in members}, statements, terms, secure)
             if any(statements[node].binds for node in members):
                 hiding = frozenset(results[min(members)][1].members)
                 ledger |= dict.fromkeys(hiding, hiding)
@@ -119,7 +120,7 @@ def _terms_of(request: WorkRequest) -> Terms:
     return Terms.of_training(frozenset(request.run.plan.active(request.last)) - {VACANT})
 
 
-def _input_of(reported: Reported, reply: Message, statement: Unsummed) -> Input:
+def _input_of(reported: Reported, reply: Message, statement: Unsummed, secure: Secure) -> Input:
     """Return the numbers that a node would have put into the sum."""
     report, round = reported.report, reported.request.last
     if statement.weight is None:
@@ -131,7 +132,9 @@ def _input_of(reported: Reported, reply: Message, statement: Unsummed) -> Input:
         return Input(statement.weight, None)
     metrics = {name: column[0] for name, column in metrics.items()}
     metrics |= {name: by_round[round] for name, by_round in report.odd_metrics.items()}
-    return Input(statement.weight, Reply(metrics, report.train_records.get(round, {})))
+    own = Reply(metrics, report.train_records.get(round, {}))
+    weighted_by = reported.request.run.options.weighted_by
+    return Input.of_training(own, statement.weight, weighted_by, secure, statement.is_unchanged)
 
 
 def _roster(
@@ -145,12 +148,23 @@ def _roster(
     return frozenset(node for node in members if bound.get(node, hiding) == hiding)
 
 
-def _summed(inputs: Mapping[int, Input], terms: Terms, secure: Secure) -> dict[int, Result]:
+def _summed(
+    inputs: Mapping[int, Input], statements: Mapping[int, Unsummed], terms: Terms, secure: Secure
+) -> dict[int, Result]:
     heads = Heads(secure, group_of(inputs, secure))
-    if reason := terms.shortage(frozenset(inputs), heads.group.hiding):
+    if reason := heads.shortage(terms):
         return dict.fromkeys(inputs, _skipped(reason))
     total = added_up([Vector(heads.head(own)) for own in inputs.values()])
-    return {node: heads.result(own, total.head) for node, own in inputs.items()}
+    bounds = Counter[str]()
+    for node in inputs:
+        bounds.update(statements[node].bounds)
+    results = {}
+    for node, own in inputs.items():
+        reply, report = heads.result(node, own, total.head)
+        limits = statements[node].limits if own.hides else {}
+        names = swallowed(limits, bounds, heads.weight(total.head))
+        results[node] = reply, structs.replace(report, swallowed=names)
+    return results
 
 
 def _skipped(reason: str) -> Result:

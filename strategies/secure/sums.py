@@ -20,7 +20,7 @@ from logging import WARNING
 from ...server_free.messages import MAX_TEXT, Report
 from ...server_free.runs.events import Event
 from ...server_free.secure.orders import MOST_WITHHELD, SumReport
-from ...server_free.support.logs import brief, counted, listed, log, node_list
+from ...server_free.support.logs import brief, counted, listed, log, node_list, warn_once
 from ..results import GossipResult, SecureSum
 from ..run.outcome import Outcome
 
@@ -28,6 +28,16 @@ MOST_SKIPPED = 10
 MOST_REFUSED = 2
 
 _IF_REFUSED = " Bring those nodes back, or start a new run from other initial arrays."
+_SWALLOWED = (
+    "The secure sum of round %d has rounded away small numbers of the array %r, beside far larger "
+    "changes. For more precision at four times its bytes, write roles={%r: 'statistics'}. Or put "
+    "numbers of such different sizes into separate arrays."
+)
+_UNEVEN = (
+    "Nodes have very different numbers of examples, but their models count alike. To weight them "
+    "as FedAvg does, write weighting='examples'; weighting='equal' ends this warning. With "
+    "secure=True, metrics such as 'accuracy-weighted' need site_metrics=True."
+)
 
 Reported = Mapping[int, Mapping[int, SumReport]]
 """Round -> node -> its report on the sum."""
@@ -57,6 +67,11 @@ class SumWatch:
         events = []
         for round, one in sums.items():
             self._log(f"round {round}", "training", one, reported[round])
+            for report in reported[round].values():
+                for name in (brief(name, 200) for name in report.swallowed):
+                    warn_once(self.warned, f"swallowed {name}", _SWALLOWED, round, name, name)
+                if report.is_uneven:
+                    warn_once(self.warned, "uneven", _UNEVEN)
             if any(report.is_refusal for report in reported[round].values()):
                 self._refused.add(round)
             if one.skipped:

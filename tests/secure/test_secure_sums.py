@@ -327,7 +327,7 @@ def heads_of(inputs, false_statements=()):
 def pooled(inputs, false_statements=()):
     """Return the reply and the report of the first member."""
     heads = heads_of(inputs, false_statements)
-    return heads.result(inputs[0], added_up([Vector(heads.head(one)) for one in inputs]).head)
+    return heads.result(0, inputs[0], added_up([Vector(heads.head(one)) for one in inputs]).head)
 
 
 def inputs_with(weights, **columns):
@@ -402,7 +402,7 @@ def test_the_largest_replies_fit_into_the_messages(reply):
     hello = Hello(bytes(32), bytes(32), True, (), own.about(SECURE))
     for note in (hello, notes.Part(bytes(32), masks.head_bytes((1, *head)))):
         assert from_model(to_model(Message(note))).note == note
-    assert heads.result(own, head)[0].metrics["a"] == 1.0
+    assert heads.result(0, own, head)[0].metrics["a"] == 1.0
 
 
 def test_statements_cannot_make_a_member_without_metrics_build_a_huge_head():
@@ -433,7 +433,7 @@ def test_a_false_sum_of_heads_gives_metrics_that_flower_can_send():
     heads = heads_of(inputs)
     for _ in range(500):
         words = [0, 0, 0, 1, 2**100, 2**200, MODULUS - 1, rng.randrange(MODULUS)]
-        reply, _ = heads.result(inputs[0], rng.choices(words, k=len(heads.head(inputs[0]))))
+        reply, _ = heads.result(0, inputs[0], rng.choices(words, k=len(heads.head(inputs[0]))))
         assert MetricRecord(reply.metrics).deflate()
 
 
@@ -528,8 +528,8 @@ def test_a_diverged_model_is_refused_unless_it_has_no_weight(value):
 @pytest.mark.parametrize("dtype", ["float16", "float32", "complex64", "int64"])
 def test_a_false_survey_puts_no_infinity_into_the_mean(dtype):
     base = StartModel({"w": np.full(2, -1, dtype)})
-    scale = base.scale([MODULUS - 1], 3, 0, Roles())
-    total = np.ones(scale.places(base.model)[0][32], "u4") * 2**30
+    scale = base.scale([MODULUS - 1, ONE], 3, 0, Roles())
+    total = np.ones(2 * scale.places(base.model)[0][128], "u8") * 2**60
     with pytest.raises(ModelError, match=f"'w' is too large for {dtype}"):
         base.mean((total,), 1.0, scale)
 
@@ -572,13 +572,13 @@ def test_tied_arrays_stay_tied(update_bits, names):
 
 
 @pytest.mark.parametrize("update_bits", [0, 4])
-def test_variances_keep_32_bits_and_do_not_become_negative(update_bits):
+def test_variances_keep_their_digits_and_do_not_become_negative(update_bits):
     name, rng = "bn.running_var", np.random.default_rng(0)
     start = {name: rng.uniform(0.5, 1.5, 200), "scale": np.ones(2)}
     trained = [{name: np.full(200, 1e-20), "scale": -np.ones(2)}] * 4
     mean, scale = mean_of(start, trained, WEIGHTS, update_bits)
-    assert scale.codings[name].bits == 32
-    assert 0 <= mean[name].min() <= mean[name].max() < 1e-8
+    assert scale.codings[name].bits == 128
+    np.testing.assert_allclose(mean[name], 1e-20, rtol=1e-12)
     np.testing.assert_allclose(mean["scale"], -1, atol=0.1)
 
 
@@ -589,7 +589,7 @@ def test_variances_keep_32_bits_and_do_not_become_negative(update_bits):
 def test_the_largest_updates_of_all_members_do_not_overflow(update_bits, size, bits):
     assert ring_bits(update_bits, size) == bits
     # The survey does not round these bounds up, so they leave no room.
-    extreme = np.tile([1.0, -1.0], 300)
+    extreme = np.tile([1.0, -1.0], 4100)
     mean, scale = mean_of({"w": 0 * extreme}, [{"w": extreme}] * size, [4] * size, update_bits)
     assert scale.codings["w"].bits == bits
     np.testing.assert_allclose(mean["w"], extreme, rtol=0, atol=scale.codings["w"].step / 4)

@@ -141,7 +141,8 @@ class PlayedSum:
 
     def _are_too_few(self, members: frozenset[int]) -> bool:
         num_hiding = len(members.intersection(self.work.hiding))
-        return len(members) < quorum_of(self.work.num_planned) or num_hiding < SMALLEST_GROUP
+        num_models = len(members.intersection(self.work.with_model))
+        return num_models < quorum_of(self.work.num_planned) or num_hiding < SMALLEST_GROUP
 
     def _continue(
         self,
