@@ -324,6 +324,11 @@ class DrivenRun:
             secure.check(self.round, sent, self._offered)
         return self.rounds.evaluate(sent, timeout_s)
 
+    def check_metrics(self, returned: object, *, evaluating: bool) -> None:
+        """Warn if a secure sum has changed the metrics that the strategy has ``returned``."""
+        if isinstance(self.rounds, SecureRounds):
+            self.rounds.check_metrics(evaluating, returned)
+
     def add_server_metrics(self, round: int, metrics: MetricRecord) -> None:
         """Record the metrics of the strategy's own evaluation of the mean model."""
         self.run.apply(Outcome(server_metrics={round: metrics}))

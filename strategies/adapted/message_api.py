@@ -255,6 +255,7 @@ class _ForFlowersLoop(Strategy):
         if not driven.is_due(round):
             return None, None
         arrays, metrics = self.strategy.aggregate_train(server_round, replies)
+        driven.check_metrics(metrics, evaluating=False)
         content = driven.rounds.aggregated(None if arrays is None else content_of(arrays))
         if content is not None:
             arrays = record_with(content) if arrays is None else _with_content(arrays, content)
@@ -280,6 +281,7 @@ class _ForFlowersLoop(Strategy):
         if not is_due and round <= driven.run.spec.resumed:
             return self._earlier(_EVALUATE, round)
         metrics = self.strategy.aggregate_evaluate(server_round, replies) if is_due else None
+        driven.check_metrics(metrics, evaluating=True)
         if metrics is None:
             self._leave_out(_EVALUATE, round)
         else:

@@ -16,6 +16,7 @@ from ...server_free.errors import GossipError, PlanError
 from ...server_free.flower_internals import (
     OldCaller,
     WorkflowCaller,
+    content_of,
     is_flowers,
     is_serving,
     old,
@@ -30,6 +31,7 @@ from ..own_state.values import Unstorable
 from ..results import GossipResult
 from ..run.order import Header
 from ..run.outcome import HistoryMethod, Outcome
+from ..secure.pooled_metrics import WatchedValues
 from ..settings import Options
 from .arrays.stand_ins import Method
 from .central_dp import is_central_dp
@@ -335,12 +337,14 @@ class _Run:
     def aggregate_fit(self, round: int, results: list[Any], failures: list[Any]) -> Any:
         """Return the next model for Flower's server, and the strategy's metrics."""
         parameters, metrics = self.strategy.aggregate_fit(round, results, failures)
+        self.driven.check_metrics(metrics, evaluating=False)
         self._remember(round, "metrics_distributed_fit", metrics)
         return self._next_model(parameters), metrics
 
     def aggregate_evaluate(self, round: int, results: list[Any], failures: list[Any]) -> Any:
         """Return the strategy's loss and metrics, and end the round."""
         found = self.strategy.aggregate_evaluate(round, results, failures)
+        self.driven.check_metrics(found, evaluating=True)
         if found and found[0] is not None:  # else Flower's server drops the metrics too
             self._remember(round, "loss_distributed", found[0])
             self._remember(round, "metrics_distributed", found[1])
@@ -449,17 +453,33 @@ class _Run:
         return None if found is None else MetricRecord(old_evaluation(*found))
 
 
+class _WatchedEvaluateRes(old.EvaluateRes):  # type: ignore[misc, name-defined]
+    """A result after a secure sum, whose loss is watched like its metrics."""
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "loss" and isinstance(self.metrics, WatchedValues):
+            self.metrics.note(name)
+        return super().__getattribute__(name)
+
+
 def _result(reply: Reply) -> Any:
     """Return the result in a reply, or what is wrong with it."""
     if reply.records is None:
         return reply.failure
-    records = reply.records
-    fields, metrics = (dict(records.get(key, {}).items()) for key in (OLD_RESULT, OLD_METRICS))
+    records: Any = reply.records
+    fields, metrics = (
+        content_of(records.get(k, ConfigRecord())) for k in (OLD_RESULT, OLD_METRICS)
+    )
+    fields = dict(dict.items(fields))  # this does not count as reading them
+    kind = _WatchedEvaluateRes
+    if not isinstance(metrics, WatchedValues):
+        kind = old.EvaluateRes
+        metrics = dict(metrics)
     count, loss = fields.get("num_examples"), fields.get("loss", 0.0 if reply.trained else None)
     if not isinstance(count, int | float) or not isinstance(loss, int | float):
         return "its reply has no number of examples or no loss: the ClientApp needs a client_fn"
     if reply.trained is None:
-        return old.EvaluateRes(_OK, loss, count, metrics)
+        return kind(_OK, loss, count, metrics)
     return old.FitRes(_OK, old.Parameters(reply.trained.tensors, _NUMPY), count, metrics)
 
 

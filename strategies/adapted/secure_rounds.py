@@ -3,28 +3,26 @@
 They have added up their updates before the strategy gets their replies. So it must ask for that
 very mean, and go on from it or from a model that it has made of it.
 
-Unless ``site_metrics`` is set, all replies have the same count of examples. A strategy that
-averages equally would then look like one that averages by examples. So if code of the project may
-do the averaging, one reply gets a slightly higher count and another a lower one. Their total stays
-the same, unless the count is 1. Weights by other metrics cannot be seen, and have no effect.
+Unless ``site_metrics`` is set, all replies have about the same count of examples. A strategy that
+averages equally would then look like one that averages by examples. So code of the project gets
+:class:`.PooledMetrics`, in which two counts differ.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from math import isclose
 from typing import Any
 
-from flwr.app import MetricRecord, RecordDict
+from flwr.app import RecordDict
 
 from ...server_free.arrays.weighting import EXAMPLES
-from ...server_free.flower_internals import metrics_of
-from ...server_free.messages import OLD_RESULT
 from ...server_free.secure.orders import SUM_SKIPPED
 from ..loop.training_run import TrainingRun
 from ..secure.conduct import offence_in
+from ..secure.pooled_metrics import PooledMetrics, count_in
 from .arrays.sealed import TrainedModels, Weights
 from .refusals import Refusals
 from .rounds import Reply, Rounds, Sent
@@ -56,6 +54,7 @@ class SecureRounds:
     refusals: Refusals
     _trained: TrainedModels | None = None  # as the strategy has got them
     _is_averaged: bool = False
+    _pooled: dict[bool, PooledMetrics] = field(default_factory=dict)  # by whether of an evaluation
 
     @property
     def fetched(self) -> set[int]:
@@ -83,7 +82,16 @@ class SecureRounds:
             own = report.secure_sums.get(run.state.last) if report else None
             if own and own.skipped:
                 replies[place] = Reply(failure=f"{SUM_SKIPPED}: {own.skipped}")
+        valid = {place: one.records for place, one in enumerate(replies) if one and one.records}
+        records, _ = self._shown(valid, evaluating=True)
+        for place, content in records.items():
+            replies[place] = Reply(content)
         return replies
+
+    def check_metrics(self, evaluating: bool, returned: object = None) -> None:
+        """Warn unless the strategy has only ``returned`` the means of the latest such replies."""
+        if pooled := self._pooled.pop(evaluating, None):
+            pooled.check(returned)
 
     def aggregated(self, model: Any | None) -> Any | None:
         """Return the loop's next model, unless the strategy has discarded a sum."""
@@ -112,6 +120,8 @@ class SecureRounds:
     def close(self, final: Any | None) -> None:
         """End the run."""
         self._close_models()
+        for evaluating in (False, True):
+            self.check_metrics(evaluating)
         self.inner.close(final)
 
     def save_models(self) -> None:
@@ -166,16 +176,8 @@ class SecureRounds:
             return replies
         slots = {place: trained.tensors[0].place for place, (_, trained) in valid.items()}
         records = {slots[place]: one for place, (one, _) in valid.items()}
-        counts = {slot: self._count(one) for slot, one in records.items()}
-        if self._tells_counts_apart and len(records) > 1:
-            high, low = sorted(records)[:2]
-            step = counts[high] / 1000
-            if isinstance(counts[high], int):
-                step = max(1, int(step))
-            records[high] = self._with_count(records[high], counts[high] + step)
-            if counts[low] > step:
-                records[low] = self._with_count(records[low], counts[low] - step)
-        shown = {slot: self._count(one) for slot, one in records.items()}
+        counts = self._counts(records)
+        records, shown = self._shown(records, evaluating=False)
 
         inner = next(iter(valid.values()))[1].tensors[0].models
         mean = partial(self._checked_mean, inner, counts, shown)
@@ -204,24 +206,21 @@ class SecureRounds:
     def _is_by_examples(self) -> bool:
         return self.run.spec.settings.weighting == EXAMPLES and not self.run.spec.noise
 
-    @property
-    def _tells_counts_apart(self) -> bool:
-        is_hidden = self._is_by_examples and self.run.spec.settings.pools_metrics
-        return is_hidden and self.traits.may_average
+    def _counts(self, records: dict[int, RecordDict]) -> Weights:
+        key = self.run.spec.settings.weighted_by_key
+        return {place: count_in(one, key) for place, one in records.items()}
 
-    def _count(self, records: RecordDict) -> float:
-        count = metrics_of(records).get(self.run.spec.settings.weighted_by_key, 1.0)
-        return count if isinstance(count, int | float) else 1.0
-
-    def _with_count(self, records: RecordDict, count: float) -> RecordDict:
-        """Return the records with another number of examples, if they have any."""
-        changed = RecordDict(dict(records.items()))
-        for key, record in records.items():
-            name = "num_examples" if key == OLD_RESULT else self.run.spec.settings.weighted_by_key
-            if name in record and (key == OLD_RESULT or isinstance(record, MetricRecord)):
-                values: Any = {**record, name: count}
-                changed[key] = type(record)(values)
-        return changed
+    def _shown(
+        self, records: dict[int, RecordDict], evaluating: bool
+    ) -> tuple[dict[int, RecordDict], Weights]:
+        """Return the records as the strategy gets them, and their numbers of examples."""
+        settings, traits = self.run.spec.settings, self.traits
+        if not (settings.pools_metrics and (traits.steers_training or traits.steers_evaluation)):
+            return records, self._counts(records)
+        self.check_metrics(evaluating)  # a loop of the project has returned nothing to us
+        pooled = PooledMetrics(records, settings.weighted_by_key, self.run.accounting.warned)
+        self._pooled[evaluating] = pooled
+        return pooled.contents, pooled.counts
 
 
 def _fits(weights: Weights, wanted: Weights) -> bool:

@@ -17,6 +17,7 @@ from ...server_free.support.logs import log
 from ..nodes.replies import ByRound
 from ..run.order import EvaluationOrder, UserRecords
 from ..run.outcome import Outcome
+from ..secure.pooled_metrics import PooledMetrics
 from .training_run import TrainingRun
 
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
@@ -85,10 +86,25 @@ def add_evaluation(strategy: Strategy, run: TrainingRun, evaluated: Evaluated) -
     idle_rounds = {node: one.round for node, one in idle.items()}
     if not run.spec.settings.pools_metrics:
         run.apply(Outcome(node_metrics={round: by_node}, idle_rounds={round: idle_rounds}))
-    metrics = strategy.aggregate_evaluate(round, list(evaluated.replies.values()))
+    metrics = _aggregated(strategy, run, evaluated)
     summed = run.state.result.secure_evaluations.get(round)
     if metrics is None and not (summed and summed.skipped):  # the log has said that already
         run.evaluations.add_failure(round, run.answers.reasons)
+
+
+def _aggregated(strategy: Strategy, run: TrainingRun, evaluated: Evaluated) -> MetricRecord | None:
+    """Return the strategy's metrics; after a secure sum, watch how the user's code gets them."""
+    secure, replies = run.spec.secure(in_turn=False), evaluated.replies
+    if secure is None or secure.site_metrics or not run.spec.wants_evaluate_records:
+        return strategy.aggregate_evaluate(evaluated.round, list(replies.values()))
+    given = {node: replies[node].content for node, one in evaluated.metrics.items() if one}
+    pooled = PooledMetrics(
+        given, secure.count_key, run.accounting.warned, secure.weighs_evaluations
+    )
+    watched = {node: _with_content(replies[node], one) for node, one in pooled.contents.items()}
+    metrics = strategy.aggregate_evaluate(evaluated.round, list((replies | watched).values()))
+    pooled.check(metrics)
+    return metrics
 
 
 def evaluate_at_server(run: TrainingRun, evaluate_fn: EvaluateFn | None, is_due: bool) -> None:

@@ -499,7 +499,7 @@ def test_the_old_api_gets_flowers_result_and_may_change_the_mean(hosts, caplog):
     for ours, theirs in zip(found, expected, strict=True):
         np.testing.assert_allclose(ours, theirs, atol=1e-7)
     assert dict(own_history.losses_distributed) == pytest.approx(dict(history.losses_distributed))
-    assert strategy.totals == [4 * round(405 / 4)] * 3
+    assert strategy.totals == [405] * 3
     (line,) = logged(caplog, "The training returns 'site', which stays at the nodes")
     assert "site_metrics=True" in line
 

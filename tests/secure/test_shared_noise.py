@@ -382,7 +382,8 @@ def test_train_metrics_leave_the_sites_only_on_request(grid, caplog):
     assert read() == ([{"metrics": {"num-examples": 1}, "about": {}}] * NODES, False)
     means, warns = read(train_metrics_aggr_fn=lambda records, key: MetricRecord())
     assert warns
-    assert [one["metrics"] for one in means] == [{"num-examples": 5, "loss": 2.0}] * NODES
+    assert sum(one["metrics"]["num-examples"] for one in means) == 20
+    assert [one["metrics"]["loss"] for one in means] == pytest.approx([2.0] * NODES)
     own, warns = read(site_metrics=True)
     assert warns
     assert sorted(one["metrics"]["loss"] for one in own) == [0, 1, 2, 3]
