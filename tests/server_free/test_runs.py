@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.errors import PlanError, RunError
 from flwr_gossip.server_free.messages import MissingModel
 from flwr_gossip.server_free.runs.reader import CONFIG, METRICS, Tail, read_run
 from flwr_gossip.server_free.runs.rows import (
@@ -168,3 +169,8 @@ def test_a_folder_of_runs_is_refused_with_the_latest_run(tmp_path: Path, given: 
     says = r"\S*/runs has 2 runs: choose one, such as \S*/2026-02-01-120000-gossip\.$"
     with pytest.raises(RunError, match=says):
         read_run(tmp_path / given)
+
+
+def test_a_run_with_a_server_says_that_it_has_no_plan() -> None:
+    with pytest.raises(PlanError, match="has no plan, since a server"):
+        _ = replace(sample_config(), plan_json="").plan
