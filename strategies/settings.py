@@ -222,7 +222,8 @@ class Settings:
           its neighbour r the weight W[s, r] min(1, q_r / q_s), where q is the number of examples,
           and keeps the rest. Small nodes therefore pass little on, and a fixed sparse graph such as
           a ring mixes slowly through them.
-        - A node with 0 examples counts as absent. If all have 0, the model stays.
+        - A node with 0 examples counts as absent, and the run warns if that cuts the graph. If all
+          have 0, the model stays.
         - Each node keeps its own integer counters, which FedAvg averages, and the final model has
           those of node 0. That matters for BatchNorm with ``momentum=None``.
         - The vectorized simulation weights by the number of samples that a node has.
@@ -231,7 +232,8 @@ class Settings:
         the nodes' data differ. It follows the movement of the averaged models, and works with any
         topology. Only for "d-sgd".
     seed : int (default: 0)
-        Seed of all random choices: active nodes, evaluation samples, sketches.
+        Seed of the active nodes, evaluation samples and sketches. A random topology has its own,
+        as in "random-regular:4,seed=7".
     fraction_evaluate : float (default: 1.0)
         Fraction of the nodes that evaluate; 0 turns evaluation at the nodes off. During a run, a
         node evaluates the newest mixed model that it has. Idle nodes have older ones.

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 Weights = dict[int, float]
 Shift = tuple[int, ...]
 
-_TOLERANCE = 1e-9
+TOLERANCE = 1e-9
 
 MAX_DENSE_NODES = 32_768
 """The most nodes for a dense W, which then has 8 GiB."""
@@ -109,6 +109,8 @@ class Topology:
     masses_of: Callable[[int], NDArray[np.float64]] | None = field(
         default=None, repr=False, compare=False
     )
+    # The nodes' names in a user's graph. Only the ServerApp needs them, so the payload has none.
+    _names: tuple[str, ...] = field(default=(), repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "num_nodes", check_num_nodes(self.spec, self.num_nodes))
@@ -220,7 +222,7 @@ def cayley(spec: str, sides: Sequence[int], phases: Sequence[Mapping[Shift, floa
     num_nodes = prod(sides)
     check_num_nodes(spec, num_nodes)
     for phase, given in enumerate(phases):
-        if min(given.values()) < 0 or abs(sum(given.values()) - 1.0) > _TOLERANCE:
+        if min(given.values()) < 0 or abs(sum(given.values()) - 1.0) > TOLERANCE:
             raise PlanError(f"{spec}: the weights of phase {phase} are not non-negative with sum 1")
     strides = [prod(sides[axis + 1 :]) for axis in range(len(sides))]
     wrapped = [_wrapped(given, sides) for given in phases]
@@ -292,7 +294,15 @@ def check_doubly_stochastic(matrix: NDArray[np.float64], name: str) -> None:
     """Raise ``PlanError`` unless ``matrix`` is square and doubly stochastic."""
     if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1] or matrix.shape[0] < 1:
         raise PlanError(f"{name} has shape {matrix.shape}, allowed is (n, n) with n >= 1.")
-    check_sums(matrix, matrix.sum(axis=1), matrix.sum(axis=0), name)
+    rows, columns = matrix.sum(axis=1, dtype=float), matrix.sum(axis=0, dtype=float)
+    check_sums(matrix, rows, columns, name, tolerance_of(matrix))
+
+
+def tolerance_of(matrix: NDArray[np.float64]) -> float:
+    """Return how far rounding in the matrix's dtype may have moved a sum of weights from 1."""
+    if matrix.dtype.kind != "f":
+        return TOLERANCE
+    return max(TOLERANCE, 8 * float(np.finfo(matrix.dtype).eps))
 
 
 def check_sums(
@@ -300,6 +310,7 @@ def check_sums(
     rows: NDArray[np.float64],
     columns: NDArray[np.float64],
     name: str,
+    tolerance: float,
 ) -> None:
     """Raise ``PlanError`` unless weights, row sums and column sums are those of a mixing matrix."""
     bad = weights[~(np.isfinite(weights) & (weights >= 0))]
@@ -307,7 +318,7 @@ def check_sums(
         raise PlanError(f"{name} has an entry of {bad[0]}, allowed are finite values >= 0.")
     for sums, what in ((rows, "row"), (columns, "column")):
         worst = int(np.abs(sums - 1.0).argmax())
-        if abs(sums[worst] - 1.0) > _TOLERANCE:
+        if abs(sums[worst] - 1.0) > tolerance:
             raise PlanError(
                 f"{what} {worst} of {name} sums to {sums[worst]:.12g}, allowed is 1: "
                 "a mixing matrix must be doubly stochastic."

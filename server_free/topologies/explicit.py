@@ -8,7 +8,9 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from functools import cache
+from logging import WARNING
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
@@ -16,9 +18,18 @@ from numpy.typing import ArrayLike, NDArray
 
 from ..errors import PlanError
 from ..migrations.formats import TOPOLOGY
+from ..support.logs import log
 from ..support.validation import check_size
-from .base import Topology, Weights, check_num_nodes, check_sums, undirected
-from .graph_files import in_order, read_graph
+from .base import (
+    TOLERANCE,
+    Topology,
+    Weights,
+    check_num_nodes,
+    check_sums,
+    tolerance_of,
+    undirected,
+)
+from .graph_files import in_order, names_in, read_graph
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -35,7 +46,8 @@ def from_networkx(graph: nx.Graph[Any]) -> Topology:
 
     Node i of the topology is the i-th node of the graph in sorted order, or in insertion order if
     the names cannot be sorted. If all names are numbers as text, such as "0" to "11", they are
-    sorted as numbers. Self loops, parallel edges and edge attributes are ignored. Raises
+    sorted as numbers. In Gossip, sites whose peer-names are these names get the node of their name.
+    Self loops, parallel edges and edge attributes are ignored, weights with a warning. Raises
     ``PlanError`` if the graph is empty or not (strongly) connected.
     """
     import networkx
@@ -44,12 +56,16 @@ def from_networkx(graph: nx.Graph[Any]) -> Topology:
         raise PlanError(
             f"from_networkx: graph is of type {type(graph).__name__}, allowed is a networkx.Graph."
         )
-    return _from_graph("<networkx>", graph, in_order(graph, prefix=""))
+    nodes = in_order(graph, prefix="")
+    return replace(_from_graph("<networkx>", graph, nodes), _names=tuple(map(str, nodes)))
 
 
 def _from_graph(spec: str, graph: nx.Graph[Any], names: list[Any]) -> Topology:
     import networkx
 
+    weights = (weight for *_, weight in graph.edges(data="weight", default=1))
+    if not all(np.isscalar(weight) and weight == 1 for weight in weights):
+        log(WARNING, "%s: weights are ignored; to set them, use from_matrix.", spec)
     index = {name: i for i, name in enumerate(names)}
     neighbors = [{index[other] for other in graph[name]} for name in names]
     if isinstance(graph, networkx.DiGraph):
@@ -85,7 +101,9 @@ def from_edge_file(path: str | os.PathLike[str], num_nodes: int) -> Topology:
     spec = f"edges:{name}"
     num_nodes = check_size(f"{spec}: num_nodes", check_num_nodes(spec, num_nodes))
     graph = read_graph(name, num_nodes)
-    return _from_graph(spec, graph, in_order(graph))
+    nodes = in_order(graph)
+    names = tuple(map(str, names_in(graph, nodes)))
+    return replace(_from_graph(spec, graph, nodes), _names=names)
 
 
 @cache
@@ -134,6 +152,10 @@ def balanced(spec: str, rows: list[Weights], names: Sequence[object] | None = No
     :func:`from_neighbors`. Raises ``PlanError`` if ``MOST_SCALINGS`` steps are not enough.
     """
     _check_connected(spec, [rows], names or range(len(rows)))
+    return from_rows(spec, [_scaled(spec, rows)])
+
+
+def _scaled(spec: str, rows: list[Weights], tolerance: float = 1e-13) -> list[Weights]:
     receivers = np.repeat(np.arange(len(rows)), [len(row) for row in rows])
     senders = np.array([sender for row in rows for sender in row])
     weights = np.array([weight for row in rows for weight in row.values()])
@@ -142,9 +164,9 @@ def balanced(spec: str, rows: list[Weights], names: Sequence[object] | None = No
     for _ in range(MOST_SCALINGS):
         weights /= np.bincount(receivers, weights)[receivers]
         columns = np.bincount(senders, weights)
-        if np.abs(columns - 1.0).max() < 1e-13:
+        if np.abs(columns - 1.0).max() < tolerance:
             scaled = iter(weights.tolist())
-            return from_rows(spec, [[{sender: next(scaled) for sender in row} for row in rows]])
+            return [{sender: next(scaled) for sender in row} for row in rows]
         weights /= columns[senders]
     raise PlanError(
         f"{spec} is a directed graph in which models spread too slowly to find weights with which "
@@ -157,7 +179,8 @@ def from_matrix(matrix: ArrayLike) -> Topology:
 
     Each W must be doubly stochastic. ``W[s, r]`` is the weight that receiver s gives to sender r,
     and round t uses matrix (t - 1) mod period. The union of the graphs of all phases must be
-    strongly connected. Raises ``PlanError`` for anything else.
+    strongly connected. Raises ``PlanError`` for anything else. Rounding errors of float32 or
+    float16 are corrected, since they would add up over the rounds.
     """
     try:
         given = np.asarray(matrix)
@@ -174,12 +197,29 @@ def from_matrix(matrix: ArrayLike) -> Topology:
             "(period, n, n) with one matrix per phase."
         )
     stack = given.reshape(-1, *given.shape[-2:]).astype(np.float64)
-    phases = [
-        [{int(j): float(row[j]) for j in np.flatnonzero(row)} for row in dense] for dense in stack
-    ]
-    _check_weights("the matrix", phases)
+    phases = [_rows_of(dense) for dense in stack]
+    tolerance = tolerance_of(given)
+    _check_weights("the matrix", phases, tolerance)
     _check_connected("the matrix", phases, range(len(stack[0])))
+    try:
+        _check_weights("the matrix", phases)
+    except PlanError:
+        phases = [_without_rounding(dense, tolerance) for dense in stack]
     return from_rows("<matrix>", phases)
+
+
+def _rows_of(dense: NDArray[np.float64]) -> list[Weights]:
+    return [{int(j): float(row[j]) for j in np.flatnonzero(row)} for row in dense]
+
+
+def _without_rounding(dense: NDArray[np.float64], tolerance: float) -> list[Weights]:
+    """Return the rows of a doubly stochastic matrix close to ``dense``, with the same edges."""
+    if not np.allclose(dense, dense.T, rtol=tolerance, atol=0.0):
+        return _scaled("the matrix", _rows_of(dense), TOLERANCE / 2)
+    # Scaling would lose the exact symmetry that some options need.
+    dense = dense + dense.T
+    sums = dense.sum(axis=1)
+    return _rows_of((dense + np.diag(sums.max() - sums)) / sums.max())
 
 
 def from_bytes(payload: bytes) -> Topology:
@@ -244,7 +284,9 @@ def _check_connected(name: str, phases: Sequence[list[Weights]], names: Sequence
         )
 
 
-def _check_weights(name: str, phases: Sequence[list[Weights]]) -> None:
+def _check_weights(
+    name: str, phases: Sequence[list[Weights]], tolerance: float = TOLERANCE
+) -> None:
     """Raise ``PlanError`` unless each phase is a mixing matrix; avoids an (n, n) array."""
     for phase, rows in enumerate(phases):
         row_sums, column_sums = np.zeros((2, len(rows)))
@@ -256,10 +298,10 @@ def _check_weights(name: str, phases: Sequence[list[Weights]]) -> None:
                 column_sums[j] += weight
         weights = np.array([weight for row in rows for weight in row.values()])
         where = name if len(phases) == 1 else f"{name} of phase {phase}"
-        check_sums(weights, row_sums, column_sums, where)
+        check_sums(weights, row_sums, column_sums, where, tolerance)
 
 
-def from_rows(spec: str, phases: Sequence[list[Weights]]) -> Topology:
+def from_rows(spec: str, phases: Sequence[list[Weights]], names: Sequence[str] = ()) -> Topology:
     """Return the topology with these rows, one list for each phase."""
 
     def readers(node: int, phase: int) -> list[int]:
@@ -280,4 +322,5 @@ def from_rows(spec: str, phases: Sequence[list[Weights]]) -> Topology:
         max(len(row.keys() - {node}) for rows in phases for node, row in enumerate(rows)),
         symmetric,
         json.dumps({"spec": spec, "phases": listed}).encode(),
+        _names=tuple(names),
     )

@@ -11,14 +11,13 @@ the edges. If the nodes are not in the first two columns, name their columns ``s
 from __future__ import annotations
 
 import io
-import logging
 import re
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 from ..errors import PlanError
 from ..files import read_saved_text
-from ..support.logs import brief, log
+from ..support.logs import brief
 from ..support.tables import ERROR_CELL, Row, Table, is_number, parse_number
 
 if TYPE_CHECKING:
@@ -58,9 +57,14 @@ def read_graph(path: str, num_nodes: int) -> nx.Graph[Any]:
         raise PlanError(f"{path} cannot be read as {kind}: {brief(str(error), 200)}") from error
     if len(graph) != num_nodes:
         raise PlanError(f"{path} has {len(graph):,} nodes, but num_nodes is {num_nodes:,}.")
-    if any(weight != 1 for *_, weight in graph.edges(data="weight", default=1)):
-        log(logging.WARNING, "%s: weights are ignored; to set them, use from_matrix.", path)
     return graph
+
+
+def names_in(graph: nx.Graph[Any], nodes: list[Any]) -> list[Any]:
+    """Return the names of a file's ``nodes``: their labels if the ids are mere numbers."""
+    labels = [str(graph.nodes[node].get("label", node)) for node in nodes]
+    is_numbered = all(str(node).isdecimal() for node in nodes)
+    return labels if is_numbered and len(set(labels)) == len(nodes) else nodes
 
 
 def in_order(names: Collection[Any], prefix: str = r"\D*") -> list[Any]:

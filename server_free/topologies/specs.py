@@ -8,10 +8,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from difflib import get_close_matches
 from itertools import accumulate
+from logging import WARNING
 from math import lcm
 from typing import Any, NamedTuple
 
 from ..errors import PlanError
+from ..support.logs import log
 from . import base_graphs, catalogue, explicit, random_graphs
 from .base import Topology, Weights
 
@@ -128,6 +130,18 @@ def maker_of(spec: str) -> Callable[[int], Topology]:
     return made
 
 
+def warn_of_seed(topology: object, seed: object) -> None:
+    """Warn if a strategy has a ``seed``, but its random topology, a spec or an object, has none."""
+    spec = topology.spec if isinstance(topology, Topology) else str(topology)
+    form = _WITH_ARGUMENTS.get(spec.removeprefix(f"{LAZY}:").partition(":")[0])
+    if seed and form and form.has_seed and ",seed=" not in spec:
+        text = (
+            "seed is %s, but the random topology has a seed of its own, which is 0. Write "
+            "'%s,seed=%s' to draw other graphs, or ',seed=0' to keep these."
+        )
+        log(WARNING, text, seed, spec, seed)
+
+
 def lazy(topology: Topology) -> Topology:
     """Return the topology with (I + W) / 2 in place of W, whose eigenvalues are never negative."""
 
@@ -138,7 +152,7 @@ def lazy(topology: Topology) -> Topology:
     if topology.payload:
         nodes, phases = range(topology.num_nodes), range(topology.period or 1)
         return explicit.from_rows(
-            topology.spec, [[row(n, phase) for n in nodes] for phase in phases]
+            topology.spec, [[row(n, phase) for n in nodes] for phase in phases], topology._names
         )
     return replace(topology, spec=f"{LAZY}:{topology.spec}", row_of=row, modes_of=None)
 

@@ -24,6 +24,7 @@ from ..run.outcome import Contributions, Outcome
 from ..run.spec import RunSpec
 from ..run.state import RunState
 from ..runtimes.runtime import Runtime
+from .cuts import CutCheck
 from .shares import History, Shares, absent_in, shares_of
 from .sides import rounds_apart
 
@@ -37,6 +38,7 @@ class Provenance:
     def __init__(self, roster: Roster, runtime: Runtime) -> None:
         self._roster = roster
         self._runtime = runtime
+        self._cuts = CutCheck()
         self._sizes: dict[int, tuple[int, float]] = {}  # node -> its latest round and examples
 
     def add_rounds(self, spec: RunSpec, ended: EndedRounds) -> Outcome:
@@ -53,6 +55,8 @@ class Provenance:
 
     def add_segment(self, spec: RunSpec, state: RunState, first: int, answers: Answers) -> Outcome:
         """Return who has trained in the segment from ``first`` on, and on how many examples."""
+        if spec.settings.weighting == EXAMPLES and not state.plan.is_complete:
+            self._cuts.add_segment(state.plan, first, answers)
         done = {node: set(one.report.rounds) for node, one in answers.reports.items()}
         if spec.orders_models:  # a strategy cannot average a model without its reply
             done = {node: done.get(node, set()) for node in answers.asked}

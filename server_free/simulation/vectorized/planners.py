@@ -13,6 +13,7 @@ from ...options import Chosen, Place, check_run, refuse
 from ...plans import Plan
 from ...searches import Search
 from ...support.logs import log
+from ...topologies.specs import warn_of_seed
 from ..network.networks import Network
 
 PEER_TIMEOUT = 10.0
@@ -92,6 +93,7 @@ def applied_options(strategy: object, network: Network | None, **arguments: obje
         chosen = {name: value for name in names if (value := getattr(settings, name, None))}
     if isinstance(codec := getattr(strategy, "codec", None), Codec) and codec.text != NONE:
         chosen["codec"] = codec.text
+    warn_of_seed(getattr(strategy, "topology", None), chosen.get("seed"))
     for name, value in arguments.items():
         if value == chosen.get(name):
             chosen.pop(name, None)  # the argument does what the option asks for
