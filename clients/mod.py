@@ -50,6 +50,7 @@ from ..server_free.support.versions import mixed_versions
 from .evaluation import run_evaluation
 from .lease import serve_lease
 from .saved import put_bookmark, restored, restored_for_project, saving_changes, take_bookmark
+from .saved.attempts import repeatable, take_copy
 from .secure import site_rules
 from .segment import run_segment
 from .session import configured_peer
@@ -107,6 +108,7 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
         return _reply(msg, _lease(dict(record.items()), msg.content, find_placement(), ctxt))
     earlier = take_calls(ctxt.state)  # before any code of the user could see them
     bookmark = take_bookmark(ctxt.state)
+    copy = take_copy(ctxt.state)
     if record is None:
         try:
             site_rules.check_plain_message(msg.metadata.message_type, ctxt.node_config)
@@ -139,11 +141,13 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
             ctxt=ctxt,
             run=request.run,
         )
-        if isinstance(request, EvaluationRequest):
-            with saving_changes(ctxt.state, bookmark):
-                return run_evaluation(request, code, msg)
-        with without_repeats():
-            return run_segment(request, code, msg, earlier, bookmark)
+        with repeatable(ctxt.state, request.run.layout.attempt, copy) as begin_attempt:
+            if isinstance(request, EvaluationRequest):
+                with saving_changes(ctxt.state, bookmark):
+                    begin_attempt()
+                    return run_evaluation(request, code, msg)
+            with without_repeats():
+                return run_segment(request, code, msg, earlier, bookmark, begin_attempt)
     except GossipError as error:
         log(ERROR, "gossip_mod: %s", error)
         return _reply(msg, Report(failure=str(error)))

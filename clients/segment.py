@@ -6,7 +6,7 @@ The client waits for nothing from the ServerApp until the segment ends.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from logging import WARNING
 from pathlib import Path
@@ -49,12 +49,14 @@ def run_segment(
     msg: Message,
     earlier: Calls,
     bookmark: Bookmark | None = None,
+    begin_attempt: Callable[[], None] = lambda: None,
 ) -> Message:
     """Run the rounds of ``request`` and return the reply to the ServerApp.
 
     The reply has a report, the metrics, and a model if the request asks for one. A failure of the
     training costs that round. Any other one ends the segment; the report then has the error and the
     rounds that were completed. ``earlier`` and ``bookmark`` are what the previous message has kept.
+    ``begin_attempt`` is called when the node has the state to go on from.
     """
     told = Instructions.of(request, msg.content)
     layout = request.run.layout
@@ -70,6 +72,7 @@ def run_segment(
                 saved = SavedRounds(session, request, code.ctxt.state, bookmark)
                 private = PrivateLayers.of(request.run, RecordDict(), code.ctxt.state)
                 code = replace(code, private=private)  # they may have come back just now
+            begin_attempt()
             node = participant(session, code, request.max_epsilon, earlier)
             work, collected = _work(node, told, saved)
             if saved:

@@ -219,10 +219,11 @@ def _readers_before(segment: SegmentRequest) -> frozenset[int]:
     """Return the nodes that read this node's last models of the segment before, if that is certain.
 
     A simulated network may deliver old models at any time. A node with a server optimizer may go
-    back several rounds. One that returns with all its neighbours asks nodes further away.
+    back several rounds. One that returns with all its neighbours asks nodes further away. An
+    order that is repeated needs the models again.
     """
     run = segment.run
-    reads_more = run.plan.algorithm.steps_after_mixing
+    reads_more = run.plan.algorithm.steps_after_mixing or run.layout.attempt
     may_ask_further = run.has_returns and not (run.plan.is_complete or run.plan.has_idle_nodes)
     if run.local or segment.first == 1 or reads_more or may_ask_further:
         return frozenset()

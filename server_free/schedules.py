@@ -55,6 +55,11 @@ class AllActive:
         """Number of slots, n."""
         return self.num_nodes
 
+    @property
+    def turns(self) -> Turns:
+        """As in :class:`Chosen`; the result of ``serverless`` may have either schedule."""
+        return ((1, self.active(1)),)
+
     def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
         """Return (0, 1, ..., n-1), with -1 instead of each node that is not live."""
         _check_round(round)
@@ -195,6 +200,11 @@ class Chosen:
     num_nodes: int
     num_slots: int
     turns: Turns = ()
+
+    @property
+    def num_active(self) -> int:
+        """As in :class:`Teleport`: the largest number of nodes in a round."""
+        return self.num_slots
 
     def place(self, round: int) -> int:
         """Return the number of ``turns`` that have begun by ``round``."""

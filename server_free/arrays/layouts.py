@@ -62,6 +62,10 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
         The integer and bool arrays that travel in float64, which is the dtype of FedAvg's mean,
         with their initial dtype and :func:`checksum`. They have that dtype again while they are
         unchanged, so indices stay usable, and so does a whole step counter in int64.
+    keeps_all : bool
+        Whether all arrays are handed out, also those that an earlier mean of this run has dropped.
+    attempt : str
+        If the order may be repeated with all arrays, an id that its repetitions share.
     """
 
     names: Names = ()
@@ -71,12 +75,22 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     fixed_by: str = ""
     has_stand_ins: bool = False
     integers: dict[str, tuple[str, int]] = {}
+    keeps_all: bool = False
+    attempt: str = ""
+
+    def keeping_all(self) -> ArrayLayout:
+        """Return the layout of a run that no longer drops arrays."""
+        return msgspec.structs.replace(self, names=(), drops=False, any_place=False, keeps_all=True)
+
+    def with_names(self, names: Names) -> ArrayLayout:
+        """Return the layout of a model that has got these names."""
+        return self if self.keeps_all else msgspec.structs.replace(self, names=names)
 
     def after(self, returned: Names, whole: Signature) -> ArrayLayout:
         """Return the layout that follows a reply with these names."""
         is_renamed = len(returned) == len(whole) and any(outer != name for outer, name in returned)
         is_followed = self.drops or is_renamed
-        return msgspec.structs.replace(self, names=returned if is_followed else ())
+        return self.with_names(returned if is_followed else ())
 
     def pairs(self, model: Model) -> Names:
         """Return the outer and the initial name of each array that is handed out."""
@@ -103,6 +117,11 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
         if is_whole or checksum(array) == initial:
             return np.asarray(np.rint(array), dtype)
         return array
+
+
+def left_out(names: Names, whole: Signature) -> set[str]:
+    """Return the initial arrays that a reply with these names lacks."""
+    return {spec.name for spec in whole} - {name for _, name in names} if names else set()
 
 
 def widened(array: Array) -> Array | None:

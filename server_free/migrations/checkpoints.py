@@ -3,6 +3,10 @@
 A run that resumes an old checkpoint writes the current formats, one file at a time. If it is killed
 or the checkpoint's disk fills up, resume it again.
 
+A training keeps the defaults of the release that began it, unless you give the option. One of
+version 0.8 goes on handing out the arrays that its clients do not return, draws its nodes by its
+seed, and keeps its dtypes. Corrections of wrong results apply to it too.
+
 Two releases have the number 0.1.0. The first, which has no option ``--version``, wrote checkpoints
 of format 1. If you resume one:
 
@@ -15,6 +19,9 @@ of format 1. If you resume one:
 from __future__ import annotations
 
 from .fields import Json, missing_models
+
+FIRST_WITH_STATES = 7
+"""From this format on, the sites have saved ``Context.state`` and their private layers."""
 
 _METRICS = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
 _LATER_SETTINGS: Json = {
@@ -64,3 +71,14 @@ def journal_6_to_7(records: list[Json]) -> list[Json]:
     """
     head, *others = records
     return [head | {"format": 7, "as_server": False, "one_part_each": True}, *others]
+
+
+def journal_7_to_8(records: list[Json]) -> list[Json]:
+    """State that a training from before format 7 keeps the arrays that are not returned.
+
+    Only the step before sets ``one_part_each``. If version 0.9 has resumed such a training and has
+    dropped arrays since, its nodes may have trained layers of their own in their place.
+    """
+    head, *others = records
+    keeps = head["one_part_each"] and not any(one.get("names") for one in others)
+    return [head | {"format": 8, "unreturned": "keep" if keeps else None}, *others]

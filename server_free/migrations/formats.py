@@ -98,7 +98,7 @@ SAVED_MODEL = Format(
 )
 CHECKPOINT = Format(
     "checkpoint",
-    7,
+    8,
     CheckpointError,
     {
         1: checkpoints.journal_1_to_3,
@@ -106,6 +106,7 @@ CHECKPOINT = Format(
         4: checkpoints.journal_4_to_5,
         5: checkpoints.journal_5_to_6,
         6: checkpoints.journal_6_to_7,
+        7: checkpoints.journal_7_to_8,
     },
 )
 MODEL_FILE = Format(

@@ -96,6 +96,7 @@ class Serverless(Decentralized):
         # Flower's adaptive optimizers keep the initial arrays and their order; all others follow.
         if not options.get("unreturned") and not isinstance(optimizer, FedAdagrad):
             given["unreturned"] = DROP
+            self._drops_by_default = True
         given["fraction_evaluate"] = float(traits.evaluates)
         if traits.extends_fedavg and not traits.is_old:
             given |= {name: getattr(strategy, name) for name in _KEYS}

@@ -90,15 +90,29 @@ class Accounting:
             reports=tuple(reports.items()),
         )
 
+    def costs(self, state: RunState, order: Order, answers: Answers) -> Outcome:
+        """Return all that counts of an order that is repeated: traffic, privacy and lost nodes."""
+        num_rounds = order.last - order.first + 1 if isinstance(order, SegmentOrder) else 0
+        asked = set(answers.asked if num_rounds else ())
+        failures = self.roster.take_failures()
+        return Outcome(
+            traffic=self.runtime.add_answers(answers, state.result.traffic),
+            privacy=self.ledger.add(asked, num_rounds, answers.reports),
+            failures=tuple((node, why) for node, why in failures if node not in self.roster.live),
+        )
+
     def _new_names(
         self, spec: RunSpec, state: RunState, reports: dict[int, Report]
     ) -> Names | None:
         """Return the names of the layout, if the replies have changed them."""
         initial = spec.initial
-        tells = spec.settings.unreturned is None
+        layout = state.layout(spec)
+        tells = spec.settings.unreturned is None or spec.drops_by_default
+        if layout.keeps_all and not spec.resumed:  # the run has said why
+            tells = False
         closes_early = spec.settings.wait_for < 1
         arrays = ObservedArrays(
-            spec.signature, initial.roles, initial.layout, tells, self.warned, closes_early
+            spec.signature, initial.roles, layout, tells, self.warned, closes_early
         )
         names = arrays.read(reports)
         return None if names == state.names else names

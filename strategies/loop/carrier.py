@@ -218,7 +218,7 @@ class MessageCarrier:
         )
         plan, layout = briefing.plan.recent(round - _LOOK_BACK), briefing.layout
         if ordered:
-            layout = replace(layout, names=ordered.model.names)
+            layout = layout.with_names(ordered.model.names)
         if ordered and ordered.averagers:  # the next holder of a slot averages its part
             plan = with_turn(plan, ordered.model.round + 1, ordered.averagers)
         arrays_key, config_key = _keys(records, spec)
@@ -236,7 +236,7 @@ class MessageCarrier:
             addresses=peers.addresses,
             members=members,
             local=peers.local,
-            resumed=spec.resumed,
+            resumed=spec.rewound,
             adopted=spec.adopted,
             run_no=spec.run_no,
             signature=spec.signature,

@@ -39,6 +39,9 @@ class SegmentStrategy(Strategy):
     _reports_as_sent = False
     """If true, clients get their configs and return their records as with Flower's strategies."""
 
+    _drops_by_default = False
+    """If true, the settings have ``unreturned="drop"`` only because the user has left it open."""
+
     _orders_each_step = False
     """If true, a run that is no rehearsal has an order for each training and each evaluation."""
 

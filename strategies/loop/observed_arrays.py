@@ -26,7 +26,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from logging import WARNING
 
-from ...server_free.arrays.layouts import ArrayLayout, Names
+from ...server_free.arrays.layouts import ArrayLayout, Names, left_out
 from ...server_free.arrays.models import Signature
 from ...server_free.arrays.roles import Role, Roles
 from ...server_free.messages import Finding, Report
@@ -83,6 +83,11 @@ _HANDED_OUT = (
     "unlike with FedAvg: {names}. They would overwrite a node's own layers with their initial "
     "values. For FedAvg's behaviour, write unreturned='drop'; 'keep' ends this warning."
 )
+_DROPPED = (
+    "These arrays were not returned by the training, so they leave the model, as with FedAvg: "
+    "{names}. If your code reads them from the model, as it would a frozen backbone, write "
+    "unreturned='keep'; 'drop' ends this warning."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +97,6 @@ class ObservedArrays:
     signature: Signature
     roles: Roles
     layout: ArrayLayout
-    """The layout before the first training."""
     tells_of_unreturned: bool
     """True if the user has left the option ``unreturned`` open."""
     warned: set[str]
@@ -117,13 +121,9 @@ class ObservedArrays:
     def _most_common(self, returned: Mapping[int, Names]) -> Names:
         """Return the form that most nodes have returned, and warn of its consequences."""
         common, _ = Counter(returned.values()).most_common(1)[0]
-        if (
-            0 < len(common) < len(self.signature)
-            and not self.layout.drops
-            and self.tells_of_unreturned
-        ):
-            kept = {spec.name for spec in self.signature} - {name for _, name in common}
-            self._warn(_HANDED_OUT, kept, is_once=True)
+        if self.tells_of_unreturned:
+            text = _DROPPED if self.layout.drops else _HANDED_OUT
+            self._warn(text, left_out(common, self.signature), is_once=True)
         handed = self._handed(common)
         odd = [n for n, one in returned.items() if one != common and self._handed(one) != handed]
         if odd and "other arrays" not in self.warned:

@@ -70,7 +70,7 @@ def _stamped(run: TrainingRun, messages: Iterable[Message]) -> list[Message]:
             node=node,
             address=peers.addresses[0 if peers.local else node],
             local=peers.local,
-            resumed=spec.resumed,
+            resumed=spec.rewound,
             adopted=spec.adopted,
             run_no=spec.run_no,
             checkpoint=run.checkpoint.round,

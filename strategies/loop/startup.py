@@ -198,6 +198,7 @@ def _specification(strategy: SegmentStrategy, arguments: StartArguments, kind: R
         has_common_model=kind.has_common_model,
         wants_evaluate_records=_reads_evaluations(strategy),
         as_sent=strategy._reports_as_sent,
+        drops_by_default=strategy._drops_by_default,
         compares_sizes=strategy._sizes.is_due,
         orders_models=kind.orders_models,
         least_nodes=kind.least_nodes,

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from logging import INFO
+from logging import INFO, WARNING
 
 from flwr.app import Message
+from msgspec import structs
 
+from ...server_free.arrays.layouts import DROP, KEEP, ArrayLayout
 from ...server_free.arrays.models import Signature, signature_bytes
 from ...server_free.plans import Plan
 from ...server_free.runs.events import Event
@@ -25,14 +28,15 @@ from ..planning.planner import OrderPlanner
 from ..planning.renewal import Renewal
 from ..records.checkpoint import Checkpoint
 from ..run.initial import InitialModel
-from ..run.order import Order, SegmentOrder, Task, UserRecords
+from ..run.order import EvaluationOrder, Order, SegmentOrder, Task, UserRecords
 from ..run.outcome import Outcome, RunObserver, ServedModel
-from ..run.spec import Reshaped, RunSpec, new_training_id
+from ..run.spec import Reshaped, RunSpec, new_key, new_training_id
 from ..run.state import RunState
 from ..supervised.training import current_training
 from .accounting import Accounting
 from .carrier import Briefing, MessageCarrier
 from .collected import Collected
+from .unreturned import NEEDED, TRAINING, first_calls, has_failed_first_calls, may_be_repeated
 
 
 def never() -> bool:
@@ -53,7 +57,7 @@ class TrainingRun:
     """
 
     spec: RunSpec
-    """Replaced only if the first training has other shapes, or by a resume."""
+    """Replaced only if the first training has other shapes, by a resume, or to repeat an order."""
     state: RunState
     planner: OrderPlanner
     carrier: MessageCarrier
@@ -123,13 +127,81 @@ class TrainingRun:
         ``add_rounds`` gets the rounds that the nodes report before they answer. ``renewal`` ends
         the segment of a standing order.
         """
+        attempt = partial(self._send, is_stop_requested=is_stop_requested, renewal=renewal)
+
+        def send(order: Order, records: UserRecords) -> Answers:
+            layout = self.state.layout(self.spec)
+            if not may_be_repeated(self.spec, self.state, order):
+                return attempt(order, records, layout, add_rounds)
+            layout = structs.replace(layout, attempt=secrets.token_hex(8))
+            answers = attempt(order, records, layout, add_rounds)
+            return self._settle_unreturned(
+                order, layout, answers, partial(attempt, records=records)
+            )
+
+        self.answers = Answers()  # the models in the earlier ones would stay in memory meanwhile
+        answers = self.runtime.carry_out(self.state.plan, order, records, send)
+        self.answers = answers
+        self.collected = self.collected.after(order, answers)
+        outcome = self.accounting.outcome(self.spec, self.state, order, answers)
+        self.apply(replace(outcome, consensus_distance=self.collected.distances(answers)))
+        return answers
+
+    def _settle_unreturned(
+        self, order: Order, layout: ArrayLayout, answers: Answers, repeat: Callable[..., Answers]
+    ) -> Answers:
+        """Return the answers that count, given the first ones; see :mod:`.unreturned`."""
+        calls = first_calls(self.spec, order, answers, self.roster)
+        if not all(calls.values()):
+            whole, state = layout.keeping_all(), self.state
+            mean = self.collected.served(
+                state.last, self.spec.initial, whole, state.plan.robust > 0
+            )
+            second = order
+            if mean and isinstance(order, EvaluationOrder) and order.digest:
+                second = structs.replace(order, digest=mean.digest)
+            self._go_back(order, layout, answers)
+            answers = repeat(second, layout=whole)
+            again = first_calls(self.spec, order, answers, self.roster)
+            if any(again.get(kind) and not calls[kind] for kind in calls):
+                log(WARNING, NEEDED)
+                self.apply(Outcome(unreturned=KEEP, served=mean))
+                return answers
+            self._go_back(order, layout, answers)
+            answers = repeat(order, layout=layout)
+        if TRAINING in calls:
+            self.apply(Outcome(unreturned=DROP))
+        return answers
+
+    def _go_back(self, order: Order, layout: ArrayLayout, answers: Answers) -> None:
+        """Let the peers drop the work on the latest order, as they do for a run that resumes."""
+        last, live = self.state.last, self.roster.live
+        self.apply(self.accounting.costs(self.state, order, answers))
+        run_no = self.checkpoint.go_back() if self.checkpoint else self.spec.run_no + 1
+        self.spec = replace(self.spec, repeated=last, adopted=0, run_no=run_no, key=new_key())
+        register = SegmentOrder.after(last, dict.fromkeys(sorted(live), Task()))
+        self._send(register, UserRecords(self.spec.train_config), layout)
+
+    def _send(
+        self,
+        order: Order,
+        records: UserRecords,
+        layout: ArrayLayout,
+        add_rounds: Callable[[EndedRounds], None] = ignore,
+        is_stop_requested: Callable[[], bool] = never,
+        renewal: Renewal | None = None,
+    ) -> Answers:
+        """Give an order to the nodes once, and watch over it until they have answered."""
         began = time.monotonic()
         arbiter = Arbiter(self.roster, self.runtime.leases) if self.runtime.leases else None
         is_calm = (lambda: arbiter.is_calm) if arbiter else None
         early_end = EarlyEnd(partial(self.runtime.shorten, self.spec), is_calm)
 
         def meanwhile(underway: Underway) -> int | None:
+            nonlocal add_rounds
             self.record_outages()
+            if layout.attempt and underway.ended and has_failed_first_calls(order, underway.ended):
+                add_rounds = ignore
             try:
                 if underway.ended:
                     add_rounds(underway.ended)
@@ -146,9 +218,7 @@ class TrainingRun:
                 is_outdated = is_outdated and arbiter.is_calm
             return early_end.ask(underway.requests) if is_outdated or is_stop_requested() else None
 
-        self.answers = Answers()  # the models in the earlier ones would stay in memory meanwhile
         saved = self.checkpoint.round if self.checkpoint else -1
-        layout = self.state.layout(self.spec)
         briefing = Briefing(
             self.spec,
             self.state.plan,
@@ -158,14 +228,9 @@ class TrainingRun:
             self.state.cuttings,
             self.state.failing,
         )
-        send = partial(self.carrier.carry_out, briefing=briefing, meanwhile=meanwhile)
-        answers = self.runtime.carry_out(self.state.plan, order, records, send)
+        answers = self.carrier.carry_out(order, records, briefing, meanwhile)
         self.record_outages()
         self._add_events(arbiter.close() if arbiter else ())
-        self.answers = answers
-        self.collected = self.collected.after(order, answers)
-        outcome = self.accounting.outcome(self.spec, self.state, order, answers)
-        self.apply(replace(outcome, consensus_distance=self.collected.distances(answers)))
         return answers
 
     def metrics_by_round(self, replies: Iterable[Message], evaluating: bool = False) -> ByRound:

@@ -113,7 +113,7 @@ class ModelStore:
                 self._settle(ref, collect=True)
             model = self._arrived.pop(ref)
             initial = self.run.spec.initial
-            layout = replace(initial.layout, names=self._at_nodes[ref].names)
+            layout = self.run.state.layout(self.run.spec).with_names(self._at_nodes[ref].names)
             self.records[ref] = to_record(layout.arranged(initial.completed(model)))
             self.fetched.add(self.run.state.last)
             if is_of_one_node(self.run, self._at_nodes[ref]):

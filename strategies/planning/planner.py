@@ -9,6 +9,7 @@ from logging import WARNING
 from msgspec import structs
 
 from ...server_free.arrays import mean_trees
+from ...server_free.arrays.layouts import left_out
 from ...server_free.arrays.models import signature_bytes
 from ...server_free.arrays.parts import Cutting, cutting_in
 from ...server_free.messages import MeanTeam
@@ -173,6 +174,8 @@ class OrderPlanner:
 
     def _last_round(self, spec: RunSpec, state: RunState, policy: Policy) -> int:
         plan, first = state.plan, state.last + 1
+        if spec.drops_by_default and not state.unreturned and left_out(state.names, spec.signature):
+            return first  # it may be repeated, and the peers keep only their newest models
         policy = replace(policy, length=self.runtime.segment_length(policy.length))
         last = self.scheduler.last_round(first, policy, is_short=self.retries.wants_short_segment)
         last = self.retries.last_round(plan, state.failing, first, last)

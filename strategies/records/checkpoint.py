@@ -52,6 +52,7 @@ from ...server_free.files import (
 )
 from ...server_free.flower_internals import from_record
 from ...server_free.messages import MAX_TEXT
+from ...server_free.migrations.checkpoints import FIRST_WITH_STATES
 from ...server_free.migrations.formats import CHECKPOINT
 from ...server_free.plans import Plan, turns_of, with_turns
 from ...server_free.runs.events import Event
@@ -137,13 +138,14 @@ class Checkpoint:
         even if a run dies before its first segment ends.
         """
         run_no = saved.run_no + 1
+        lacks_states = int(self._journal.records[0]["format"]) < FIRST_WITH_STATES
         with self._required():
             delete_unfinished(self.folder)
             if self._upgraded:
                 self._journal.replace(self._upgraded)
             self._append(Resumption(run_no))
         self._run_no = run_no
-        if self._upgraded and saved.head.run.get("private"):
+        if lacks_states and saved.head.run.get("private"):
             text = (
                 "The release that wrote this checkpoint did not save the private layers, so these "
                 "start from their initial values again: allow some rounds to train them."

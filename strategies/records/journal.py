@@ -51,6 +51,8 @@ class RunHead(msgspec.Struct):
         As in :func:`.parts.count`.
     as_server : bool
         As in :class:`.InitialModel`. It decides the dtypes of the stored models.
+    unreturned : str, optional
+        The default of that option in the release that began the training, if it was another one.
     """
 
     version: str
@@ -61,6 +63,7 @@ class RunHead(msgspec.Struct):
     whole_models: bool = False
     one_part_each: bool = False
     as_server: bool = False
+    unreturned: str | None = None
     format: int = CHECKPOINT.number
 
 
@@ -118,6 +121,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     failing: dict[int, Backoff] = {}
     participation: Participation | None = None
     names: Names | None = None
+    unreturned: str | None = None
     reshaped: Reshaped | None = None
     turns: Turns = ()
     """The active sets that a project's strategy has chosen since the line before."""
@@ -165,6 +169,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             failing=dict(outcome.failing or {}),
             participation=outcome.participation,
             names=outcome.names,
+            unreturned=outcome.unreturned,
             reshaped=outcome.reshaped,
             turns=turns,
             current=outcome.current,
@@ -209,6 +214,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             failing=self.failing,
             participation=self.participation,
             names=self.names,
+            unreturned=self.unreturned,
             reshaped=self.reshaped,
             current=self.current,
             unaggregated=self.unaggregated,

@@ -190,7 +190,7 @@ def read_run(folder: Path, records: Sequence[Record], written: float) -> SavedRu
     orders: list[SavedOrder] = []  # since the last segment
     is_spoilt = False  # a run has given these up
     caller = None
-    outcomes = []
+    outcomes = [Outcome(unreturned=head.unreturned)]
     turns: list[tuple[int, tuple[int, ...]]] = []
     for entry in msgspec.convert(others, list[Entry], str_keys=True):
         if isinstance(entry, Resumption):

@@ -148,6 +148,8 @@ class Outcome:
     reshaped: Reshaped | None = None
     names: Names | None = None
     """Those of the :class:`.ArrayLayout`."""
+    unreturned: str | None = None
+    """The value for that option if it is left open; see :mod:`..loop.unreturned`."""
     missing_models: tuple[MissingModel, ...] = ()
     stale_models: tuple[StaleModel, ...] = ()
     late_updates: tuple[LateUpdate, ...] = ()

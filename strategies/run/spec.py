@@ -56,6 +56,8 @@ class RunSpec:
     """The id of the training that this one has replaced to take other shapes, if any."""
     resumed: int = 0
     """The last round of the earlier run that this one resumes; 0 for a new run."""
+    repeated: int = 0
+    """The round after which this run has repeated an order, or 0; see :mod:`..loop.unreturned`."""
     adopted: int = 0
     """The last of the later rounds that sites may have finished for the earlier run, or 0."""
     run_no: int = 0
@@ -71,6 +73,8 @@ class RunSpec:
     """True if code of the user reads the replies of the evaluate function."""
     as_sent: bool = False
     """As in :class:`.RunSetup`."""
+    drops_by_default: bool = False
+    """True if unreturned arrays are dropped only because the user has left that open."""
     orders_models: bool = False
     """True if a project's strategy decides who trains which model, and which mean is computed."""
     least_nodes: int = 0
@@ -96,6 +100,11 @@ class RunSpec:
     def model_bytes(self) -> int:
         """The size of a whole model between nodes, without compression."""
         return coded_sizes(from_record(self.initial.shared), self.initial.roles, [NONE])[NONE]
+
+    @property
+    def rewound(self) -> int:
+        """The last round whose models the peers keep when they get this run's key."""
+        return max(self.resumed, self.repeated)
 
     @property
     def has_final_model(self) -> bool:

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from flwr.app import ArrayRecord
-from msgspec.structs import replace
 
-from ...server_free.arrays.layouts import ArrayLayout, Names
+from ...server_free.arrays.layouts import KEEP, ArrayLayout, Names
 from ...server_free.arrays.parts import Cutting
 from ...server_free.backoff import Backoff
 from ...server_free.ordered_models import ModelAtNodes, Update
 from ...server_free.plans import Plan
 from ...server_free.runs.rows import DevicesRow
+from ...server_free.schedules import AllActive, Chosen
 from ..results import GossipResult, SearchResult
 from .outcome import Contributions, Members, Outcome, Reached, ServedModel
 from .participation import Participation
@@ -38,6 +38,7 @@ class RunState:
     contributions: list[Contributions] = field(default_factory=list)
     participation: Participation = field(default_factory=Participation)
     names: Names = ()
+    unreturned: str = ""
     reshaped: Reshaped | None = None
     served: ServedModel | None = None
     devices: DevicesRow | None = None
@@ -60,7 +61,9 @@ class RunState:
 
     def layout(self, spec: RunSpec) -> ArrayLayout:
         """Return the form in which the user's code gets a model now."""
-        return replace(spec.initial.layout, names=self.names)
+        if spec.drops_by_default and self.unreturned == KEEP:
+            return spec.initial.layout.keeping_all()
+        return spec.initial.layout.with_names(self.names)
 
     def sent_bytes(self, spec: RunSpec) -> int:
         """Return the size of the mean model between nodes, or without one that of a whole model."""
@@ -89,6 +92,8 @@ class RunState:
             self.participation = outcome.participation
         if outcome.names is not None:
             self.names = outcome.names
+        if outcome.unreturned is not None:
+            self.unreturned = outcome.unreturned
         if outcome.current is not None:
             self.current = outcome.current
         if outcome.without_final_model is not None:
@@ -107,8 +112,17 @@ class RunState:
         _add_to_result(self.result, outcome, self.plan)
 
 
+def _for_result(plan: Plan) -> Plan:
+    """Return the plan with the schedule ``AllActive`` if a strategy has always chosen all nodes."""
+    everyone = AllActive(plan.num_nodes)
+    if isinstance(plan.schedule, Chosen) and plan.schedule.turns == everyone.turns:
+        return replace(plan, schedule=everyone)
+    return plan
+
+
 def _add_to_result(result: GossipResult, outcome: Outcome, plan: Plan) -> None:
-    result.plan = plan
+    if outcome.plan is not None or result.plan is None:
+        result.plan = _for_result(plan)
     if outcome.served is not None:
         result.arrays = outcome.served.arrays
         result.served_round = outcome.served.round

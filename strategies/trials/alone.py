@@ -79,8 +79,12 @@ def _train_alone(together: TrainingRun, arguments: StartArguments) -> GossipResu
     strategy = Alone(replace(without_exchange(settings), folder=folder))
     plan = strategy.plan_after(together.state.plan)
     log(INFO, "For comparison, each node now trains alone for %d rounds.", plan.num_rounds)
+    initial = arguments.initial
+    if together.state.layout(together.spec).keeps_all:
+        initial = replace(initial, layout=initial.layout.keeping_all())
     own = replace(
         arguments,
+        initial=initial,
         num_rounds=plan.num_rounds,
         evaluate_fn=None,
         should_stop=None,

@@ -118,7 +118,9 @@ def test_the_replies_are_handed_out_as_by_fedavg(update, deployed, caplog):
     right = final(FedAvg(**QUIET), update, LAYERS, 5)
     strategy = serverless(FedAvg(**QUIET), rounds_per_message=5)
     assert_same(final(strategy, update, LAYERS, 5, deployed), right)
-    assert warnings_of(caplog) == []
+    assert [text for text in warnings_of(caplog) if "so they leave the model" not in text] == []
+    if update is not unfreezing:  # the ServerApp hears only of a segment's last reply
+        assert len(warnings_of(caplog)) == (len(right) < len(LAYERS))
 
 
 def test_an_adaptive_optimizer_keeps_the_initial_order_as_flowers_does():

@@ -79,6 +79,7 @@ class OrderedRounds:
         self._is_complete = True
         self._stepped: list[ModelRef] = []  # the optimizer's results since the last training
         self._unchanged: WeakSet[ModelRef] = WeakSet()  # the first model, and all means
+        self._means: _Means = WeakValueDictionary()  # of the latest round
         self._has_begun = False
         self._summed = SummedModels(self._store)
         self._held = HeldModel(initial)
@@ -128,7 +129,8 @@ class OrderedRounds:
         self._strategy.add_round(round, trained)
         self._steps.end_training()
 
-        order_mean = partial(self._order_mean, round, run.state.names, WeakValueDictionary())
+        self._means = WeakValueDictionary()
+        order_mean = partial(self._order_mean, round, run.state.names, self._means)
         models = self._trained = TrainedModels(round, forms, order_mean, self._refusals)
         return [
             Reply.of(trained[slots[place]], models, slots[place])
@@ -184,6 +186,9 @@ class OrderedRounds:
         self._is_complete = True
         self._held = self._held.confirmed()
         self._steps.end_round()
+        is_measured = is_done or self._loop.policy.evaluates(state.last, state.plan.num_rounds)
+        if state.last and is_measured and len(self._means) <= 1:  # all go on from one model
+            self._run.apply(Outcome(consensus_distance={state.last: 0.0}))
         if self._run.checkpoint:
             self._steps.secure(self._ref_of(self._held.model, state.last))
         if state.is_over:
