@@ -12,6 +12,7 @@ import ast
 import hashlib
 import inspect
 import json
+import os
 import socket
 import sys
 import tarfile
@@ -21,30 +22,60 @@ from dataclasses import astuple
 from functools import cache
 from pathlib import Path
 from typing import get_args
+from unittest.mock import patch
 
 import numpy as np
 from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.clientapp.mod import LocalDpMod
+from flwr.serverapp.strategy import FedAvg
 
 import flwr_gossip
 from flwr_gossip import Gossip, Teleportation, gossip_mod
 from flwr_gossip.server_free import simulation, topologies
+from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.strategies import serverless
 
 STORED = Path(__file__).parent / "compatibility" / "stored"
 NODES = 4
 SAVED = 4
 """The round of the checkpoints. Their runs die in the segment after it."""
 ROUNDS = 8
+HOME = "/home/example/.flwr"
+"""Stands for ``FLWR_HOME`` in the one file that has an absolute path."""
 
 
 def graph():
     return topologies.from_matrix(
         np.array([[2, 1, 0, 1], [1, 2, 1, 0], [0, 1, 2, 1], [1, 0, 1, 2]]) / 4
     )
+
+
+class Decaying(FedAvg):
+    def configure_train(self, server_round, arrays, config, grid):
+        config["lr"] = 0.2 / server_round
+        return super().configure_train(server_round, arrays, config, grid)
+
+
+class Remembering(FedAvg):
+    """Keeps a number, a list, an array and a generator, each of which steers the next round."""
+
+    def __init__(self):
+        super().__init__()
+        self.lr = 0.1
+        self.rates = []
+        self.table = np.zeros(3)
+        self.generator = np.random.default_rng(0)
+
+    def configure_train(self, server_round, arrays, config, grid):
+        self.lr *= 0.9
+        self.rates.append(self.lr)
+        self.table += self.generator.random(3)
+        config["lr"] = self.lr + float(sum(self.rates) + self.table[0]) / 100
+        return super().configure_train(server_round, arrays, config, grid)
 
 
 SCENARIOS = {
@@ -62,6 +93,12 @@ SCENARIOS = {
     "diffusion": lambda **k: Gossip("ring", algorithm="exact-diffusion", **k),
     "crash": lambda **k: Teleportation(3, "complete", **k),
     "examples": lambda **k: Gossip("ring", weighting="examples", **k),
+    "serverless-subclass": lambda **k: serverless(Decaying(), **k),
+    "serverless-sampled": lambda **k: serverless(FedAvg(fraction_train=0.5), seed=1, **k),
+    "unreturned-needed": lambda **k: serverless(FedAvg(), **k),
+    "unreturned-optional": lambda **k: serverless(FedAvg(), **k),  # up to 0.8, it was handed out
+    "serverless-state": lambda **k: serverless(Remembering(), **k),
+    "deployed-state": lambda **k: serverless(Remembering(), **k),
 }
 
 
@@ -83,10 +120,12 @@ def client_app(scenario):
     app = App(mods=[gossip_mod])
 
     def gradient(msg, context):
-        (x,) = msg.content["arrays"].to_numpy_ndarrays()
+        x, *frozen = msg.content["arrays"].to_numpy_ndarrays()
         gap = (
             x - np.resize([1.0, -2.0, 0.3], x.size) * (1 + context.node_config["partition-id"]) ** 2
         )
+        if frozen or scenario == "unreturned-needed":
+            gap = gap + frozen[0].sum()
         # Each node has its own curvature, or else all topologies would give the same mean.
         slope = gap * (1 + context.node_config["partition-id"])
         return x, slope, MetricRecord({"loss": float(np.mean(gap**2)), "num-examples": 1})
@@ -104,7 +143,11 @@ def client_app(scenario):
             if "velocity" in msg.content:
                 step = step + 0.5 * msg.content["velocity"].to_numpy_ndarrays()[0]
             content["velocity"] = ArrayRecord([step])
-        content["arrays"] = ArrayRecord([x - 0.1 * step])
+        if scenario.endswith("-state"):
+            own = context.state.setdefault("own", MetricRecord({"calls": 0}))
+            own["calls"] += 1
+            step = step / own["calls"]
+        content["arrays"] = ArrayRecord([x - msg.content["config"].get("lr", 0.1) * step])
         return Message(content, reply_to=msg)
 
     @app.evaluate()
@@ -114,8 +157,8 @@ def client_app(scenario):
     return app
 
 
-def peer(folder, node):
-    return PeerHost(store=Store(folder / f"store-{node}"), save_models=folder / "models")
+def peer(folder, node, **options):
+    return PeerHost(store=Store(folder / f"store-{node}"), save_models=folder / "models", **options)
 
 
 @contextmanager
@@ -141,8 +184,65 @@ def train(scenario, place, rounds=ROUNDS, dies=False, **options):
     common = {"folder": "", "rounds_per_message": 2, "evaluate_every": 2, "peer_timeout": 120.0}
     strategy = SCENARIOS[scenario](**common | options)
     initial = ArrayRecord([np.zeros(9000 if scenario == "deployed-large" else 6)])
+    if scenario.startswith("unreturned"):
+        initial = ArrayRecord([np.zeros(6), np.ones(2)])
     with grid_of(scenario, Path(place)) as grid:
         return strategy.start(grid, initial, rounds, timeout=480, evaluate_fn=evaluate_fn)
+
+
+@contextmanager
+def insisting_sites(folder):
+    """Yield a function that counts the members of a secure sum among sites that keep a ledger."""
+
+    def num_summed(num_sites, start):
+        def config(node):
+            return {"gossip-peer": hosts[node].local_address, "gossip-min-group": 3}
+
+        strategy = serverless(FedAvg(fraction_evaluate=0.0), secure=True, folder="")
+        options = {"max_workers": num_sites, "node_config": config}
+        with simulation.InProcessGrid(client_app(""), num_sites, **options) as grid:
+            try:
+                result = strategy.start(grid, ArrayRecord([np.full(6, start)]), 1)
+            except NoNodesLeft:
+                return 0
+        return len(result.secure_sums[1].members)
+
+    with ExitStack() as stack:
+        tls = {"advertise": "127.0.0.1:0", "own_key": True}  # the ledger knows sites by their keys
+        hosts = [stack.enter_context(peer(folder, node, **tls)) for node in range(NODES)]
+        yield num_summed
+
+
+@contextmanager
+def submitted(home):
+    """Yield the record of a call of ``flwr-gossip run``, and work on its training."""
+    from flwr_gossip.clients.cli.run.submission import TrainingKey, open_submission
+    from flwr_gossip.strategies.supervised.training import working_on
+
+    key = TrainingKey("/home/example/app", "hospitals", "files", "options")
+    with (
+        patch.dict(os.environ, FLWR_HOME=str(home)),
+        open_submission(key) as submission,
+        working_on(submission.content.training),
+    ):
+        yield submission
+
+
+def claimed(home, node_id):
+    """Return the folder that the same site gets under this Flower node id."""
+    from flwr_gossip.server_free.peers.site_folders import SiteClaim, claim_folder
+
+    return claim_folder(home / "gossip/peers", SiteClaim(node_id, "clinic", command="words"))[0]
+
+
+def write_home(home):
+    """Write an interrupted training of ``flwr-gossip run``, and the claim of a site."""
+    with submitted(home) as submission, suppress(Death):
+        submission.update(run_id="12")
+        train("default", home, dies=True)
+    (note,) = home.glob("gossip/trainings/*/training.json")
+    note.write_text(note.read_text().replace(str(home), HOME))
+    claimed(home, node_id=7)
 
 
 def missing_of(result):
@@ -194,6 +294,9 @@ def write_samples():
             train(name, name, dies=True, checkpoint=f"{name}/checkpoint")
         folder = f"runs/{name}" if name in ("default", "failure", "crash", "deployed-ring") else ""
         results[name] = about_result(train(name, f"finished/{name}", folder=folder))
+    write_home(Path("home").absolute())
+    with insisting_sites(Path("ledger")) as num_summed:
+        assert num_summed(NODES, start=7.0) == NODES
     x = torch.arange(32.0).reshape(16, 2) / 32
     y = torch.arange(16) % 2
     data = simulation.NodeData.from_partition(x, y, np.arange(16).reshape(NODES, -1))

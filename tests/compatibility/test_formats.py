@@ -63,6 +63,8 @@ def records_in(file):
     after_first_line = content.partition(b"\n")[2]
     if file.parent.name == "state":  # its variables are up to the app
         return "strategy state", [json.dumps(json.loads(content) | {"values": {}, "lost": {}})]
+    if file.parent.parent.name in ("trainings", "submissions"):
+        return "supervised training", [content]
     if file.suffix == ".safetensors":
         with safe_open(file, "numpy") as opened:
             return "saved model", [json.dumps(opened.metadata())]
@@ -77,6 +79,7 @@ def records_in(file):
         "metrics": ("run folder", content.splitlines()),
         "history": ("history", content.splitlines()),
         "run": ("checkpoint", [line[9:] for line in content.splitlines()]),
+        "site": ("site claim", [content]),
         "training": ("store", [after_first_line]),
     }[file.stem if file.suffix.startswith(".json") else file.suffix]
 
@@ -85,7 +88,7 @@ def layout(folder):
     """Return format -> the fields in its files."""
     found = defaultdict(set)
     for file in folder.rglob("[!.]*.*"):
-        if file.name != "expected.json":
+        if file.name != "expected.json" and file.suffix != ".pem":
             name, records = records_in(file)
             found[name].update(*(paths_in(json.loads(record)) for record in records))
     return found

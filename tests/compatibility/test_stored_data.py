@@ -26,14 +26,18 @@ from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.saved_models import list_models
 from stored_data import (
+    HOME,
     NODES,
     ROUNDS,
     SAVED,
     Death,
     about_result,
     about_run,
+    claimed,
     graph,
+    insisting_sites,
     recorded,
+    submitted,
     train,
     unpack,
 )
@@ -42,6 +46,8 @@ pytestmark = pytest.mark.usefixtures("patient_probes")
 
 VERSIONS = recorded()
 FIRST = next(iter(VERSIONS))
+WITH_SITES = list(VERSIONS)[list(VERSIONS).index("0.9.0+1f0f9b4") :]
+"""The versions whose samples have a ledger, a site claim and a supervised training."""
 
 
 def checkpoint(version, name):
@@ -101,6 +107,42 @@ def test_an_upgraded_checkpoint_can_be_resumed_again(version, name, tmp_path):
         resume(tmp_path, name, dies=True)
     resume(tmp_path, name, rounds=SAVED + 2)
     check_result(resume(tmp_path, name), right)
+
+
+def test_an_old_training_keeps_unreturned_arrays_in_each_resume_unless_told(tmp_path, caplog):
+    name = "unreturned-optional"
+    right = unpack("0.8.0+42b278d", tmp_path, name)["results"][name]
+    resume(tmp_path, name, rounds=SAVED + 2)
+    assert caplog.text.count("are handed out again in every round") == 1
+    check_result(resume(tmp_path, name), right)
+    assert list(resume(tmp_path, name, rounds=ROUNDS + 1, unreturned="drop").arrays) == ["0"]
+
+
+@pytest.mark.parametrize("version", WITH_SITES)
+def test_a_supervised_training_goes_on(version, tmp_path, caplog):
+    right = unpack(version, tmp_path, "home")["results"]["default"]
+    (note,) = tmp_path.glob("home/gossip/trainings/*/training.json")
+    note.write_text(note.read_text().replace(HOME, str(tmp_path / "home")))
+    with submitted(tmp_path / "home") as submission:
+        assert (submission.is_new, submission.content.run_id) == (False, "12")
+        check_result(train("default", tmp_path), right)
+    assert f"Resuming after round {SAVED}" in caplog.text
+
+
+@pytest.mark.parametrize("version", WITH_SITES)
+def test_a_site_finds_its_folder_under_a_new_node_id(version, tmp_path):
+    unpack(version, tmp_path, "home/gossip/peers")
+    assert claimed(tmp_path / "home", node_id=8).name == "7"
+
+
+@pytest.mark.parametrize("version", WITH_SITES)
+@pytest.mark.slow
+def test_a_ledger_still_binds_its_sums(version, tmp_path):
+    unpack(version, tmp_path, "ledger")
+    with insisting_sites(tmp_path / "ledger") as num_summed:
+        assert num_summed(NODES - 1, start=7.0) == 0
+        assert num_summed(NODES - 1, start=8.0) == NODES - 1
+        assert num_summed(NODES, start=7.0) == NODES
 
 
 @pytest.mark.slow
