@@ -62,6 +62,7 @@ def serverless(
 
     - A mean by hand with PyTorch or ``np.array(models)``, or of one reply among several. Sums,
       ``np.stack``, and ``np.sum``, ``np.mean`` or ``np.average`` of a list with ``axis=0`` work.
+      So does reshaping a reply's array, but not transposing or concatenating it.
     - Adding a reply in place to an array of your own that has a second name or a view. Write
       ``total[i] = total[i] + ...``, or start from ``np.zeros_like`` of a reply's array.
     - A negative weight, replies of different trainings in one mean, pickling a reply, or a second

@@ -40,6 +40,11 @@ ALIASES = [
     "{x} = {y}[::-1]",
     "{x} = {y}.T.T",
     "{x} = {y}.reshape({y}.shape)",
+    "{x} = {y}.flatten()",
+    "{x} = np.ravel({y})",
+    "{x} = {y}.ravel('F').reshape({y}.shape)",
+    "{x} = np.expand_dims({y}, 0).squeeze()",
+    "{x} = {r}.reshape(-1, 1)",
     "{x} = np.asarray({y})",
     "{x} = {y}.astype({y}.dtype, copy=False)",
     "{x} = {y}.astype({dtype}, copy=False)",
@@ -84,6 +89,7 @@ ARITHMETIC = [
 ]
 REDUCTIONS = [
     "{x} = sum({rows})",
+    "{x} = sum(one.flatten() for one in {rows})",
     "{x} = reduce(np.add, {rows})",
     "{x} = np.sum({rows}, axis=0)",
     "{x} = np.mean({rows}, axis=0)",

@@ -34,9 +34,19 @@ def test_a_program_gets_the_values_of_numpy_or_is_refused():
         "a = np.mean([[one, one] for one in replies()], axis=0).sum()",
         "a = np.average([start, *replies()], axis=0, weights=[1, 2, 3, 4])",
         "a += replies()[0]; a += replies()[1]",
+        "a = (sum(one.flatten() for one in replies()) / 3).reshape(start.shape)",
+        "a = np.mean([(one - start).reshape(-1, 1) for one in replies()], axis=0)",
+        "a = np.stack([np.expand_dims(np.ravel(one), 0).squeeze() for one in replies()]).sum(0)",
+        "a = replies()[0].flatten(); a += replies()[1].ravel(); next_round()",
     ],
 )
 def test_a_program_that_reads_no_single_model_gets_the_values_of_numpy(program):
     for seed in range(40):
         if Run(seed, is_sealed=False).dtype not in ("uint8", "bool"):
             assert outcome(program.split("; "), seed) == "equal", seed
+
+
+@pytest.mark.parametrize("changed", "ab")
+def test_a_change_that_would_reach_a_reshaped_view_is_refused(changed):
+    program = ["a = replies()[0]", "b = a.reshape(-1)", f"{changed} += {changed}"]
+    assert outcome(program, seed=1) == "refused"

@@ -1,8 +1,8 @@
 """Weighted sums of the nodes' arrays, as code of the project writes them with numpy.
 
-A sum notes the weight of each reply while it is scaled and added to others. Any other operation
-needs its numbers. The nodes then compute the mean with these weights, unless that would be the
-model of a single node.
+A sum notes the weight of each reply while it is scaled, reshaped and added to others. Any other
+operation needs its numbers. The nodes then compute the mean with these weights, unless that would
+be the model of a single node.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import operator
 import sys
 import weakref
 from collections.abc import Callable
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -23,6 +24,7 @@ from .stacks import StackOfReplies
 
 _OF_SHAPE_AND_DTYPE = (np.shape, np.ndim, np.size, np.can_cast, np.result_type)
 _LINEAR = (np.add, np.subtract, np.negative, np.multiply, np.true_divide)
+_RESHAPING = (np.reshape, np.ravel, np.squeeze, np.expand_dims)
 
 
 def _on_numbers(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -34,7 +36,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
     """The array ``offset + sum(weight * array of the reply)``, which passes for one of numpy.
 
     While it has weights, its offset is never changed in place. Without weights it stands for the
-    offset, which code may also hold, or have a view of.
+    offset, which code may also hold, or have a view of. The sum has the shape of its offset.
     """
 
     # With slots, an assignment to ``shape`` or ``flat`` fails instead of having no effect.
@@ -43,6 +45,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
         "dtype",
         "is_mean",
         "is_scalar",
+        "is_shared",
         "models",
         "offset",
         "spec",
@@ -66,6 +69,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
         self.offset = offset
         self.is_mean = is_mean  # Flower has averaged these replies, even if there is only one
         self.is_scalar = is_scalar  # numpy would have a scalar here, which ``+=`` does not change
+        self.is_shared = False  # numpy would have a view, so a change would reach another sum too
         if len(weights) > 1 or _is_mean(self):
             models.sums[id(self)] = self
 
@@ -115,8 +119,21 @@ class SumOfReplies(NDArrayOperatorsMixin):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_") or not hasattr(np.ndarray, name):
             raise AttributeError(name)
+        if name in ("reshape", "ravel", "squeeze", "flatten") and not _is_mean(self):
+            return partial(self._reshaped, getattr(np.ndarray, name))
         is_known = name in ("shape", "ndim", "size", "nbytes", "itemsize")
         return getattr(_stand_in(self) if is_known else self.numbers(), name)
+
+    def _reshaped(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> SumOfReplies:
+        """Return a sealed sum in another shape; stop if its numbers would change their order."""
+        if any(isinstance(one, str) and one != "C" for one in (*args, *kwargs.values())):
+            self.models.stop()
+        offset = function(_stand_in(self) if self.offset is None else self.offset, *args, **kwargs)
+        found = _like(self, self.weights, self.dtype, offset)
+        found.is_scalar = self.is_scalar and not offset.shape
+        if function is not np.ndarray.flatten:
+            self.is_shared = found.is_shared = True
+        return found
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
         array = np.asarray(self.numbers(), dtype)
@@ -141,6 +158,8 @@ class SumOfReplies(NDArrayOperatorsMixin):
     def __array_function__(self, function: Any, types: Any, args: Any, kwargs: Any) -> Any:
         if function in _OF_SHAPE_AND_DTYPE:
             return function(*_replaced(args, _stand_in), **kwargs)
+        if function in _RESHAPING and args and not _is_mean(self):
+            return self._reshaped(function, *args[1:], **kwargs)
         if function is np.zeros_like and len(args) == 1 and kwargs.keys() <= {"dtype"}:
             dtype = np.dtype(kwargs.get("dtype") or self.dtype)
             return SumOfReplies(self.models, self.spec._replace(shape=self.shape), {}, dtype)
@@ -152,6 +171,8 @@ class SumOfReplies(NDArrayOperatorsMixin):
 
     def take_over(self, other: SumOfReplies) -> bool:
         """Become another sum and return True, unless code holds the numbers of this one."""
+        if self.is_shared:
+            return False
         if self.offset is not None and not self.weights:
             numbers = weakref.ref(self.offset)
             self.offset = None
@@ -178,7 +199,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
     def __repr__(self) -> str:
         if _is_mean(self):
             return repr(self.numbers())
-        return f"<an array of shape {self.spec.shape} that stays at the node>"
+        return f"<an array of shape {self.shape} that stays at the node>"
 
 
 def sealed_stack(rows: Any) -> StackOfReplies | None:
@@ -223,7 +244,7 @@ def _computed(one: SumOfReplies) -> np.ndarray:
     weights = {place: abs(weight) for place, weight in one.weights.items() if weight}
     if weights:
         total = np.float64(sum(one.weights.values()))
-        value = value + total * one.models.array(weights, one.spec)
+        value = value + total * one.models.array(weights, one.spec).reshape(value.shape)
     if one.dtype.kind in "iu":
         value = np.rint(value)  # 3 * (1 / 3) may be a little less than 1
     return np.array(value, one.dtype)
@@ -266,7 +287,7 @@ def _linear(ufunc: np.ufunc, inputs: tuple[Any, ...]) -> SumOfReplies | None:
     if any((one.models, one.spec.name) != (own.models, own.spec.name) for one in sums):
         return None
     terms = _terms(ufunc, operands)
-    if not terms or any(np.shape(term) not in (own.spec.shape, ()) for _, term in terms):
+    if not terms or any(np.shape(term) not in (own.shape, ()) for _, term in terms):
         return None
     dtype = ufunc(*map(_without_numbers, operands)).dtype
     if not _is_linear_in(dtype):
@@ -280,9 +301,9 @@ def _linear(ufunc: np.ufunc, inputs: tuple[Any, ...]) -> SumOfReplies | None:
             known = term.offset
         if known is not None:
             known = factor * np.asarray(known, np.result_type(dtype, 1.0))
-            known = np.broadcast_to(known, own.spec.shape)
+            known = np.broadcast_to(known, own.shape)
             offset = np.array(known if offset is None else offset + known)
-    return SumOfReplies(own.models, own.spec, weights, dtype, offset, is_scalar=not own.spec.shape)
+    return SumOfReplies(own.models, own.spec, weights, dtype, offset, is_scalar=not own.shape)
 
 
 def _operand(one: Any) -> Any:
