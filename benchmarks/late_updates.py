@@ -26,10 +26,10 @@ these figures, from the test accuracy after each unit of time and as means of th
     fall        the most points that a run has lost against its own earlier best: its instability
     recall      of the slow site's own class, in the last fifth
 
-The rule is stable with SGD, local Adam and BatchNorm, for up to three slow sites, but not with
-server optimizers.
+The rule is stable with SGD, local Adam, local momentum and BatchNorm, also with the large site. It
+is not with FedAvgM.
 
-It takes about seven minutes on one core.
+It takes about ten minutes on one core.
 
     python benchmarks/late_updates.py [--setups SGD,FedAdam] [--seeds 5] [--rounds 200] [--quick]
 """

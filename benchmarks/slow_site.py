@@ -5,9 +5,12 @@ point below the accuracy without a slow site in the last fifth of its rounds. A 
 start of round 2, and accuracies are means of the seeds and of five rounds. The recall is that of
 the slow site's class in the last fifth. With ``timeout``, FedAvg drops the slow site's replies.
 
+In a second table, the slow site has three quarters of the images, and takes five times as many
+steps. The recall is then that of one class which others have too.
+
 A training takes 2 s at the other sites. The runs use a simulated network of 100 Mbit/s. With
 ``--real``, they use a SuperLink and SuperNodes on loopback instead, where a training sleeps. That
-leaves out the runs that would only wait.
+leaves out the runs that would only wait, and the second table.
 
 The simulated results are in docs/accuracy.md. With ``--real --rounds 80``, ``serverless`` took 110
 s without a slow site, and 111 s with it and ``wait_for=0.8``, at a recall of 99 %.
@@ -55,6 +58,7 @@ class Side:
     slowdown: float
     wait_for: float = 0.0
     timeout: float = 1000.0
+    is_large: bool = False
 
 
 SERVERLESS = (
@@ -67,14 +71,18 @@ SIMULATED = (
     Side("FedAvg, timeout", SLOWDOWN, timeout=1.25),
     *SERVERLESS,
 )
+LARGE = (
+    Side("FedAvg, slow large site", SLOWDOWN, is_large=True),
+    Side("serverless, wait_for=0.8", SLOWDOWN, wait_for=0.8, is_large=True),
+)
 
 
-def write_data(path: Path, seed: int) -> None:
+def write_data(path: Path, seed: int, is_large: bool) -> None:
     """Write the digits with the site of each example, so that no site has to load them all."""
     data = load("digits")
     (x, y), (x_test, y_test) = data.train, data.test
     site = np.full(len(y), -1)
-    for number, rows in enumerate(split(True, seed)):
+    for number, rows in enumerate(split(not is_large, seed, is_large)):
         site[rows] = number
     np.savez(path, x=x, y=y, x_test=x_test, y_test=y_test, site=site)
 
@@ -91,9 +99,10 @@ def train(
 ) -> Curve:
     """Run one side, on the SuperLink if there is one, and return the curve from its run folder."""
     data, network = folder / f"data-{seed}.npz", folder / "network.csv"
-    write_data(data, seed)
+    write_data(data, seed, side.is_large)
     config: dict[str, Value] = {"data": str(data), "rounds": rounds, "seed": seed}
     config |= {"wait-for": side.wait_for, "timeout": side.timeout * seconds}
+    config["work"] = int(side.slowdown) if side.is_large else 1
     earlier = set(folder.glob("runs/*"))
     if link:
         config |= {"sleep": seconds, "slowdown": side.slowdown}
@@ -152,7 +161,7 @@ def setting(is_real: bool) -> Iterator[tuple[Path, SuperLink | None]]:
 
 
 def main() -> None:
-    """Run all sides, and print the table."""
+    """Run all sides, and print the tables."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--real", action="store_true", help="on SuperNodes, with one seed")
     parser.add_argument("--seeds", type=int, default=3)
@@ -162,12 +171,16 @@ def main() -> None:
     options = parser.parse_args()
     seeds = range(1 if options.quick or options.real else options.seeds)
     rounds = 20 if options.quick else options.rounds
-    curves = {}
     with setting(options.real) as (folder, link):
-        for side in SERVERLESS if link else SIMULATED:
-            runs = [train(side, seed, rounds, options.seconds, folder, link) for seed in seeds]
-            curves[side.name] = np.mean(runs, axis=0)
-    Console(width=110).print(table_of(curves))
+        for sides in [SERVERLESS] if link else [SIMULATED, LARGE]:
+            curves = {}
+            for side in sides:
+                # With the large site, both sides get about the same time.
+                count = rounds * int(SLOWDOWN) if side.is_large and side.wait_for else rounds
+                count //= 2 if side.is_large else 1
+                runs = [train(side, seed, count, options.seconds, folder, link) for seed in seeds]
+                curves[side.name] = np.mean(runs, axis=0)
+            Console(width=110).print(table_of(curves))
 
 
 if __name__ == "__main__":

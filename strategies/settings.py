@@ -178,12 +178,15 @@ class Settings:
         The share of the nodes that a round waits for, rounded down and at least one. The others get
         a quarter of that time more. Only for exact averages; docs/go-faster.md says when to use it.
 
-        A late node goes on training, and its data keep their weight: the mean gets the round's
-        starting model plus the change that the node's newest training has made (Gu et al. 2021,
-        arXiv:2106.04159). That update is used until 20 rounds after its arrival. Statistics such as
-        BatchNorm's come from the nodes that were on time. An optimizer that a node keeps in
-        ``context.state`` is fine.
+        A late node goes on training, and its data keep their weight. The mean gets its newest
+        model, plus c times the change of the mean since that training began. With each node's share
+        s of the weight, c = min(1, 0.5 / sum s (d - 1)); d is the rounds of its last training, or
+        the least that its current one takes, if that is more. The run converges to FedAvg's
+        weights, but needs more rounds if c is below 1. Statistics such as BatchNorm's come from the
+        nodes that were on time. An optimizer that a node keeps in ``context.state`` is fine.
 
+        - A model is used until 20 rounds after its arrival. A warning names a node that has none
+          for longer, or none at the end, and its share of the weight.
         - If the strategy samples, late nodes are left out. A node whose training fails, or begins
           when the others are two rounds ahead, is left out until its next update.
         - Evaluations close by the same rule, except in round ``num_rounds``.
@@ -198,7 +201,8 @@ class Settings:
           The report shows how old they were.
         - With differential privacy at the nodes, a late node's epsilon counts as infinite unless
           ``max_epsilon`` is set.
-        - Each peer holds three more models. A late node sends its update again in each round.
+        - Each peer holds five more models. A late node sends its update again in each round, and
+          its model too if c is below 1.
         - A rehearsal waits for all nodes, and so does a simulation without a network.
     checkpoint : str or Path or bool, optional
         A folder at the ServerApp for checkpoints, saved after every segment. Each run needs its

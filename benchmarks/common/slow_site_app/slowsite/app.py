@@ -28,14 +28,16 @@ def read(path: str) -> tuple[Dataset, np.ndarray]:
 
 @client_app.train()
 def train(msg: Message, context: Context) -> Message:
-    """Take ten steps, with batches that depend only on the seed, the site and the round."""
+    """Take steps with batches that depend only on the seed, the site and the round."""
     config, site = context.run_config, int(context.node_config["partition-id"])
     ends = time.monotonic() + config["sleep"] * (config["slowdown"] if site == 0 else 1)
     data, sites = read(config["data"])
     rows = np.flatnonzero(sites == site)
     seed = (1000 * config["seed"] + site) * 100_000 + msg.content["config"]["server-round"]
-    (start,) = msg.content["arrays"].to_numpy_ndarrays()
-    (trained,) = Sites(data, [rows], LocalTraining(0.1), seed).train(np.array([0]), start[None])
+    (trained,) = msg.content["arrays"].to_numpy_ndarrays()
+    trainer = Sites(data, [rows], LocalTraining(0.1), seed)
+    for _ in range(config["work"] if site == 0 else 1):
+        (trained,) = trainer.train(np.array([0]), trained[None])
     time.sleep(max(0.0, ends - time.monotonic()))
     metrics = MetricRecord({"num-examples": len(rows)})
     return Message(RecordDict({"arrays": ArrayRecord([trained]), "metrics": metrics}), reply_to=msg)
