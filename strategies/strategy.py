@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import cache, partial
 from logging import INFO, WARNING
@@ -192,6 +192,7 @@ class Decentralized(SegmentStrategy):
                 self._checkpoint(grid, settings, recording) as checkpoint,
                 surviving_flwr_stop(grid),
                 leasing(grid),
+                ExitStack() as stack,
             ):
                 model = initial
                 if checkpoint and checkpoint.saved:
@@ -211,6 +212,10 @@ class Decentralized(SegmentStrategy):
                     "should_stop": should_stop,
                     "on_round": on_round,
                 }
+                own_state = None
+                if checkpoint:
+                    own_state = self._own_state(checkpoint, given, model)
+                    stack.callback(own_state.close)
                 yield StartArguments(
                     initial=initial,
                     num_rounds=num_rounds,
@@ -225,7 +230,7 @@ class Decentralized(SegmentStrategy):
                     log=run_log,
                     check_options=cache(partial(check_run, settings.changed(), *places)),
                     checkpoint=checkpoint,
-                    own_state=self._own_state(checkpoint, given, model) if checkpoint else None,
+                    own_state=own_state,
                 )
         except GossipError as error:
             # The message says what to do; our own frames would only bury the user's line.

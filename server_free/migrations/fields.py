@@ -16,6 +16,14 @@ _OWN = re.compile(r"this node's model of round ([0-9]{1,9})")
 _UNTRAINED = re.compile(r"the untrained model of slot ([0-9]{1,9})")
 
 
+def own_state_1_to_2(state: Json) -> Json:
+    """Let a value of a strategy's state have several files. Its start values stay unknown."""
+    for value in (*state["values"].values(), *state.get("before_stop", {}).values()):
+        if "file" in value:
+            value["files"] = {value.pop("file"): value.pop("sizes")}
+    return state
+
+
 def plan_number(plan: Json) -> int:
     """Return the format of a plan that states none."""
     return 0 if "schedule" in plan else 1

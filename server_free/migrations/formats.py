@@ -120,7 +120,7 @@ STORE = Format(
 )
 AWAITED_MODEL = Format("awaited model", 2, PeerError, {1: stores.awaited_1_to_2}, _first)
 SUPERVISION = Format("supervised training", 1, RunError)
-OWN_STATE = Format("strategy state", 1, CheckpointError)
+OWN_STATE = Format("strategy state", 2, CheckpointError, {1: fields.own_state_1_to_2})
 SITE_CLAIM = Format("site claim", 1, PeerError)
 PRIVACY_COUNT = Format("privacy count", 1, PeerError, unnumbered=_first)
 SUM_LEDGER = Format("ledger of secure sums", 1, PeerError)

@@ -96,6 +96,8 @@ class SegmentLoop:
     def __post_init__(self) -> None:
         run, state = self.run, self.run.state
         self._begin_records()
+        if run.checkpoint and self.arguments.own_state:
+            self.arguments.own_state.check_node_ids(self._node_ids())
         self._adoption = None
         if run.checkpoint and run.runtime.deployed and state.plan.num_rounds:
             self._adoption = Adoption(run, run.checkpoint)
@@ -236,13 +238,16 @@ class SegmentLoop:
         planned = state.plan.live_in(state.last) or range(state.plan.num_nodes)
         is_stored = not run.checkpoint or run.runtime.has_stored_models(run.spec.timeout_s)
         if is_stored and run.checkpoint and self.arguments.own_state:
-            is_stored = self.arguments.own_state.save(state.last, state.is_over)
+            is_stored = self.arguments.own_state.save(state.last, state.is_over, self._node_ids())
         end = SegmentEnd(
             absent=tuple(node for node in planned if node not in run.roster.live),
             num_live=len(run.roster.live),
             has_stored_models=is_stored,
         )
         run.apply(Outcome(end=end))
+
+    def _node_ids(self) -> list[int]:
+        return [member.node_id for member in self.run.roster.members]
 
     def _add_rounds(self, metrics: SegmentMetrics, ended: EndedRounds) -> None:
         """Record and show rounds of the segment that is running."""

@@ -4,8 +4,8 @@ A list may be in a dict that a callback changes, and have a name in the app's ``
 the tree of a mutable object says which object it is, by a *label*:
 
 - ``["part", label, tree]``: a resume fills the object with that label, or makes it once.
-- ``["kept", label, tree]``: it is as when the run began. A resume takes the app's own object if
-  that is equal, and otherwise a copy of the stored one.
+- ``["kept", label, tree]``: it is as when the run began. A resume takes the app's own object,
+  or a copy of the stored one if their arrays differ.
 - ``["loaded", label, tree]``: it has a ``state_dict`` or is a generator, so it can only be filled.
 
 An object that was there when the run began always has a label, and an :class:`.Origin` by which the
@@ -45,6 +45,7 @@ class FirstReading(NamedTuple):
 
     tree: Tree
     parts: Sequence[tuple[Any, Tree]]
+    buffers: Mapping[str, bytes | memoryview]
 
 
 class Originals:
@@ -69,13 +70,16 @@ class Originals:
             for label, path, tree in _branches(name, name, reading.tree):
                 if id(tree) in owners:
                     label = self._add(owners[id(tree)], label, path)
-                    self._firsts[label] = _value_digest(tree)
+                    self._firsts[label] = value_digest(tree)
         for reading in readings.values():
             for value, tree in reading.parts:
                 if id(value) in self._labels:
                     if tree[0] not in LOADED:
                         self._digests[self._labels[id(value)]] = digest_of(tree)
                     tree[:] = self.marked(value, list(tree))
+
+    def __getitem__(self, label: str) -> Any:
+        return self._objects[label]
 
     def marked(self, value: object, tree: Tree) -> Tree | None:
         """Return the tree of an object with its label, or None if it is no original."""
@@ -90,7 +94,7 @@ class Originals:
 
     def origins_in(self, tree: Tree) -> dict[str, Origin]:
         """Return label -> origin for the originals in a tree."""
-        labels = (label for label in _labels_in(tree) if label in self._objects)
+        labels = (label for _, label, _ in labelled_in(tree) if label in self._objects)
         return {one: Origin(self._paths[one], self._firsts.get(one, "")) for one in labels}
 
     def match(self, origins: Mapping[str, Origin]) -> dict[str, Match | None]:
@@ -110,7 +114,7 @@ class Originals:
             is_equal = bool(origin.first) and self._firsts.get(label) == origin.first
             has_moved = not is_equal and origin.first in firsts
             is_certain = set(only) == {label} and not has_moved
-            matches[stored] = Match(self._objects[label], is_equal, is_certain)
+            matches[stored] = Match(label, self._objects[label], is_equal, is_certain)
         return matches
 
     def _candidates(self, origin: Origin) -> tuple[list[str], list[str]]:
@@ -162,6 +166,7 @@ class Labeller:
 class Match(NamedTuple):
     """The object of the resumed app that stands for a stored one."""
 
+    label: str
     value: Any
     is_equal: bool
     """True if both have begun with the same value."""
@@ -219,19 +224,19 @@ def _branches(name: str, path: str, tree: Tree) -> Iterator[tuple[str, str, Tree
     if kind in _SEQUENCES + _SETS:
         for index, item in enumerate(tree[1]):
             if isinstance(item, list):
-                yield from _branches(f"{name}[{index}]", f"{path}<{_value_digest(item)}>", item)
+                yield from _branches(f"{name}[{index}]", f"{path}<{value_digest(item)}>", item)
     elif kind == "namedtuple":
         for index, item in enumerate(tree[2]):
             yield from _branches(f"{name}[{index}]", f"{path}[{index}]", item)
     elif kind in (*MAPPINGS, "defaultdict", "object"):
         for key, item in tree[2 if kind == "object" else 1]:
-            step = f"<{_value_digest(key)}>" if isinstance(key, list) else repr(key)
+            step = f"<{value_digest(key)}>" if isinstance(key, list) else repr(key)
             yield from _branches(f"a key of {name}", path + step, key)
             yield from _branches(f"{name}[{step}]", f"{path}[{step}]", item)
 
 
-def _value_digest(tree: Tree) -> str:
-    """Return the same text for equal values, whatever the order in their sets and dicts."""
+def value_digest(tree: Tree) -> str:
+    """Return the same text for equal values, whatever their labels and the order of their keys."""
     return digest_of(_in_order(tree))[:16]
 
 
@@ -240,6 +245,8 @@ def _in_order(tree: Tree) -> Tree:
         return sorted(([_in_order(key), _in_order(one)] for key, one in pairs), key=json.dumps)
 
     match tree:
+        case ["part" | "kept", _, content]:
+            return _in_order(content)
         case [kind, items] if kind in _SETS:
             return [kind, sorted(map(_in_order, items), key=json.dumps)]
         case [kind, items, *rest] if kind in _SEQUENCES:
@@ -253,10 +260,13 @@ def _in_order(tree: Tree) -> Tree:
     return tree
 
 
-def _labels_in(tree: Tree) -> Iterator[str]:
-    match tree:
-        case ["part" | "kept" | "loaded", str(label), list()]:
-            yield label
-    for inner in tree if isinstance(tree, list) else ():
-        if isinstance(inner, list):
-            yield from _labels_in(inner)
+def labelled_in(tree: Tree) -> Iterator[Tree]:
+    """Yield the trees with a label, outer ones first."""
+    found = [tree] if isinstance(tree, list) else []
+    for one in found:  # it grows meanwhile; recursion is slow for a long history
+        match one:
+            case ["part" | "kept" | "loaded", str(), [str(), *_]]:
+                yield one
+        for inner in one:
+            if isinstance(inner, list):
+                found.append(inner)

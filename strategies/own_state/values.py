@@ -231,7 +231,7 @@ class ValueReader:
         if not isinstance(tree, list):
             return tree
         match tree:
-            case ["kept" | "part" | "loaded" as kind, label, content] if self._restore:
+            case ["kept" | "part" | "loaded" | "given" as kind, label, content] if self._restore:
                 return self._restore(self, kind, label, content)
             case [kind, items] if kind in _SEQUENCES:
                 return _SEQUENCES[kind](map(self.value, items))

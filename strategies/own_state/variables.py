@@ -55,8 +55,10 @@ class Variables:
 
     @property
     def has_code(self) -> bool:
-        """True if a function of the project was found."""
-        return any(type(one) is FunctionType and is_of_project(one) for one in self.owners.values())
+        """True if a function or a strategy was found that is neither Flower's nor ours."""
+        found = [*self.owners.values(), *filter(callable, self.values().values())]
+        packages = {str(getattr(one, "__module__", "")).partition(".")[0] for one in found}
+        return not packages <= {"flwr", "flwr_gossip"}
 
     def values(self) -> dict[str, Any]:
         """Return what the variables have now, by their full names."""

@@ -184,8 +184,8 @@ def test_an_object_with_several_names_stays_one(tmp_path: Path, caplog) -> None:
                 latest.append(round)
 
         train(serverless(FedAvg(), **options), dies, evaluate_fn=evaluate_fn)
-        assert (config, state["config"]) == ({"rate": rate}, {"rate": 1.0})
-        assert (state["config"] is config) == (rate == 1.0)
+        assert config == {"rate": rate}
+        assert state["config"] is config
         return losses, total.tolist(), patience, lists
 
     expected = run()
@@ -195,7 +195,7 @@ def test_an_object_with_several_names_stays_one(tmp_path: Path, caplog) -> None:
         run(5, resume=tmp_path)
     assert "The resumed app" not in caplog.text
     assert run(rate=2.0, resume=tmp_path) == expected
-    assert re.search(r"no longer makes .*state\['config'\] as before", caplog.text)
+    assert re.search(r"other values of .*state\['config'\]\['rate'\]", caplog.text)
     assert "Not in the checkpoint" not in caplog.text
 
 
@@ -238,16 +238,16 @@ def test_items_are_found_again_in_another_order(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("make", "warning"),
+    ("make", "anew", "warning"),
     [
-        (lambda names: [[] for _ in names], r"cannot tell \S*sites\[0\] and \S*sites\[1\] from"),
-        (lambda names: {n: [one] for n, one in enumerate(names)}, r"cannot tell \S*sites\[0\] "),
-        (lambda names: [[names], ["same"]], r"no longer makes \S*sites\[0\] as before"),
+        (lambda names: [[] for _ in names], (), r"cannot tell \S*sites\[0\] and \S*sites\[1\] "),
+        (lambda names: dict(enumerate(map(list, names))), (0, 1), r"values to \S*sites\[0\] and"),
+        (lambda names: [[names], ["same"]], (0,), r"other start values to \S*sites\[0\]\. "),
     ],
     ids=["equal items", "numbered items", "another item"],
 )
 def test_an_item_that_may_be_mistaken_is_named(
-    make: Any, warning: str, tmp_path: Path, caplog
+    make: Any, anew: tuple[int, ...], warning: str, tmp_path: Path, caplog
 ) -> None:
     def run(names: str, dies: int | None = None, **options: Any) -> Any:
         sites = make(names)
@@ -260,6 +260,8 @@ def test_an_item_that_may_be_mistaken_is_named(
         return sites
 
     expected = run("ab")
+    for place in anew:
+        expected[place] = make("ba")[place] + expected[place][1 + DIES :]
     with pytest.raises(Death):
         run("ab", DIES, checkpoint=tmp_path)
     assert run("ba", resume=tmp_path) == expected
@@ -280,7 +282,7 @@ def test_a_name_for_the_first_item_does_not_mix_up_two(tmp_path: Path, caplog) -
         assert first is sites[0]
         return [(site.name, site.losses) for site in sites]
 
-    expected = run("ab")
+    expected = run("ba")
     with pytest.raises(Death):
         run("ab", DIES, checkpoint=tmp_path)
     assert run("ba", resume=tmp_path) == expected
@@ -386,7 +388,7 @@ def test_a_round_whose_state_cannot_be_written_is_not_saved(tmp_path: Path, monk
     assert resumed.facts() == unbroken.facts()
 
 
-@pytest.mark.parametrize("content", ['{"values": {"a', "[]", '{"format": 2}'])
+@pytest.mark.parametrize("content", ['{"values": {"a', "[]", '{"format": 99}'])
 def test_a_damaged_or_newer_state_is_refused(tmp_path: Path, content: str) -> None:
     with pytest.raises(Death):
         train(serverless(Remembering(), checkpoint=tmp_path), DIES)

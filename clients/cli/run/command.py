@@ -74,7 +74,8 @@ def run_app(
     """Run an app as flwr run does, and resume it if its ServerApp or SuperLink dies.
 
     APP is the app's folder, and SUPERLINK the name of a connection in Flower's configuration. The
-    app needs no change: its runs get a checkpoint, which is deleted when they have finished.
+    app's runs get a checkpoint, which is deleted when they have finished. A resume calls its main
+    function again, so that should append to its files, and keep the names of its folders.
 
     Ctrl-C stops the run and keeps the model. After SIGTERM or a reboot, the same command
     continues the run, unless the app's files or the options have changed.
