@@ -62,7 +62,9 @@ def records_in(file):
     content = file.read_bytes()
     after_first_line = content.partition(b"\n")[2]
     if file.parent.name == "state":  # its variables are up to the app
-        return "strategy state", [json.dumps(json.loads(content) | {"values": {}, "lost": {}})]
+        return "strategy state", [
+            json.dumps(json.loads(content) | {"values": {}, "lost": {}, "digests": {}})
+        ]
     if file.parent.parent.name in ("trainings", "submissions"):
         return "supervised training", [content]
     if file.suffix == ".safetensors":
