@@ -27,7 +27,7 @@ these figures, from the test accuracy after each unit of time and as means of th
     recall      of the slow site's own class, in the last fifth
 
 The rule is stable with SGD, local Adam, local momentum and BatchNorm, also with the large site. It
-is not with FedAvgM.
+is not with server optimizers: FedAvgM diverges, and the others lose accuracy in some rows.
 
 It takes about ten minutes on one core.
 

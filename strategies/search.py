@@ -234,9 +234,6 @@ class TeleportationSearch(Decentralized):
                     trial.train_metrics[round] = train_metrics(own, self.settings)
         return None, None
 
-    def _add_evaluate_metrics(self, round: int, metrics: MetricRecord) -> None:
-        """Add nothing: the result gets the metrics of the best candidate when that is known."""
-
     def _evaluate_all(self, run: TrainingRun, arguments: StartArguments) -> None:
         """Evaluate all candidates, and after the last round keep the mean model of the best one."""
         last = run.state.last

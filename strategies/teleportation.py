@@ -7,7 +7,7 @@ arXiv:2501.15259, Algorithm 1.
 from __future__ import annotations
 
 from dataclasses import replace
-from logging import INFO
+from logging import INFO, WARNING
 from typing import Literal, Unpack
 
 from ..server_free.errors import PlanError
@@ -18,6 +18,7 @@ from ..server_free.secure.protocol import SMALLEST_GROUP
 from ..server_free.support.logs import log
 from ..server_free.support.validation import as_int
 from ..server_free.topologies import Topology, from_spec, resized
+from .loop.contract import overrides
 from .loop.start_arguments import StartArguments
 from .nodes.roster import Roster
 from .planning.batches import batches_text
@@ -25,6 +26,8 @@ from .results import GossipResult
 from .search import TeleportationSearch
 from .settings import ONE_PEER, Options, check_spec, check_topology, topology_for, topology_of_slots
 from .strategy import Decentralized
+
+_HOOKS = ("configure_train", "aggregate_train", "configure_evaluate", "aggregate_evaluate")
 
 
 class Teleportation(Decentralized):
@@ -142,6 +145,10 @@ class Teleportation(Decentralized):
     def _execute(self, roster: Roster, arguments: StartArguments) -> GossipResult:
         """Run the search if ``num_active`` is "auto", else the plan."""
         if self._search:
+            for name in _HOOKS:
+                if overrides(self, name):
+                    text = "With num_active='auto', %s.%s is not called: give num_active a number."
+                    log(WARNING, text, type(self).__name__, name)
             return self._search._execute(roster, arguments)
         return super()._execute(roster, arguments)
 

@@ -86,8 +86,8 @@ class SegmentStrategy(Strategy):
 
         Returns the mean of the models that came with the replies, if any, and the metrics of
         the segment's last round. Usually no model came, and none ever does if the clients run
-        sequentially. The run does not use what this method returns. If a subclass overrides it,
-        no round is recorded before its segment has ended.
+        sequentially. If a subclass overrides this method, the metrics that it returns become those
+        of that round, and no round is recorded before its segment has ended.
         """
         run = self._current
         metrics = self._add_train_metrics(run.metrics_by_round(replies))
@@ -126,7 +126,6 @@ class SegmentStrategy(Strategy):
             self._warn_of_nan(everyone, server_round)
             if run.evaluations.idle:
                 metrics.update(_active_metrics(contents, self.settings))
-        self._add_evaluate_metrics(server_round, metrics)
         return metrics
 
     def summary(self) -> None:
@@ -168,9 +167,6 @@ class SegmentStrategy(Strategy):
             is_first = False
         run.apply(Outcome(train_metrics=by_round))
         return run.state.result.train_metrics_clientapp[max(trained)] if trained else None
-
-    def _add_evaluate_metrics(self, round: int, metrics: MetricRecord) -> None:
-        self._current.apply(Outcome(evaluate_metrics={round: metrics}))
 
     def _warn_of_nan(self, records: Iterable[RecordDict], round: int) -> None:
         """Log once for each metric that the means leave out some of its values."""

@@ -77,7 +77,7 @@ def evaluated_within(
 
 
 def add_evaluation(strategy: Strategy, run: TrainingRun, evaluated: Evaluated) -> None:
-    """Let the strategy add the nodes' metrics to the result."""
+    """Add the nodes' metrics to the result, as the strategy aggregates them."""
     if not run.evaluations.enabled:
         return
     round = evaluated.round
@@ -88,7 +88,11 @@ def add_evaluation(strategy: Strategy, run: TrainingRun, evaluated: Evaluated) -
         run.apply(Outcome(node_metrics={round: by_node}, idle_rounds={round: idle_rounds}))
     metrics = _aggregated(strategy, run, evaluated)
     summed = run.state.result.secure_evaluations.get(round)
-    if metrics is None and not (summed and summed.skipped):  # the log has said that already
+    answered = (one.content for one in evaluated.replies.values() if not one.has_error())
+    is_skipped = summed and summed.skipped  # the log has said that already
+    if metrics is not None:
+        run.apply(Outcome(evaluate_metrics={round: metrics}))
+    elif not (is_skipped or any(map(metrics_of, answered))):
         run.evaluations.add_failure(round, run.answers.reasons)
 
 

@@ -9,12 +9,12 @@ round, but ``super()`` returns messages only every ``evaluate_every`` rounds; ea
 costs a further order. Both can add records, and the metrics of the previous round are there by
 then. These things differ from FedAvg:
 
-- They cannot change the model, or ask a node that is not active.
+- They cannot change the model, name an action, or ask a node that is not active. The log warns.
 - ``arrays`` is not the current model. It is the initial one until the last round has been trained,
   or with ``evaluate_fn`` the model of the latest evaluation.
 - They are not called for the rounds before a resumed checkpoint, or for the training of
-  ``compare="alone"``; the log warns of each once. A search does not use the messages of
-  ``configure_evaluate``.
+  ``compare="alone"``; the log warns of each once. A search warns that it uses neither the
+  messages of ``configure_evaluate`` nor the metrics of ``aggregate_train``.
 
 The ``aggregate`` methods cost nothing. ``aggregate_evaluate`` is called for each evaluation, with
 the records that the clients returned. ``aggregate_train`` is called once for all rounds of a
@@ -22,6 +22,9 @@ segment, and each metric in a reply is a list with one value per round. It is fo
 ``super().aggregate_train(...)`` usually returns None for the arrays, and always if the clients run
 one after another in one process. Arrays that it returns reach neither the nodes nor the result, and
 the log warns of this before the first round.
+
+The metrics that these methods return go into the result; those of ``aggregate_train`` count for the
+segment's last round. If that method returns none, the result keeps those of ``super()``.
 
 ``train_metrics_aggr_fn`` and ``evaluate_metrics_aggr_fn`` get the records that the clients returned
 in one round, without the model.
@@ -55,7 +58,13 @@ _OLD_ARRAYS = (
 _NO_MODELS = (
     "%s overrides aggregate_train, but the replies do not have each node's model, and super() "
     "usually or always returns None for the arrays. Arrays that it returns do not reach the nodes. "
-    "To save the model, use evaluate_fn or result.arrays; to change it, do so in the ClientApp."
+    "To save the model, use evaluate_fn or result.arrays; to change it, do so in the ClientApp. "
+    "Metrics that it returns count for the last round of a segment; with rounds_per_message=1 that "
+    "is each round."
+)
+_UNSENT = (
+    "returns messages that are not sent as written: the plan chooses the nodes and the rounds, and "
+    "a node gets one message, without an action. Edit or leave out the messages of super()."
 )
 
 
@@ -76,6 +85,12 @@ class Hooks:
         spec = self.run.spec
         if reads_trainings(self.strategy):
             self._warn(_NO_MODELS)
+        is_unused = reads_trainings(self.strategy) or overrides(self.strategy, "configure_evaluate")
+        if is_unused and self.strategy.metrics_at_end:
+            self._warn(
+                "%s is a search, which does not use what aggregate_train and configure_evaluate "
+                "return. Use train_metrics_aggr_fn and evaluate_config."
+            )
         names = [
             n for n in ("configure_train", "configure_evaluate") if overrides(self.strategy, n)
         ]
@@ -151,6 +166,11 @@ class Hooks:
             messages = list(hook(round, ArrayRecord(dict(given)), config, roster.grid))
         self._check_summable(messages, round, evaluating=name == "configure_evaluate")
         written = {roster.node_of(one.metadata.dst_node_id): one.content for one in messages}
+        kinds = {one.metadata.message_type.removesuffix(".default") for one in messages}
+        has_actions = not kinds <= {MessageType.TRAIN, MessageType.EVALUATE}
+        unasked = (written.keys() & roster.live) - types.keys()
+        if has_actions or unasked or len(written) < len(messages):
+            self._warn(f"%s.{name} {_UNSENT}")
         key = self.strategy.settings.arrayrecord_key
         sent = {id(content[key]): content[key] for content in written.values() if key in content}
         if any(record != given for record in sent.values()):

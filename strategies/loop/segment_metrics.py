@@ -20,6 +20,17 @@ def takes_single_rounds(strategy: SegmentStrategy) -> bool:
     return not (strategy.metrics_at_end or reads_trainings(strategy))
 
 
+def add_training(strategy: SegmentStrategy, run: TrainingRun, first: int, answers: Answers) -> None:
+    """Let the strategy aggregate the rounds from ``first`` on; record what a subclass returns."""
+    returned = strategy.aggregate_train(first, list(answers.replies.values()))
+    if not reads_trainings(strategy) or strategy.metrics_at_end:
+        return
+    match returned:  # a method that only looks at the replies may return nothing
+        case (_, metrics) if metrics is not None:
+            last = max(run.metrics_by_round(answers.replies.values()), default=answers.last)
+            run.apply(Outcome(train_metrics={last: metrics}))
+
+
 @dataclass(slots=True)
 class SegmentMetrics:
     """Passes each training and each evaluation of one ``order`` to the strategy, once."""
@@ -47,7 +58,7 @@ class SegmentMetrics:
 
     def add_trainings(self, answers: Answers) -> None:
         """Add the trainings of the remaining rounds, after the segment."""
-        self.strategy.aggregate_train(self.order.first, list(answers.replies.values()))
+        add_training(self.strategy, self.run, self.order.first, answers)
 
     def add_evaluations(self, answers: Answers) -> list[Evaluated]:
         """Add the remaining evaluations, and return all that were part of the segment."""

@@ -8,6 +8,7 @@ from ...server_free.ordered_models import INITIAL_NUMBER, ModelAtNodes
 from ..loop.contract import SegmentStrategy
 from ..loop.evaluating import add_evaluation, evaluate_at_server
 from ..loop.hooks import Hooks
+from ..loop.segment_metrics import add_training
 from ..loop.segments import SegmentLoop
 from ..loop.start_arguments import StartArguments
 from ..loop.training_run import TrainingRun
@@ -65,7 +66,7 @@ class ExactGossip:
         slots = {node: slot for slot, node in enumerate(nodes)}
         trained = steps.train(round, nodes, [Wave(self._model, slots, records)] if nodes else [])
         reports = run.answers.reports
-        self._strategy.aggregate_train(round, list(run.answers.replies.values()))
+        add_training(self._strategy, run, round, run.answers)
         steps.end_training()
 
         sizes = {slot: reports[nodes[slot]].examples for slot in trained.by_slot}

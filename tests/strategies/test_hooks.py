@@ -17,6 +17,7 @@ from flwr.serverapp.strategy import FedAvg
 from common.apps import initial, over_grpc, peers, play, quadratic_app, to_vector
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.aggregation import aggregate
+from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
 
@@ -326,3 +327,54 @@ def test_rounds_without_a_hook_are_named_once(
     assert called == [1, 2, 3, 4, 1, 2]
     for when in ("for the rounds before the checkpoint", "while the nodes train alone"):
         assert caplog.text.count(f"Own gets no call of {hook} {when}") == 1
+
+
+class OwnMetrics:
+    def aggregate_train(self, server_round, replies):
+        return None, MetricRecord({"replies": len(list(replies)), "round": server_round})
+
+    def aggregate_evaluate(self, server_round, replies):
+        super().aggregate_evaluate(server_round, replies)
+        return MetricRecord({"twice": 2 * server_round}) if server_round != 2 else None
+
+
+@pytest.mark.slow_but_first
+@pytest.mark.parametrize(
+    ("base", "options"),
+    [(Gossip, {}), (Gossip, {"wait_for": 0.99}), (Teleportation, {"num_active": NODES})],
+)
+def test_the_result_has_the_metrics_that_a_subclass_returns(base, options, tmp_path, caplog):
+    def metrics(base, **options):
+        result = play(type("Own", (OwnMetrics, base), {})(**options), observing({}), NODES, 3)
+        return result.train_metrics_clientapp, result.evaluate_metrics_clientapp
+
+    assert metrics(base, folder=tmp_path, **options) == metrics(FedAvg)
+    assert [row.metrics for row in read_run(tmp_path).evaluations] == [{"twice": 2}, {"twice": 6}]
+    assert "no node evaluated" not in caplog.text
+
+
+def test_the_train_metrics_of_a_subclass_are_those_of_a_segments_last_round() -> None:
+    strategy = type("Own", (OwnMetrics, Gossip), {})(rounds_per_message=3)
+    result = play(strategy, observing({}), NODES, ROUNDS, grid={"max_workers": NODES})
+    assert {t: one["round"] for t, one in result.train_metrics_clientapp.items()} == {3: 1, 6: 4}
+
+
+class NamesAnAction:
+    def configure_train(self, *arguments):
+        for one in super().configure_train(*arguments):
+            yield Message(one.content, one.metadata.dst_node_id, "train.head")
+
+
+@pytest.mark.slow_but_first
+@pytest.mark.parametrize(
+    ("mixin", "base", "options", "said"),
+    [
+        (NamesAnAction, Gossip, {}, "Own.configure_train returns messages that are not sent"),
+        (WritesMessages, Teleportation, {"num_active": 2}, "are not sent as written"),
+        (OwnMetrics, Teleportation, {"num_active": "auto"}, "Own.aggregate_train is not called"),
+        (CountsEvaluations, TeleportationSearch, {}, "Own is a search, which does not use"),
+    ],
+)
+def test_a_hook_without_effect_is_named(mixin, base, options, said, caplog) -> None:
+    configs(mixin, base, {}, **options)
+    assert caplog.text.count(said) == 1
