@@ -127,6 +127,7 @@ class DrivenRun:
             lambda _: self.rounds.finish(),
             is_stop_requested,
             lambda: self.rounds.save_models(),
+            vars(traits.strategy),
         )
         if is_ordered:
             ordered = self.rounds = OrderedRounds(strategy, loop, self.refusals, initial)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
 from logging import DEBUG, INFO, WARNING
@@ -13,7 +14,7 @@ from ...server_free.algorithms.registry import warn_of_bias
 from ...server_free.errors import CheckpointError, NoNodesLeft, PeerUnreachable
 from ...server_free.messages import FROM_SCRATCH
 from ...server_free.runs.verdict import Verdict
-from ...server_free.support.logs import log, warn_once
+from ...server_free.support.logs import listed, log, warn_once
 from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers
 from ..planning.budgets import ends_run, quorum_of
@@ -48,6 +49,12 @@ Evaluate = Callable[[Policy], None]
 
 Steer = Callable[[Policy], Policy | None]
 """Returns the policy for the next segment, given that of the last one; None ends the run."""
+
+_CHANGED_LATE = (
+    "on_round has changed %s, but the nodes need not wait for it: the change can apply rounds "
+    "later, and differently on real machines. Make it in configure_train or configure_evaluate of "
+    'a subclass, or compute the value in the ClientApp from config["server-round"].'
+)
 
 
 def run_segments(
@@ -92,6 +99,8 @@ class SegmentLoop:
     is_stop_requested: Callable[[], bool]
     save_models: Callable[[], None] = lambda: None
     """Called before a wait for the strategy's minimum of nodes."""
+    attributes: Mapping[str, object] = field(default_factory=dict)
+    """A live view of those of a project's strategy, which ``on_round`` may change."""
 
     def __post_init__(self) -> None:
         run, state = self.run, self.run.state
@@ -111,6 +120,7 @@ class SegmentLoop:
             run.roster.leave_out(absent)
         self._provenance = Provenance(run.roster, run.runtime)
         self._last_complete = run.evaluations.last_complete(state, self.policy, state.last)
+        self._runs_ahead = not self.policy.by_round  # on real machines, if not in this simulation
         self._prepared = -1  # the round after which the members were last decided
         self._asked = -1  # the round after which should_stop was last called
         self._warned: set[str] = set()
@@ -269,8 +279,28 @@ class SegmentLoop:
         if on_round:
             with _recording_added_metrics(run):
                 for round in range(self._last_complete + 1, last_complete + 1):
-                    on_round(round, run.state.result)
+                    with self._warning_of_changes():
+                        on_round(round, run.state.result)
             self._last_complete = last_complete
+
+    @contextmanager
+    def _warning_of_changes(self) -> Iterator[None]:
+        """Warn if the block changes what the nodes are told, although they may be rounds ahead."""
+        before = deepcopy(self._told())
+        yield
+        changed = [name for name, one in self._told().items() if one != before[name]]
+        if changed and self._runs_ahead:
+            warn_once(self._warned, "on_round", _CHANGED_LATE, listed(changed))
+
+    def _told(self) -> dict[str, object]:
+        numbers = {
+            name: one for name, one in self.attributes.items() if isinstance(one, int | float)
+        }
+        return {
+            "train_config": dict(self.arguments.train),
+            "evaluate_config": dict(self.arguments.evaluate),
+            "the strategy": numbers,
+        }
 
     def _count_failures(self, order: SegmentOrder, answers: Answers) -> None:
         run, state, retries = self.run, self.run.state, self.run.planner.retries

@@ -19,7 +19,7 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.aggregation import aggregate
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
+from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, serverless
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -378,3 +378,33 @@ class NamesAnAction:
 def test_a_hook_without_effect_is_named(mixin, base, options, said, caplog) -> None:
     configs(mixin, base, {}, **options)
     assert caplog.text.count(said) == 1
+
+
+@pytest.mark.slow_but_first
+@pytest.mark.parametrize(
+    ("kind", "changed"),
+    [
+        ("gossip", "train_config"),
+        ("planned", "evaluate_config"),
+        ("planned", "the strategy"),
+        ("planned", None),
+        ("ordered", "train_config"),
+    ],
+)
+def test_a_change_in_on_round_is_in_time_or_warned_of(kind, changed, grid, caplog) -> None:
+    given = {name: ConfigRecord({"lr": 1.0}) for name in ("train_config", "evaluate_config")}
+    inner, seen = FedAvg(), {}
+
+    def on_round(round, result):
+        if changed in given:
+            given[changed]["lr"] /= 2
+        elif changed:
+            inner.min_train_nodes = NODES
+
+    strategy = Gossip() if kind == "gossip" else serverless(inner)
+    hooks = {"on_round": on_round, "evaluate_fn": (lambda *_: None) if kind == "ordered" else None}
+    play(strategy, observing(seen), NODES, 3, grid=grid, **hooks, **given)
+    said = [one.partition(",")[0] for one in caplog.messages if "on_round" in one]
+    assert said == ([f"on_round has changed {changed}"] if changed and kind != "ordered" else [])
+    if kind == "ordered":
+        assert [seen["train", 0, t]["config"]["lr"] for t in (1, 2, 3)] == [1.0, 0.5, 0.25]
