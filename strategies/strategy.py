@@ -31,6 +31,7 @@ from ..server_free.simulation.baselines.timing import paused_timing
 from ..server_free.support.logs import log
 from ..server_free.support.tracebacks import is_of_project
 from ..server_free.support.validation import check_int
+from ..server_free.topologies.specs import warn_of_seed
 from .live.grid import leasing
 from .loop.contract import SegmentStrategy
 from .loop.evaluating import EvaluateFn, evaluate_at_server
@@ -46,6 +47,7 @@ from .ordered.exact_gossip import ExactGossip
 from .own_state.snapshots import OwnState
 from .own_state.values import Models
 from .planning.budgets import lacks_quorum
+from .planning.site_names import by_name, warn_of_names
 from .records.checkpoint import Checkpoint, open_checkpoint
 from .records.recording import Recording
 from .records.run_log import RunLog
@@ -205,6 +207,7 @@ class Decentralized(SegmentStrategy):
                     if state.reshaped:
                         model = initial.reshaped(state.reshaped.shapes, settings)
                 self.summary()
+                warn_of_seed(getattr(self, "topology", None), settings.seed)
                 run_log.start(model.shapes, every)
                 model.log_roles(settings)
                 train = ConfigRecord() if train_config is None else train_config
@@ -341,7 +344,9 @@ class Decentralized(SegmentStrategy):
         """Return the plan for these nodes, with the absences of the run to resume."""
         joined = arguments.saved.state.plan.joined if arguments.saved else ()
         plan = self.plan(len(roster.members) - len(joined), arguments.num_rounds)
-        plan = plan.with_newcomers(joined)
+        sites = [member.join_reply.name for member in roster.members]
+        plan = by_name(plan.with_newcomers(joined), sites)
+        warn_of_names(plan, sites)
         if self.settings.compare != "none" and plan.num_rounds == 0 and not self.settings.rehearsal:
             raise PlanError("compare needs a run with 1 or more rounds; num_rounds is 0.")
         if arguments.saved is None:
@@ -349,6 +354,12 @@ class Decentralized(SegmentStrategy):
         earlier = arguments.saved.state.plan
         if isinstance(plan.schedule, Chosen):
             plan = replace(plan, topology=earlier.topology, schedule=earlier.schedule)
+        elif plan.topology.payload != earlier.topology.payload:
+            text = (
+                "The run to resume gave the sites the nodes of %s by position, and thus wrong "
+                "neighbours. From now on they get them by name; start a new run to redo its rounds."
+            )
+            log(WARNING, text, plan.topology.spec)
         return replace(plan, live=earlier.live)
 
     def _compare(self, run: TrainingRun, arguments: StartArguments) -> None:

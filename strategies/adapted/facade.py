@@ -118,6 +118,7 @@ class Serverless(Decentralized):
         self._trained: ByRound = {}  # until the project's strategy gets them
         self._options: Options = given
         self._gossip = Gossip(topology, **given)
+        self.topology = self._gossip.topology
         self._earlier: Plan | None = None
 
     @property

@@ -25,6 +25,7 @@ from ...server_free.support.logs import log
 from ..nodes.connections import Connections
 from ..nodes.joining import Member, reassemble
 from ..nodes.roster import Roster
+from ..planning.site_names import by_name
 from ..results import GossipResult
 from ..run.order import SegmentOrder
 from ..run.outcome import Members, Outcome, merged
@@ -95,6 +96,10 @@ class SavedRun:
             LATER_SETTINGS | self.head.run,
             run_identity(strategy, settings, plan, noise),
         )
+        # Before 0.10.0, a run began with its graph as it was given, whatever the sites' names.
+        named = by_name(plan, [member.name for member in self.head.roster])
+        if named.topology.payload == self.state.plan.topology.payload:
+            del given["rows of the topology"]
         for name in [*LATER_SETTINGS, *given]:  # these first, since they change the default plan
             if stored.get(name) != given[name]:
                 raise self._misfit(name, given[name], f"a run with {stored.get(name)!r}")

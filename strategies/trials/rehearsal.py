@@ -78,6 +78,7 @@ from ..loop.startup import RunKind, default_policy, open_run
 from ..loop.training_run import TrainingRun
 from ..nodes.roster import Roster
 from ..planning.scheduler import SegmentScheduler
+from ..planning.site_names import by_name
 from ..results import GossipResult
 from ..run.order import Policy, Task
 from ..run.outcome import Outcome
@@ -114,6 +115,7 @@ def rehearse(
     check_rehearsal(strategy.settings, roster, strategy._secure_schedule(plan))
     short = replace(arguments, evaluate_every=None, should_stop=None, on_round=None)
     whole = strategy.rehearsal_plan(plan.num_nodes, MOST_ROUNDS + 1)
+    whole = by_name(whole, [member.join_reply.name for member in roster.members])
     usual = default_policy(strategy, short)
     policy = replace(usual, length=1, pauses=False)
     measurements = Measurements()

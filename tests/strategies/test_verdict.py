@@ -16,7 +16,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 from msgspec import structs
 
-from common.apps import over_grpc, play, quadratic_app
+from common.apps import Crash, over_grpc, play, quadratic_app
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.clients.exchange.offers import Offers
@@ -357,10 +357,17 @@ def test_agreement_is_claimed_only_for_models_that_were_compared(
     run(Gossip(checkpoint=tmp_path / "saved"), rounds=2)
     run(Gossip(resume=tmp_path / "saved", folder=tmp_path / "some"), rounds=12, failing=[4, 5])
     said = (
-        "10 of 12 rounds lacked the models of nodes 4 and 5. Node 5 has 1.9 % of the training "
-        "instead of 16.7 %, and node 4 has 2.2 % instead of 16.7 %."
+        "10 of 12 rounds lacked the models of nodes 4 and 5. Node 5 has 2.0 % of the training "
+        "instead of 16.7 %, and node 4 has 2.4 % instead of 16.7 %."
     )
     assert headline_of(tmp_path / "some") == f"{said} The loss is 1."
     monkeypatch.setattr(Verdict, "has_gaps", False)  # as if they had been lost only at the end
     monkeypatch.setattr(Verdict, "_shares_text", lambda _: "")
-    assert headline_of(tmp_path / "some").endswith("and the 4 nodes that were compared agree.")
+
+    def crash(node: int, round: int) -> None:
+        if node >= 4 and round > 2:
+            raise Crash
+
+    app = quadratic_app(update=lambda z, node, round: z + 1, before_train=crash)
+    play(Gossip(folder=tmp_path / "lost"), app, NODES, 4)
+    assert headline_of(tmp_path / "lost").endswith(" 4 nodes that were compared agree.")

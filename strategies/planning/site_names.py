@@ -1,0 +1,54 @@
+"""Joins the nodes of a user's graph to the sites that have their names.
+
+The roster numbers the sites by itself, so the graph is renumbered. The graph of Teleportation is
+over slots, which belong to no site.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from logging import WARNING
+
+from ...server_free.plans import Plan
+from ...server_free.schedules import AllActive
+from ...server_free.support.logs import brief, listed, log
+from ...server_free.topologies.explicit import from_rows
+from ...server_free.topologies.graph_files import in_order
+
+
+def by_name(plan: Plan, sites: Sequence[str]) -> Plan:
+    """Return the plan in which each of the peer-names ``sites`` has the node of that name.
+
+    Unless all names match, the plan stays as it is.
+    """
+    topology, names = plan.topology, plan.topology._names
+    if not isinstance(plan.schedule, AllActive) or sorted(names) != sorted(sites):
+        return plan
+    place = {site: node for node, site in enumerate(sites)}
+    rows = {
+        name: {place[names[sender]]: weight for sender, weight in topology.weights(node, 1).items()}
+        for node, name in enumerate(names)
+    }
+    renumbered = from_rows(topology.spec, [[rows[site] for site in sites]], sites)
+    return replace(plan, topology=renumbered)
+
+
+def warn_of_names(plan: Plan, sites: Sequence[str]) -> None:
+    """Warn if named sites meet a graph by position, and the user may expect something else."""
+    names = plan.topology._names
+    unknown = sorted(set(sites).difference(names))
+    if not (names and unknown and all(sites) and isinstance(plan.schedule, AllActive)):
+        return
+    # Numbers are meant as positions, but nobody expects site-10 before site-2.
+    if all(map(str.isdecimal, names)) and in_order(sites) == list(sites):
+        return
+    pairs = zip(sites, names, strict=True)
+    log(
+        WARNING,
+        "The graph %s has no node named %s, so all sites take its nodes by position: %s. Give its "
+        "nodes the sites' peer-names.",
+        plan.topology.spec,
+        listed([brief(site) for site in unknown]),
+        listed([f"{brief(site)} is {brief(name)}" for site, name in pairs if site != name]),
+    )
