@@ -157,8 +157,8 @@ class Settings:
         Evaluate after every multiple of this number of rounds, and after the last round. Default:
         about ten evaluations per run, and with :func:`serverless` one in every round.
     secure : bool (default: False)
-        Secure aggregation: the nodes add up masked updates and metrics, so that nobody sees those
-        of a single node. It needs three or more nodes in a round, the topology "complete", and
+        Secure aggregation: the nodes add up masked updates and metrics, so that others see only
+        their mean. It needs three or more nodes in a round, the topology "complete", and
         peers with mutual TLS; docs/secure-aggregation.md says what it protects.
     relay : str or sequence of str, optional
         ``"HOST:PORT"`` of a ``flwr-gossip relay``, or several: a list, or separated by commas.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
@@ -26,6 +27,12 @@ from . import site_rules
 from .ledger import Ledger
 from .sums import NodeSums, digest, transport_of
 from .transport import Purpose
+
+_ROUND = re.compile(
+    r"((server|curr?|current|global|fl)[-_ ]?)?(round|rnd)([-_ ]?(no|num|number|id|idx|index))?",
+    re.I,
+)
+"""The usual keys of the round's number in a config. Under any other, it binds like a setting."""
 
 
 class Pooled(NamedTuple):
@@ -152,11 +159,25 @@ class SecureGroup:
         Otherwise an order could give all but one node a learning rate of zero.
         """
         order = self.session.run.encoded, self.message_type, round
-        label = digest(key, order, plain_contents(records))
-        terms = replace(
-            common, label=label, minimum=self.minimum, bound_to=self.ledger.members(key)
+        label = digest(key, order, ascii((sorted(records), plain_contents(records))))
+        conditions = self._conditions(records, own) if own.hides else b""
+        bound_to = self.ledger.bound_to(key, conditions)
+        terms = replace(common, label=label, minimum=self.minimum, bound_to=bound_to)
+        return NodeSums(
+            self.session, self.secure, round, terms, own, self.ledger, key, conditions, self.log
         )
-        return NodeSums(self.session, self.secure, round, terms, own, self.ledger, key, self.log)
+
+    def _conditions(self, records: RecordDict, own: Input) -> bytes:
+        """Return a digest of all but the model by which an order can change this node's input.
+
+        Ledgers store it, so later releases must compute the same. It lacks the round's number,
+        since the round after a lost sum begins from the same model.
+        """
+        config = [one for one in plain_contents(records) if not _ROUND.fullmatch(one[1])]
+        noise = self.secure.noise
+        clipping = noise and (noise.clipping_norm, noise.unchanged)
+        weights = float(own.weight), own.metric_weight, self.secure.count_key
+        return digest(ascii(config), self.message_type, clipping, weights)
 
 
 def secure_group(session: Session, code: UserCode) -> SecureGroup | None:
@@ -197,12 +218,12 @@ def _without_result(training: TrainingOutcome, end: Skipped, retries: int) -> Tr
     return TrainingOutcome(call_s=training.call_s, fault=training.fault, secure_sum=report)
 
 
-def plain_contents(records: RecordDict) -> list[Any]:
-    """Return the records for a function of the user as plain values, in a fixed order."""
+def plain_contents(records: RecordDict) -> list[tuple[str, str, str]]:
+    """Return record, name and value of all that a function of the user gets, in a fixed order."""
     contents = []
     for key, record in sorted(records.items()):
         values: Mapping[str, Any] = record
         if isinstance(record, ArrayRecord):
             values = {name: hashlib.sha256(array.data).digest() for name, array in record.items()}
-        contents.append(ascii((key, sorted(values.items()))))
+        contents += [(key, name, ascii(value)) for name, value in sorted(values.items())]
     return contents

@@ -7,6 +7,10 @@ The ledger is in the own peer, like the account of a privacy budget. It outlasts
 resumed run, and with ``--store`` the peer. Each training has its own, but a site that insists keeps
 one for all, in which members count by their peers' keys or addresses. A ledger has the latest
 32,768 models, and recognizes a model by its exact bits.
+
+Two sums with the same members can differ by one update too, if only that one is clipped or weighted
+differently. So a site that insists also keeps a digest of its *conditions*: its own weights, the
+clipping and the config. Entries without one, such as those of format 1, bind only the members.
 """
 
 from __future__ import annotations
@@ -14,7 +18,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 import msgspec
@@ -34,7 +38,7 @@ from ...server_free.peers.types import (
     PeerInfo,
     RunContext,
 )
-from ...server_free.secure.protocol import STRANGER
+from ...server_free.secure.protocol import OTHER_CONDITIONS, STRANGER
 
 _DIGEST_BYTES = 12
 _MOST_MODELS = 1 << 15
@@ -49,6 +53,7 @@ class _Stored(msgspec.Struct, frozen=True, array_like=True):
     groups: list[frozenset[int]]
     models: list[tuple[bytes, int]]
     """The digest of each, oldest first, and the place of its group."""
+    conditions: dict[bytes, bytes] = {}
 
 
 @dataclass(slots=True)
@@ -60,7 +65,9 @@ class Ledger:
 
     open_link: Callable[[], AbstractContextManager[PeerClient]]
     names: Sequence[int]
+    binds_conditions: bool = False
     _groups: dict[bytes, frozenset[int]] | None = None
+    _conditions: dict[bytes, bytes] = field(default_factory=dict)
 
     @staticmethod
     def of_training(link: PeerClient, num_nodes: int) -> Ledger:
@@ -80,7 +87,8 @@ class Ledger:
             checkpoint=0,  # so that a store keeps it for good
         )
         digests = (hashlib.sha256(one.encode()).digest() for one in identities)
-        return Ledger(partial(connect, local, context), [int.from_bytes(d[:8]) for d in digests])
+        names = [int.from_bytes(digest[:8]) for digest in digests]
+        return Ledger(partial(connect, local, context), names, binds_conditions=True)
 
     def members(self, key: bytes) -> frozenset[int] | None:
         """Return the members of the sums from a model that may be readable, if there are any."""
@@ -90,18 +98,31 @@ class Ledger:
         nodes = {name: node for node, name in enumerate(self.names)}
         return frozenset(nodes.get(name, STRANGER) for name in group)
 
-    def note(self, key: bytes, members: frozenset[int] | None) -> None:
+    def bound_to(self, key: bytes, conditions: bytes) -> frozenset[int] | None:
+        """Return ``Terms.bound_to`` for a sum with this digest of its conditions, if it has one."""
+        members = self.members(key)
+        earlier = self._conditions.get(key[:_DIGEST_BYTES], b"")
+        if members and conditions and not conditions.startswith(earlier):
+            return members | {OTHER_CONDITIONS}
+        return members
+
+    def note(self, key: bytes, members: frozenset[int] | None, conditions: bytes = b"") -> None:
         """Store the members for a model; None means that none of its sums is readable."""
-        if members == self.members(key):
+        key, groups = key[:_DIGEST_BYTES], self._load()
+        if self.binds_conditions and conditions and key not in self._conditions:
+            self._conditions[key] = conditions[:_DIGEST_BYTES]
+        elif members == self.members(key):
             return
-        groups = self._load()
         if members is None:
-            del groups[key[:_DIGEST_BYTES]]
+            del groups[key]
+            self._conditions.pop(key, None)
         else:
-            groups[key[:_DIGEST_BYTES]] = frozenset(self.names[node] for node in members)
+            groups[key] = frozenset(self.names[node] for node in members)
         latest = list(groups.items())[-_MOST_MODELS:]
         places = {group: place for place, group in enumerate({group for _, group in latest})}
-        stored = _Stored(list(places), [(digest, places[group]) for digest, group in latest])
+        models = [(digest, places[group]) for digest, group in latest]
+        kept = {one: self._conditions[one] for one, _ in latest if one in self._conditions}
+        stored = _Stored(list(places), models, kept)
         data = {"data": np.frombuffer(msgspec.msgpack.encode(stored), np.uint8)}
         with self.open_link() as link:
             link.publish(_id(link), with_metadata(data, format=str(SUM_LEDGER.number)), ())
@@ -109,7 +130,7 @@ class Ledger:
     def _load(self) -> dict[bytes, frozenset[int]]:
         if self._groups is None:
             with self.open_link() as link:
-                self._groups = _read(link)
+                self._groups, self._conditions = _read(link)
         return self._groups
 
 
@@ -117,16 +138,17 @@ def _id(link: PeerClient) -> ModelId:
     return ModelId(0, _SLOT, link.context.node, Kind.ACCOUNT)
 
 
-def _read(link: PeerClient) -> dict[bytes, frozenset[int]]:
+def _read(link: PeerClient) -> tuple[dict[bytes, frozenset[int]], dict[bytes, bytes]]:
+    """Return the members and the conditions, by the digest of the model."""
     where = "this node's ledger of secure sums"
     (found,) = link.fetch([_id(link)], FetchTimeouts())
     if isinstance(found, Missing):
         if found.kind == "dropped":  # the peer answers, and has none
-            return {}
+            return {}, {}
         raise PeerError(f"{where} cannot be read: {found.reason}")
     found = SUM_LEDGER.upgrade(found, metadata_of(found).get("format"), where)
     try:
         stored = msgspec.msgpack.decode(found["data"].tobytes(), type=_Stored)
-        return {digest: stored.groups[place] for digest, place in stored.models}
+        return {digest: stored.groups[place] for digest, place in stored.models}, stored.conditions
     except (LookupError, msgspec.MsgspecError) as error:
         raise PeerError(f"{where} is damaged: {error}. Give the peer another --store.") from None

@@ -36,7 +36,10 @@ class Summed(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class NodeSums:
-    """The sums to which a node adds its ``own`` input; ``key`` is their key in the ``ledger``."""
+    """The sums to which a node adds its ``own`` input.
+
+    ``key`` and ``conditions`` are those of its entry in the ``ledger``.
+    """
 
     session: Session
     secure: Secure
@@ -45,6 +48,7 @@ class NodeSums:
     own: Input
     ledger: Ledger
     key: bytes
+    conditions: bytes
     log: RateLimitedLog
 
     def add_metrics(self) -> Summed:
@@ -131,7 +135,8 @@ class NodeSums:
     def _record(self, member: Member) -> None:
         """Store in the ledger with whom this node's input may become readable."""
         if member.hides:
-            self.ledger.note(self.key, member.exposed_with or member.terms.bound_to)
+            conditions = self.conditions if member.exposed_with else b""
+            self.ledger.note(self.key, member.exposed_with or member.terms.bound_to, conditions)
 
 
 def transport_of(session: Session, round: int, purpose: Purpose, log: RateLimitedLog) -> Transport:

@@ -123,7 +123,7 @@ SUPERVISION = Format("supervised training", 1, RunError)
 OWN_STATE = Format("strategy state", 2, CheckpointError, {1: fields.own_state_1_to_2})
 SITE_CLAIM = Format("site claim", 1, PeerError)
 PRIVACY_COUNT = Format("privacy count", 1, PeerError, unnumbered=_first)
-SUM_LEDGER = Format("ledger of secure sums", 1, PeerError)
+SUM_LEDGER = Format("ledger of secure sums", 2, PeerError, {1: dict})  # 1 has no conditions
 SAVED_STATE = Format("saved state", 1, PeerError)
 # These three state their number only from format 2 on. In a history it would be a new column for
 # users' own programs, and checkpoints identify a topology by the digest of its bytes.

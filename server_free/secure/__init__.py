@@ -1,8 +1,8 @@
 """Secure aggregation without a server; docs/secure-aggregation.md says what it protects.
 
-A strategy gets the mean number of examples in each reply. If its own code averages the replies, two
-of these counts differ slightly. That shows whether it weights them by anything else, which stops
-the run.
+A strategy gets the mean number of examples in each reply, rounded up or down so that the total is
+right. If it has code of its own, two of these counts differ slightly more. That shows whether it
+weights the models by anything else, which stops the run.
 
 Simulations give the same numbers as a deployment. Those whose clients run in turn leave out the
 masks, and say so. The simulated clock and a rehearsal count the cost of the protocol; the clock

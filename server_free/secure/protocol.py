@@ -63,6 +63,8 @@ SMALLEST_GROUP = 3
 
 STRANGER = -1
 """In ``Terms.bound_to``: the members of an earlier run's sum that this run lacks or reweights."""
+OTHER_CONDITIONS = -2
+"""In ``Terms.bound_to``: the earlier sum has had another config, clipping or own weight."""
 
 N = TypeVar("N", Part, Sum, Ack, Release)
 
@@ -130,9 +132,12 @@ class Terms:
         members = node_list(bound_to)
         if STRANGER in bound_to:
             members = "other sites or weights, in an earlier run"
+        elif OTHER_CONDITIONS in bound_to:
+            members = "another config, clipping norm or number of examples"
         reason = (
             f"this node has been in a sum from the same model with {members}; a sum that differs "
-            "from it would reveal a single node's contribution"
+            "from it would reveal a single node's contribution. Repeat that sum as it was, or "
+            "start a new run from other initial arrays"
         )
         return Skipped(reason, is_refusal=True)
 

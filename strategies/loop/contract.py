@@ -21,6 +21,7 @@ from ...server_free.secure.orders import SharedNoise
 from ...server_free.support.logs import log, warn_once
 from ..nodes.replies import ByRound
 from ..run.outcome import Outcome
+from ..secure.pooled_metrics import PooledMetrics, warn_of_pooled
 from ..settings import Settings
 from .training_run import TrainingRun
 
@@ -115,7 +116,7 @@ class SegmentStrategy(Strategy):
         """
         run = self._current
         answered = [reply.content for reply in replies if not reply.has_error()]
-        contents = [content for content in answered if metrics_of(content)]
+        contents = [content for content in answered if any(content.metric_records.values())]
         if not contents:
             return None
         everyone = contents + run.evaluations.idle_records(run.state.plan, server_round)
@@ -157,7 +158,7 @@ class SegmentStrategy(Strategy):
         for round, records in trained.items():
             if round <= run.state.reached.round:  # it was added when it ended
                 continue
-            by_round[round] = train_metrics(list(records.values()), self.settings)
+            by_round[round] = self._train_metrics(records)
             if not self.settings.train_metrics_aggr_fn:
                 self._warn_of_nan(records.values(), round)
             if not self.settings.pools_metrics:
@@ -167,6 +168,19 @@ class SegmentStrategy(Strategy):
             is_first = False
         run.apply(Outcome(train_metrics=by_round))
         return run.state.result.train_metrics_clientapp[max(trained)] if trained else None
+
+    def _train_metrics(self, records: dict[int, RecordDict]) -> MetricRecord:
+        """Return the metrics of a round, and warn if a secure sum may mislead the user's code."""
+        settings, warned = self.settings, self._current.accounting.warned
+        if settings.pools_metrics and reads_trainings(self):
+            for name in mean_metrics(list(records.values()), settings):
+                warn_of_pooled(warned, name)
+        if not (settings.pools_metrics and settings.train_metrics_aggr_fn):
+            return train_metrics(list(records.values()), settings)
+        pooled = PooledMetrics(records, settings.weighted_by_key, warned)
+        metrics = train_metrics(list(pooled.contents.values()), settings)
+        pooled.check(metrics)
+        return metrics
 
     def _warn_of_nan(self, records: Iterable[RecordDict], round: int) -> None:
         """Log once for each metric that the means leave out some of its values."""

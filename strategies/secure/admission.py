@@ -72,7 +72,11 @@ def log_start(spec: RunSpec) -> None:
             "the group's mean metrics and mean number of examples in each reply, so they cannot "
             "rank or weight nodes by these"
         )
-    text = "The updates are added in secure sums, weighted %s. The strategy's functions get %s."
+    text = (
+        "The updates are added in secure sums, weighted %s. The strategy's functions get %s. The "
+        "mean still shows the update of a site that has most of the weight or of the change, and "
+        "the names of a site's metrics are not hidden."
+    )
     log(INFO, text, weights, replies)
 
 

@@ -38,9 +38,9 @@ _ACCESSORS = frozenset(dir(dict))
 _CHOOSING = {"aggregate_train", "aggregate_fit"}
 
 _WARNING = (
-    "With secure=True, each reply has the group's mean of the metric %r, and your code uses it for "
-    "more than returning that mean. A sum, a minimum, a filter or other weights then give another "
-    "result than without secure. For each site's own value, set site_metrics=True."
+    "With secure=True, each reply has the group's mean of the metric %r, and your code may need "
+    "more than that mean. A sum, a minimum, a filter or other weights give another result than "
+    "without secure. For each site's own value, set site_metrics=True."
 )
 
 
@@ -56,7 +56,8 @@ class PooledMetrics:
         self._key = key
         self._warned = warned
         self._readers = defaultdict[str, set[object]](set)  # None stands for Flower's or our code
-        self._means = defaultdict[str, set[float]](set)
+        # Several records may have a metric of one name, and a list has several numbers.
+        self._means = defaultdict[str, set[tuple[float, ...]]](set)
         self._is_checked = False
         self.counts = _told_apart({n: count_in(one, key) for n, one in sorted(given.items())})
         offsets = {n: _SPREAD / rank for rank, n in enumerate(self.counts, 1)}
@@ -73,14 +74,14 @@ class PooledMetrics:
         numbers = list(_numbers(returned))
         floats = [one for one in numbers if not isinstance(one, Integral)]
         totals = [sum(self.counts.values()), len(self.counts)]
-        known = np.array([*set(totals).union(*self._means.values())], float)
+        known = np.array([*totals, *_numbers(self._means)], float)
         has_others = not all(_count(one, known) for one in floats)
         for name, readers in list(self._readers.items()):
             if readers == {None}:
                 continue
             if name in self._means:
-                largest = max(self._means[name], key=abs, default=0.0)
-                if has_others or _count(largest, floats) < len(readers):
+                largest = [max(one, key=abs, default=0.0) for one in self._means[name]]
+                if has_others or sum(_count(one, floats) for one in largest) < len(readers):
                     warn_of_pooled(self._warned, name)
             elif any(one in numbers and not _count(one, known) for one in self.counts.values()):
                 warn_of_pooled(self._warned, name)
@@ -95,7 +96,7 @@ class PooledMetrics:
                     values[name] = count
                 else:
                     values[name] = _scaled(value, factor)
-                    self._means[name].update(_numbers(value))
+                    self._means[name].add(tuple(_numbers(value)))
             kind: Any = type(record)
             watched[key] = record_with(values, kind)
         return watched
@@ -173,7 +174,7 @@ def _scaled(value: Any, factor: float) -> Any:
 def _numbers(value: Any) -> Iterator[Any]:
     if isinstance(value, Mapping):
         value = list(value.values())
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple | set):
         for one in value:
             yield from _numbers(one)
     elif isinstance(value, Real):

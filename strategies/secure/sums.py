@@ -27,7 +27,6 @@ from ..run.outcome import Outcome
 MOST_SKIPPED = 10
 MOST_REFUSED = 2
 
-_IF_REFUSED = " Bring those nodes back, or start a new run from other initial arrays."
 _SWALLOWED = (
     "The secure sum of round %d has rounded away small numbers of the array %r, beside far larger "
     "changes. For more precision at four times its bytes, write roles={%r: 'statistics'}. Or put "
@@ -102,7 +101,7 @@ class SumWatch:
             return ""
         reason = sums[streak[0]].skipped
         if len(streak) >= MOST_REFUSED and self._refused.issuperset(streak[:MOST_REFUSED]):
-            return f"the sites refuse all further rounds: {reason}.{_IF_REFUSED}"
+            return f"the sites refuse all further rounds: {reason}."
         if len(streak) >= MOST_SKIPPED:
             return f"the last {len(streak)} secure sums were skipped, the latest because {reason}."
         return ""
@@ -113,7 +112,7 @@ class SumWatch:
         if not sums or not all(one.skipped for one in sums.values()):
             return ""
         first = min(sums)
-        hint = _IF_REFUSED if first in self._refused else ""
+        hint = ""
         if result.unreachable:
             hint = " Some peers cannot connect to each other; the log names them."
         return (

@@ -4,17 +4,19 @@ import re
 from contextlib import contextmanager
 from unittest.mock import patch
 
+import msgspec
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
 from msgspec.structs import replace
 
 from common.apps import Calls, by_flower, initial, over_grpc, play, quadratic_app, to_vector
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.secure import site_rules
 from flwr_gossip.clients.secure.ledger import Ledger
+from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.errors import GossipError, ModError
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.messages import SegmentRequest
@@ -23,10 +25,10 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
-from flwr_gossip.server_free.peers.types import Kind, RunContext
+from flwr_gossip.server_free.peers.types import Kind, ModelId, RunContext
 from flwr_gossip.server_free.report.faults import failures
 from flwr_gossip.server_free.report.reading import read_all
-from flwr_gossip.server_free.secure.protocol import Step
+from flwr_gossip.server_free.secure.protocol import OTHER_CONDITIONS, Step
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.loop.carrier import MessageCarrier
@@ -285,6 +287,56 @@ def test_a_site_that_insists_remembers_its_groups_across_runs(tmp_path):
         with_newcomer = train(hosts, 2)
     expected = fedavg([range(4), range(5)])
     np.testing.assert_allclose(to_vector(with_newcomer.arrays), expected, atol=1e-8)
+
+
+@pytest.mark.slow
+def test_a_site_that_insists_repeats_a_sum_only_on_the_same_conditions(tmp_path):
+    def train(config, more=0, norm=None, seed=0, **options):
+        def grow(message, context, call_next):
+            reply = call_next(message, context)
+            reply.content["metrics"]["num-examples"] += more * context.node_config["partition-id"]
+            return reply
+
+        inner = FedAvg(fraction_evaluate=0.0)
+        if norm:
+            inner = DifferentialPrivacyServerSideFixedClipping(inner, 0.0, norm, 3)
+        own = over_grpc(hosts)["node_config"]
+        grid = over_grpc(hosts) | {"node_config": lambda n: own(n) | {"gossip-min-group": 3}}
+        strategy, app = serverless(inner, secure=True, **options), quadratic_app(train_mods=[grow])
+        first = initial("float64", seed=seed)
+        return play(strategy, app, 3, 1, first, grid=grid, train_config=ConfigRecord(config))
+
+    text = "another config, clipping norm or number of examples;.* other initial arrays"
+    with tls_peers(3, tmp_path, store=lambda node: Store(tmp_path / f"store-{node}")) as hosts:
+        train({"batch": 8}, rehearsal=True)
+        first = train({"batch": 8, "current_round": 1})
+        train({}, norm=100.0, seed=1)
+        for other in (
+            {"config": {"batch": 9}},
+            {"config": {"batch": 8}, "more": 1},
+            {"config": {}, "norm": 1.0, "seed": 1},
+        ):
+            with pytest.raises(GossipError, match=text):
+                train(**other)
+        assert train({"batch": 8, "current_round": 2}).digest == first.digest
+
+
+def test_an_entry_of_format_1_binds_its_members_and_then_the_next_conditions(tmp_path):
+    key, first, second = (bytes([number]) * 32 for number in range(3))
+    data = np.frombuffer(msgspec.msgpack.encode([[[0, 1, 2]], [[key[:12], 0]]]), np.uint8)
+    with PeerHost(store=Store(tmp_path)) as host:
+        context = RunContext("t", key, 0, "", (host.address,), checkpoint=0)
+
+        def ledger():
+            return Ledger(lambda: connect(host.local_address, context), range(3), True)
+
+        with ledger().open_link() as link:
+            old = with_metadata({"data": data}, format="1")
+            link.publish(ModelId(0, 1, 0, Kind.ACCOUNT), old, ())
+        assert ledger().bound_to(key, second) == {0, 1, 2}
+        ledger().note(key, frozenset({0, 1, 2}), first)
+        assert ledger().bound_to(key, first) == {0, 1, 2}
+        assert OTHER_CONDITIONS in ledger().bound_to(key, second)
 
 
 def test_the_ledger_outlasts_the_client_the_run_and_the_peer(tmp_path):

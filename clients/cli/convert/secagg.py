@@ -27,8 +27,8 @@ _WORKFLOW_NAME = r"([\w.]+[.:])?SecAgg(Plus)?Workflow"
 _CONDITIONS = (ast.If, ast.IfExp, ast.BoolOp, ast.Match, ast.ExceptHandler)
 
 _THRESHOLD = (
-    "Flower opens no sum of fewer models than this, but secure=True opens one of three if the "
-    "other trainings fail. To keep the threshold, set gossip-min-group to that number of sites in "
+    "Flower opens no sum of fewer models than this, but secure=True opens one if most nodes of "
+    "a round have trained. To keep the threshold, set gossip-min-group to that number of sites in "
     "each site's node config; such sites refuse site_metrics=True"
 )
 _RANGES = "the range adapts to the updates, so the sum neither clips them nor overflows"

@@ -1,0 +1,245 @@
+"""A secure run has the numbers and the metrics of a plain one, or a warning says which it lacks."""
+
+import copy
+import json
+import re
+
+import numpy as np
+import pytest
+from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.server import strategy as old
+from flwr.serverapp.strategy import FedAvg
+
+from common.apps import play, to_vector
+from flower_projects import Project
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.strategies import Gossip, serverless
+
+pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
+
+SIZES = (1003, 0, 10, 31, 17)
+MASKS = pytest.mark.parametrize("masks", [False, True], ids=["in turn", "masked"])
+
+
+def run(strategy, update=lambda z, node: z + node + 1, first=(0.0,), sizes=SIZES, masks=False):
+    app = ClientApp(mods=[gossip_mod])
+
+    def metrics(node):
+        correct = sizes[node] * (9 - node) // 10
+        values = {"loss": 0.3 + node, "correct": correct, "seen": float(sizes[node]), "epochs": 2}
+        return MetricRecord({**values, "recall": [0.1 * node, 0.5], "num-examples": sizes[node]})
+
+    @app.train()
+    def train(msg, ctxt):
+        node = ctxt.node_config["partition-id"]
+        arrays = ArrayRecord({"w": Array(update(msg.content["arrays"]["w"].numpy(), node))})
+        return Message(RecordDict({"arrays": arrays, "metrics": metrics(node)}), reply_to=msg)
+
+    @app.evaluate()
+    def evaluate(msg, ctxt):
+        content = RecordDict({"metrics": metrics(ctxt.node_config["partition-id"])})
+        return Message(content, reply_to=msg)
+
+    grid = {"max_workers": len(sizes) if masks else 1}
+    return play(strategy, app, len(sizes), 1, ArrayRecord({"w": Array(np.array(first))}), grid=grid)
+
+
+def secure(strategy=None, **options):
+    return serverless(strategy or FedAvg(), secure=True, **options)
+
+
+def warnings(caplog):
+    return [one.getMessage() for one in caplog.records if one.levelname == "WARNING"]
+
+
+def named(caplog):
+    return set(re.findall(r"mean of the metric '(.*?)'.*site_metrics=True", caplog.text))
+
+
+# ----- arrays
+
+
+def unscaled(z, node):
+    return np.geomspace(1e-6, 1e9, z.size) * (1 + node / 7) * (-1) ** np.arange(z.size)
+
+
+@MASKS
+@pytest.mark.parametrize(("size", "roles"), [(40, {}), (9000, {"w": "statistics"})])
+def test_small_numbers_survive_beside_large_ones_and_after_them(size, roles, masks, caplog):
+    first = np.geomspace(1e9, 1e-6, size)
+    found = run(secure(roles=roles), unscaled, first, masks=masks)
+    expected = run(FedAvg(), unscaled, first)
+    np.testing.assert_allclose(to_vector(found.arrays), to_vector(expected.arrays), rtol=1e-13)
+    assert not warnings(caplog)
+
+
+def one_outlier(z, node):
+    return 1e9 * (np.arange(z.size) == 0) if node == 2 else z + 0.1
+
+
+@MASKS
+@pytest.mark.parametrize("update", [unscaled, one_outlier])
+def test_a_large_array_that_loses_numbers_is_named(update, masks, caplog):
+    run(secure(), update, np.zeros(9000), masks=masks)
+    (line,) = warnings(caplog)
+    assert "has rounded away small numbers of the array 'w'" in line
+
+
+def test_weights_that_decay_to_zero_cause_no_warning(caplog):
+    run(secure(), lambda z, node: z / (2 + node), np.geomspace(1e-30, 3, 9000))
+    assert not warnings(caplog)
+
+
+# ----- cover
+
+
+@MASKS
+def test_unchanged_models_have_their_weight_but_are_no_cover(masks):
+    def only(*nodes):
+        return lambda z, node: z + (node in nodes)
+
+    assert to_vector(run(secure(), only(2, 3, 4), masks=masks).arrays) == pytest.approx(58 / 1061)
+    assert not run(secure(), only(), masks=masks).secure_sums[1].skipped
+    with pytest.raises(NoNodesLeft, match=r"only 2 nodes changed the model.*nodes 0 and 4"):
+        run(secure(), only(2, 3), masks=masks)
+
+
+@MASKS
+def test_failed_sites_make_no_majority(masks):
+    with pytest.raises(NoNodesLeft, match="only 3 of 7 nodes had a model to add"):
+        run(secure(), lambda z, node: z + 1 / (node < 3), sizes=[5] * 7, masks=masks)
+
+
+# ----- metrics
+
+
+def column(rows, name):
+    return [row[name] for row in rows]
+
+
+def weighted(rows, name="loss"):
+    counts = column(rows, "num-examples")
+    return sum(n * float(row[name]) for n, row in zip(counts, rows, strict=True)) / sum(counts)
+
+
+def all_weighted(rows):
+    counts = column(rows, "num-examples")
+    means = {name: np.average(column(rows, name), 0, counts).tolist() for name in rows[0]}
+    return means | {"num-examples": sum(counts), "sites": len(rows)}
+
+
+USES = {
+    "weighted": (lambda rows: {"x": weighted(rows)}, None),
+    "all weighted": (all_weighted, None),
+    "ratio": (lambda rows: {"x": sum(column(rows, "correct")) / sum(SIZES)}, "correct"),
+    "float count": (lambda rows: {"x": sum(row.get("seen") for row in rows)}, "seen"),
+    "plain mean": (lambda rows: {"x": np.mean(column(rows, "loss"))}, "loss"),
+    "median": (lambda rows: {"x": np.median(column(rows, "loss"))}, "loss"),
+    "worst too": (lambda rows: {"x": weighted(rows), "y": max(column(rows, "loss"))}, "loss"),
+    "filter": (lambda rows: {"x": weighted([row for row in rows if row["loss"] < 4])}, "loss"),
+    "largest": (lambda rows: {"x": max(column(rows, "num-examples"))}, "num-examples"),
+}
+
+
+@pytest.mark.parametrize("use", USES)
+@pytest.mark.parametrize("step", ["train", "evaluate"])
+@pytest.mark.parametrize("kind", ["serverless", "gossip"])
+def test_a_function_gets_flowers_metrics_or_a_warning(kind, step, use, caplog):
+    function, name = USES[use]
+
+    def aggregate(contents, key):
+        return MetricRecord(function([content["metrics"] for content in contents]))
+
+    own = {f"{step}_metrics_aggr_fn": aggregate}
+    if kind == "gossip":
+        found = run(Gossip(secure=True, weighting="equal", **own))
+    else:
+        found = run(secure(FedAvg(**own)))
+    assert named(caplog) == {name} - {None}
+    if name is None:
+        assert not warnings(caplog)
+        field = f"{step}_metrics_clientapp"
+        for key, value in getattr(run(FedAvg(**own)), field)[1].items():
+            assert getattr(found, field)[1][key] == pytest.approx(value, rel=1e-13)
+
+
+READS = {
+    "item": lambda record: record["loss"],
+    "dict": dict,
+    "copy": lambda record: record.copy(),
+    "deep copy": copy.deepcopy,
+    "record": MetricRecord,
+    "values": lambda record: list(record.values()),
+    "nothing": lambda record: ("loss" in record, record["num-examples"]),
+}
+
+
+@pytest.mark.parametrize("read", READS)
+def test_a_subclass_that_could_filter_by_a_metric_gets_a_warning(read, caplog):
+    class Own(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            for reply in replies:
+                READS[read](reply.content["metrics"])
+            return super().aggregate_train(server_round, replies)
+
+    run(secure(Own()))
+    assert ("loss" in named(caplog)) == (read != "nothing")
+
+
+@pytest.mark.parametrize("method", ["aggregate_train", "aggregate_evaluate"])
+def test_a_subclass_of_gossip_gets_that_warning_too(method, caplog):
+    def own(self, server_round, replies):
+        self.worst = max(reply.content["metrics"]["loss"] for reply in replies)
+        return getattr(Gossip, method)(self, server_round, replies)
+
+    run(type("Own", (Gossip,), {method: own})(secure=True))
+    assert "loss" in named(caplog)
+
+
+def test_the_old_api_is_watched_too(caplog):
+    def average(pairs):
+        names = [name for name in pairs[0][1] if name not in ("site", "is_good")]
+        rows = [{"num-examples": count, **row} for count, row in pairs]
+        return {name: weighted(rows, name) for name in names}
+
+    class Worst(old.FedAvg):
+        def aggregate_evaluate(self, server_round, results, failures):
+            self.worst = max(result.loss for _, result in results)
+            self.kept = results[0][1].metrics
+            return super().aggregate_evaluate(server_round, results, failures)
+
+    own = {"fit_metrics_aggregation_fn": average, "evaluate_metrics_aggregation_fn": average}
+    _, expected = Project(rounds=1).serve(old.FedAvg(**own))
+    _, found = Project(rounds=1).serve(secure(old.FedAvg(**own)))
+    assert expected.metrics_distributed
+    for name, values in expected.metrics_distributed.items():
+        assert dict(found.metrics_distributed[name]) == pytest.approx(dict(values))
+    assert not named(caplog)
+
+    strategy = Worst()
+    Project(rounds=1).serve(secure(strategy))
+    assert named(caplog) == {"loss"}
+    assert {"loss", *json.loads(json.dumps(strategy.kept))} == named(caplog)
+
+
+@MASKS
+@pytest.mark.parametrize("make", [Gossip, lambda **options: serverless(FedAvg(), **options)])
+def test_equal_weights_leave_the_metrics_as_in_a_plain_run(make, masks, caplog):
+    found = run(make(weighting="equal", secure=True), masks=masks)
+    assert not warnings(caplog)
+    expected = run(make(weighting="equal"))
+    for field in ("train_metrics_clientapp", "evaluate_metrics_clientapp"):
+        for name in ("loss", "correct", "recall"):
+            assert getattr(found, field)[1][name] == pytest.approx(
+                getattr(expected, field)[1][name]
+            )
+
+
+@pytest.mark.parametrize(
+    ("sizes", "warns"), [(SIZES, 1), ([400, 100, 100], 1), ([64, 128, 64, 128], 0), ([1, 2, 1], 0)]
+)
+def test_gossip_warns_of_unequal_sites(sizes, warns, caplog):
+    run(Gossip(secure=True), sizes=sizes)
+    assert caplog.text.count("very different numbers of examples") == warns
