@@ -11,6 +11,8 @@ import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+import numpy as np
+
 from ...server_free.arrays.models import Model, Signature, metadata_of, same_bits, with_metadata
 from ...server_free.arrays.roles import Roles
 from ...server_free.arrays.trees import MOST_IN_CELL
@@ -98,7 +100,10 @@ class UpdatePublisher:
         for number, cut in enumerate(cuts):
             slices = {name: where for name, where in cut if name in changed}
             trained = {name: h[name].reshape(-1)[where] for name, where in slices.items()}
-            update = {name: trained[name] - z[name].reshape(-1)[slices[name]] for name in slices}
+            update = {
+                name: np.subtract(trained[name], z[name].reshape(-1)[where])
+                for name, where in slices.items()
+            }
             about = {_CUT: _digest(cut), _PIECES: str(len(cuts)), _SIGNED: marks, _HAS_MODEL: "1"}
             for place, piece in ((model_place(self.place), trained), (self.place, update)):
                 message = with_metadata(notes.attached_to(piece, signature), **about)
