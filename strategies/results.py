@@ -133,7 +133,8 @@ class GossipResult(Result, OldResult):
         fetched then. 0 stands for the initial arrays.
     consensus_distance : dict of int to float
         Round -> estimate of (1/k) sum ||z_i - mean z||^2 over the k mixed models z_i. It comes
-        from count-sketches and has a relative error of about 4.4 %.
+        from count-sketches and has a relative error of about 4.4 %. It is 0 if a project's strategy
+        goes on from a single mean.
     node_evaluations : dict of int to NodeEvaluation
         In Teleportation with idle nodes: node -> the round and the metrics of the model that it has
         now, if it has evaluated that model.
@@ -170,7 +171,8 @@ class GossipResult(Result, OldResult):
     privacy : dict of int to PrivacySpent
         Node -> the privacy that it has used up in all its rounds, for nodes that train with noise.
     plan : Plan, optional
-        Schedule, topology and live nodes. Together with the data they reproduce the run.
+        Schedule, topology and live nodes. Together with the data they reproduce the run. If a
+        project's strategy has left nodes out of a round, the schedule is ``Chosen``.
     forecast : Forecast, optional
         With the option ``rehearsal``: the duration, traffic and memory of the whole run.
     verdict : Verdict

@@ -397,9 +397,9 @@ class Settings:
     unreturned : str, optional
         What becomes of arrays that the train function does not return. With ``"drop"`` they leave
         the model, as with FedAvg, so that a node's own layers are not overwritten. That is the
-        default of :func:`serverless`. With ``"keep"`` they are handed out again as they were, and
-        are in the result. :class:`Gossip` and :class:`Teleportation` do that by default, and warn
-        once unless the option is given.
+        default of :func:`serverless`, unless all clients fail without them. With ``"keep"`` they
+        are handed out again as they were, and are in the result. :class:`Gossip` and
+        :class:`Teleportation` do that by default. Without the option, a warning names the arrays.
     roles : mapping of str to str, optional
         Corrects the roles that the log states, by name or pattern: ``{"*.sigma": "statistics"}``.
         They are "weights", "statistics", "optimizer", "counters" and "constants". Algorithms change

@@ -241,6 +241,8 @@ class SegmentLoop:
         if state.is_over:
             run.apply(run.runtime.time.finish(state, is_complete=True))
             num_compared = len(run.collected.sketches.get(state.last, ()))
+            if run.spec.orders_models and state.last in state.result.consensus_distance:
+                num_compared = len(held_slots(state.plan, state.last))
             verdict = self._provenance.verdict(run.spec, state, run.answers, num_compared)
             run.apply(Outcome(verdict=verdict))
 

@@ -13,7 +13,7 @@ order is carried out once more without them.
   server, such as ``evaluate_fn``, lacks them until a client has failed. Both need
   ``unreturned="keep"``.
 - If a training first leaves arrays out in the middle of a segment, its later rounds are not
-  repeated.
+  repeated. Nor is any order with ``wait_for``, since late nodes may still be at work.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ NEEDED = (
 
 def may_be_repeated(spec: RunSpec, state: RunState, order: Order) -> bool:
     """Return whether an order may have the first calls that lack the unreturned arrays."""
-    if not spec.drops_by_default or state.unreturned:
+    if not spec.drops_by_default or state.unreturned or spec.settings.wait_for < 1:
         return False
     names = order.model.model.names if order.model else state.names
     is_dropped = bool(left_out(names, spec.signature))
@@ -69,7 +69,7 @@ def first_calls(spec: RunSpec, order: Order, answers: Answers, roster: Roster) -
     calls = {}
     if any(round in one.failed_rounds for one in reports.values()):
         calls[TRAINING] = False
-    if any(round in one.rounds for one in trained) or answers.working.late:
+    if any(round in one.rounds for one in trained):
         calls[TRAINING] = True
     if any(round - 1 in order.tasks[n].evaluate_after for n in evaluating):
         calls[EVALUATION] = any(round - 1 in one.evaluated for one in reports.values())
