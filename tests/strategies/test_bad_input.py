@@ -447,10 +447,14 @@ def test_a_node_that_fails_always_does_not_stop_the_others() -> None:
     result = play(Gossip("ring", peer_timeout=2.0), app, 5, 6, initial("float64"))
     assert list(result.failures) == [2]
     assert {one.holder for one in result.missing_models} <= {2}
-    final = expected_with_losses(result, x0, 6)
-    served = final[list(result.served_slots)].mean(axis=0)
-    np.testing.assert_allclose(to_vector(result.arrays), served, rtol=1e-12, atol=1e-12)
-    assert 2 not in result.served_slots
+
+    def train(z: np.ndarray, node: int, round: int) -> np.ndarray:
+        return z if node == 2 else local_update(z, node, round)  # it pauses in round 6
+
+    missing = {(slot, round, 2) for slot in (1, 2, 3) for round in range(1, 6)}
+    final = dense(result.plan, x0, train, 6, missing).mean(axis=0)
+    np.testing.assert_allclose(to_vector(result.arrays), final, rtol=1e-12, atol=1e-12)
+    assert result.verdict.left_out == (2,)
 
 
 def test_teleportation_goes_on_without_a_failing_node() -> None:

@@ -18,6 +18,7 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 from common.apps import (
     SIZE,
     Calls,
+    Crash,
     initial,
     local_update,
     play,
@@ -160,7 +161,7 @@ def test_a_message_is_paid_once_per_lease(make: Any, messages: int) -> None:
 def test_a_lease_is_paid_when_a_failing_node_changes_the_plan() -> None:
     def fail(node: int, round: int) -> None:
         if node == 1 and round > 1:
-            raise RuntimeError("the disk is gone")
+            raise Crash("the disk is gone")
 
     strategy, network = Gossip("ring", rounds_per_message=1), Network(compute_s=10.0, message_s=1.0)
     result = run(strategy, network, 4, 10, quadratic_app(before_train=fail))

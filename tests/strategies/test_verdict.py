@@ -370,4 +370,5 @@ def test_agreement_is_claimed_only_for_models_that_were_compared(
 
     app = quadratic_app(update=lambda z, node, round: z + 1, before_train=crash)
     play(Gossip(folder=tmp_path / "lost"), app, NODES, 4)
-    assert headline_of(tmp_path / "lost").endswith(" 4 nodes that were compared agree.")
+    text = headline(read_all([tmp_path / "lost"]), "first")
+    assert text.endswith("and the 4 nodes that were compared agree.")
