@@ -24,6 +24,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from ...server_free.flower_internals import content_of, is_flowers, record_with
 from ...server_free.support.generators import generator_kinds, set_state, state_of
 from ...server_free.support.tracebacks import is_of_project
+from ..secure.pooled_metrics import WatchedValues
 
 Tree = Any
 Mark = Callable[[Any, Tree], Tree]
@@ -121,6 +122,8 @@ class ValueWriter:
             return [name, [self._tree(one) for one in value]]
         if MAPPINGS.get(name) is kind:
             return [name, self._pairs(value)]
+        if kind is WatchedValues:
+            return ["dict", self._pairs(value)]
         if kind is defaultdict and value.default_factory in _FACTORIES.values():
             return [name, self._pairs(value), value.default_factory.__name__]
         if kind is defaultdict:  # only the existing one has its function

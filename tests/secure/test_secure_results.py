@@ -224,6 +224,23 @@ def test_the_old_api_is_watched_too(caplog):
     assert {"loss", *json.loads(json.dumps(strategy.kept))} == named(caplog)
 
 
+class Keeping(old.FedAvg):
+    def __init__(self):
+        super().__init__()
+        self.kept = []
+
+    def aggregate_evaluate(self, server_round, results, failures):
+        self.kept.append(results[0][1].metrics)
+        return super().aggregate_evaluate(server_round, results, failures)
+
+
+def test_metrics_that_a_strategy_keeps_survive_a_resume(tmp_path):
+    first, second = Keeping(), Keeping()
+    Project(rounds=1).serve(secure(first, checkpoint=tmp_path))
+    Project(rounds=2).serve(secure(second, resume=tmp_path))
+    assert second.kept[:-1] == first.kept
+
+
 @MASKS
 @pytest.mark.parametrize("make", [Gossip, lambda **options: serverless(FedAvg(), **options)])
 def test_equal_weights_leave_the_metrics_as_in_a_plain_run(make, masks, caplog):

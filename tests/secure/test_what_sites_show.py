@@ -37,7 +37,7 @@ from tapped_relay import running
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
-SIZE = 4096
+SIZE = 8192  # too large for 128 bits, as most of a model is
 
 
 def marker(node):
