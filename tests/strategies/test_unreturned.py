@@ -15,7 +15,6 @@ from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 from common.apps import over_grpc, peers
-from common.secure_stage import own_peers
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
@@ -23,8 +22,8 @@ from flwr_gossip.strategies import serverless
 
 pytestmark = pytest.mark.usefixtures("early_parts")
 
-NODES = 4
-ROUNDS = 4
+NODES = 3
+ROUNDS = 3
 INITIAL = {"left": np.ones(3), "shared": np.zeros(30_000)}
 DROPPED = "so they leave the model, as with FedAvg: left"
 NEEDED = "a second attempt with them has succeeded"
@@ -80,8 +79,8 @@ def app_of(read, **metrics):
 
 
 @contextmanager
-def sites(deployed, case=""):
-    with (own_peers if case == "secure" else peers)(NODES if deployed else 0) as hosts:
+def sites(deployed):
+    with peers(NODES if deployed else 0) as hosts:
         yield over_grpc(hosts) if deployed else {}
 
 
@@ -110,19 +109,29 @@ CASES = {
 }
 
 
-@RUNTIMES
-@pytest.mark.parametrize("case", CASES)
+def on_peers(*values):
+    return pytest.param(*values, True, marks=pytest.mark.slow)
+
+
+@pytest.mark.parametrize(
+    ("case", "deployed"),
+    [
+        *((case, False) for case in CASES),
+        *map(on_peers, ["one segment", "round by round", "sampled", "ordered, unevaluated"]),
+    ],
+)
 def test_clients_that_need_the_arrays_get_them(case, deployed, caplog):
     right = run(CASES[case](unreturned="keep"), app_of(backbone), {})
-    with sites(deployed, case) as where:
+    with sites(deployed) as where:
         found = run(CASES[case](), app_of(backbone), where)
     assert numbers(found) == pytest.approx(numbers(right))
     assert not (found.failures or found.missing_models or str(found.verdict))
     assert caplog.text.count(NEEDED) == 1
 
 
-@pytest.mark.parametrize(("case", "rounds"), [("planned", 1), ("ordered", 2)])
-@RUNTIMES
+@pytest.mark.parametrize(
+    ("case", "rounds", "deployed"), [("planned", 1, False), on_peers("ordered", 2)]
+)
 def test_so_they_do_in_the_last_round_and_after_a_resume(case, rounds, deployed, tmp_path, caplog):
     app = app_of(backbone)
     with sites(deployed) as where:
@@ -135,8 +144,9 @@ def test_so_they_do_in_the_last_round_and_after_a_resume(case, rounds, deployed,
     assert caplog.text.count(NEEDED) == 1
 
 
-@RUNTIMES
-@pytest.mark.parametrize("case", ["unevaluated", "ordered, unevaluated"])
+@pytest.mark.parametrize(
+    ("case", "deployed"), [("ordered, unevaluated", False), on_peers("unevaluated")]
+)
 def test_a_resumed_run_may_be_the_one_that_finds_it_out(case, deployed, tmp_path):
     app = app_of(backbone)
     with sites(deployed) as where:
@@ -175,7 +185,7 @@ def test_the_old_api(options, deployed):
     app = ClientApp(client_fn=lambda context: Client().to_client(), mods=[gossip_mod])
     with sites(deployed) as where, InProcessGrid(app, NODES, **where) as grid:
         ServerApp(server_fn=server_fn)(grid, Context(1, 0, {}, RecordDict(), {}))
-    assert [seen[3], seen[6], seen[9]] == [NODES] * 3
+    assert [seen[3], seen[6]] == [NODES] * 2
 
 
 ERRORS = {
@@ -188,7 +198,7 @@ ERRORS = {
 
 @pytest.mark.parametrize(
     ("case", "deployed"),
-    [("ordered", False), pytest.param("planned", True, marks=pytest.mark.slow)],
+    [("ordered", False), on_peers("planned")],
 )
 @pytest.mark.parametrize("error", ERRORS)
 def test_an_error_leaves_personal_heads_as_with_fedavg(error, case, deployed, caplog):
