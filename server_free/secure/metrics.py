@@ -2,8 +2,9 @@
 
 Each number becomes its weighted mean over the members. A second mean with other weights would show
 too much: if all sites but one are equally large, the two give that one's value. The total of the
-examples is divided evenly among the replies. A metric that is NaN, infinite or, times its weight,
-above 1e42 at any member becomes NaN.
+examples is divided evenly among the replies. If the project aggregates the metrics itself, so is
+that of each integer metric, which keeps sums of counts right. A metric that is NaN, infinite or,
+times its weight, above 1e42 at any member becomes NaN.
 
 The members see the names of each other's metrics, the lengths of lists, and which values are
 integers. Only metrics that all have are summed. The others stay at their node, as do texts and
@@ -121,6 +122,8 @@ class MetricSum:
 
     count_key: str
     layout: MetricLayout = field(default_factory=MetricLayout)
+    totals: bool = False
+    """True if all integer metrics are counts, which keep their totals."""
 
     def words(
         self, reply: Reply | None, model_weight: float, weight: float, hides: bool
@@ -164,6 +167,9 @@ class MetricSum:
         return list(dict.fromkeys([*names, *arrays]))
 
     def _is_count(self, entry: Entry) -> bool:
+        return self._is_examples(entry) or (self.totals and entry not in self.layout.floats)
+
+    def _is_examples(self, entry: Entry) -> bool:
         return entry.name == self.count_key or (entry.record, entry.name) == _OLD_COUNT
 
     def _typed(self, entry: Entry, means: list[float], offset: float) -> Sequence[float]:
@@ -173,8 +179,10 @@ class MetricSum:
         """
         if entry in self.layout.floats or not all(abs(mean) < _EXACT for mean in means):
             return means
-        if self._is_count(entry):
+        if self._is_examples(entry):
             return [max(math.floor(mean + offset), int(mean > 0)) for mean in means]
+        if self.totals:
+            return [math.floor(mean + offset) for mean in means]
         return [int(mean) for mean in means] if all(m.is_integer() for m in means) else means
 
 

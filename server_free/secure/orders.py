@@ -53,6 +53,13 @@ class SharedNoise(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """The arrays in which a number keeps its value if the noise would leave it at zero or below."""
 
 
+class Totals(msgspec.Struct, frozen=True, array_like=True):
+    """The steps whose integer metrics keep their totals, since the project's code may add them."""
+
+    training: bool = False
+    evaluation: bool = False
+
+
 class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The options of a run with secure sums."""
 
@@ -68,6 +75,7 @@ class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     weighs_trainings: bool = False
     """True if train metrics are weighted by examples, whichever weights the models have."""
     weighs_evaluations: bool = False
+    totals: Totals = Totals()
     compares_sizes: bool = False
     """True if the members find out whether their numbers of examples differ much."""
 

@@ -39,6 +39,7 @@ class _About(msgspec.Struct, frozen=True, array_like=True):
     layout: MetricLayout = MetricLayout()
     has_reply: bool = False
     is_unchanged: bool = False
+    is_evaluation: bool = False
 
 
 class Input(NamedTuple):
@@ -51,6 +52,7 @@ class Input(NamedTuple):
     """The weight of its metrics, if it is not that of its model."""
     is_unchanged: bool = False
     """True if its update is zero and has no noise, so that it is no cover for other updates."""
+    is_evaluation: bool = False
 
     @staticmethod
     def of_training(
@@ -66,7 +68,8 @@ class Input(NamedTuple):
     @staticmethod
     def of_evaluation(reply: Reply, secure: Secure) -> Input:
         """Return the input of a node that has evaluated."""
-        return Input(_metric_weight(reply, secure, secure.weighs_evaluations), reply)
+        weight = _metric_weight(reply, secure, secure.weighs_evaluations)
+        return Input(weight, reply, is_evaluation=True)
 
     @property
     def hides(self) -> bool:
@@ -77,7 +80,9 @@ class Input(NamedTuple):
         """Return the member's entry in ``Group.about``."""
         is_summed = self.hides and not secure.site_metrics
         layout = MetricLayout.of(self.reply) if self.reply and is_summed else MetricLayout()
-        about = _About(self.has_model, layout, self.reply is not None, self.is_unchanged)
+        about = _About(
+            self.has_model, layout, self.reply is not None, self.is_unchanged, self.is_evaluation
+        )
         return msgspec.msgpack.encode(about)
 
 
@@ -170,7 +175,10 @@ class Heads:
     @cached_property
     def _metrics(self) -> MetricSum:
         layouts = [self._about(node).layout for node in sorted(self.group.hiding)]
-        return MetricSum(self.secure.count_key, MetricLayout.common(layouts))
+        totals = self.secure.totals.training
+        if any(self._about(node).is_evaluation for node in self.group.hiding):
+            totals = self.secure.totals.evaluation
+        return MetricSum(self.secure.count_key, MetricLayout.common(layouts), totals)
 
     def _about(self, node: int) -> _About:
         """Return a member's public part; all members read an invalid one as one without metrics."""

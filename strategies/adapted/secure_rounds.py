@@ -218,7 +218,9 @@ class SecureRounds:
         if not (settings.pools_metrics and (traits.steers_training or traits.steers_evaluation)):
             return records, self._counts(records)
         self.check_metrics(evaluating)  # a loop of the project has returned nothing to us
-        pooled = PooledMetrics(records, settings.weighted_by_key, self.run.accounting.warned)
+        totals = self.run.spec.totals.evaluation if evaluating else self.run.spec.totals.training
+        warned = self.run.accounting.warned
+        pooled = PooledMetrics(records, settings.weighted_by_key, warned, totals=totals)
         self._pooled[evaluating] = pooled
         return pooled.contents, pooled.counts
 

@@ -21,12 +21,8 @@ _SAMPLING = {"configure_train", "_construct_messages", "configure_fit", "num_fit
 
 _TRAIN_METRICS = ("train_metrics_aggr_fn", "fit_metrics_aggregation_fn")
 _TRAIN_CALLBACKS = (*_TRAIN_METRICS, "on_fit_config_fn")
-_EVALUATE_CALLBACKS = (
-    "evaluate_metrics_aggr_fn",
-    "evaluate_metrics_aggregation_fn",
-    "on_evaluate_config_fn",
-    "evaluate_fn",
-)
+_EVALUATE_METRICS = ("evaluate_metrics_aggr_fn", "evaluate_metrics_aggregation_fn")
+_EVALUATE_CALLBACKS = (*_EVALUATE_METRICS, "on_evaluate_config_fn", "evaluate_fn")
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +145,11 @@ class Traits:
     def aggregates_train_metrics(self) -> bool:
         """True if the project has given the strategy a function for the train metrics."""
         return self._has_any(_TRAIN_METRICS)
+
+    @property
+    def aggregates_evaluations(self) -> bool:
+        """True if the project has a function or a method for the metrics of evaluations."""
+        return "aggregate_evaluate" in self.overridden or self._has_any(_EVALUATE_METRICS)
 
     @property
     def may_change_mean(self) -> bool:

@@ -17,7 +17,7 @@ from ...server_free.errors import PlanError
 from ...server_free.flower_internals import metrics_of
 from ...server_free.plans import Plan
 from ...server_free.schedules import Schedule
-from ...server_free.secure.orders import SharedNoise
+from ...server_free.secure.orders import SharedNoise, Totals
 from ...server_free.support.logs import log, warn_once
 from ..nodes.replies import ByRound
 from ..run.outcome import Outcome
@@ -169,6 +169,12 @@ class SegmentStrategy(Strategy):
         run.apply(Outcome(train_metrics=by_round))
         return run.state.result.train_metrics_clientapp[max(trained)] if trained else None
 
+    def _totals(self) -> Totals:
+        """Return the steps whose metrics the user's code aggregates."""
+        settings = self.settings
+        evaluation = settings.evaluate_metrics_aggr_fn or overrides(self, "aggregate_evaluate")
+        return Totals(bool(settings.train_metrics_aggr_fn), bool(evaluation))
+
     def _train_metrics(self, records: dict[int, RecordDict]) -> MetricRecord:
         """Return the metrics of a round, and warn if a secure sum may mislead the user's code."""
         settings, warned = self.settings, self._current.accounting.warned
@@ -177,7 +183,7 @@ class SegmentStrategy(Strategy):
                 warn_of_pooled(warned, name)
         if not (settings.pools_metrics and settings.train_metrics_aggr_fn):
             return train_metrics(list(records.values()), settings)
-        pooled = PooledMetrics(records, settings.weighted_by_key, warned)
+        pooled = PooledMetrics(records, settings.weighted_by_key, warned, totals=True)
         metrics = train_metrics(list(pooled.contents.values()), settings)
         pooled.check(metrics)
         return metrics
@@ -254,6 +260,8 @@ def mean_metrics(
     metrics = aggregate(nodes, settings.weighted_by_key, spread, by_examples)
     if settings.pools_metrics:  # extremes and other weights would only repeat the group's mean
         names = set[str]().union(*nodes)
+        if by_examples:
+            names |= {f"{name}-weighted" for name in names}
         metrics = {name: value for name, value in metrics.items() if name in names}
     return MetricRecord(metrics)
 

@@ -103,7 +103,7 @@ def _aggregated(strategy: Strategy, run: TrainingRun, evaluated: Evaluated) -> M
         return strategy.aggregate_evaluate(evaluated.round, list(replies.values()))
     given = {node: replies[node].content for node, one in evaluated.metrics.items() if one}
     pooled = PooledMetrics(
-        given, secure.count_key, run.accounting.warned, secure.weighs_evaluations
+        given, secure.count_key, run.accounting.warned, secure.weighs_evaluations, totals=True
     )
     watched = {node: _with_content(replies[node], one) for node, one in pooled.contents.items()}
     metrics = strategy.aggregate_evaluate(evaluated.round, list((replies | watched).values()))

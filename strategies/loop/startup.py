@@ -199,6 +199,7 @@ def _specification(strategy: SegmentStrategy, arguments: StartArguments, kind: R
         wants_evaluate_records=_reads_evaluations(strategy),
         as_sent=strategy._reports_as_sent,
         drops_by_default=strategy._drops_by_default,
+        totals=strategy._totals(),
         compares_sizes=strategy._sizes.is_due,
         orders_models=kind.orders_models,
         least_nodes=kind.least_nodes,

@@ -127,7 +127,8 @@ def _input_of(reported: Reported, reply: Message, statement: Unsummed, secure: S
         return NO_MODEL
     metrics: dict[str, Any] = dict(reply.content.metric_records.get("metrics", {}))
     if not isinstance(reported.request, SegmentRequest):
-        return Input(statement.weight, Reply(metrics, report.evaluate_records.get(round, {})))
+        own = Reply(metrics, report.evaluate_records.get(round, {}))
+        return Input(statement.weight, own, is_evaluation=True)
     if round not in report.rounds:
         return Input(statement.weight, None)
     metrics = {name: column[0] for name, column in metrics.items()}

@@ -42,18 +42,31 @@ _WARNING = (
     "more than that mean. A sum, a minimum, a filter or other weights give another result than "
     "without secure. For each site's own value, set site_metrics=True."
 )
+_OF_TOTAL = (
+    "With secure=True, each reply has an even share of the total of the metric %r, since it is an "
+    "integer. Its sum is right, but a weighted mean, a minimum or a filter may not be. For a "
+    "weighted mean, report it as a float; for each site's own value, set site_metrics=True."
+)
 
 
 class PooledMetrics:
     """The replies of one sum; code of the project gets their ``contents`` instead of the ``given``.
 
-    ``key`` is the metric with the examples, and ``warned`` has the run's warnings so far.
+    ``key`` is the metric with the examples, and ``warned`` has the run's warnings so far. With
+    ``totals``, integers are even shares of their totals.
     """
 
     def __init__(
-        self, given: Mapping[int, RecordDict], key: str, warned: set[str], by_examples: bool = True
+        self,
+        given: Mapping[int, RecordDict],
+        key: str,
+        warned: set[str],
+        by_examples: bool = True,
+        *,
+        totals: bool,
     ) -> None:
         self._key = key
+        self._totals = totals
         self._warned = warned
         self._readers = defaultdict[str, set[object]](set)  # None stands for Flower's or our code
         # Several records may have a metric of one name, and a list has several numbers.
@@ -77,14 +90,16 @@ class PooledMetrics:
         known = np.array([*totals, *_numbers(self._means)], float)
         has_others = not all(_count(one, known) for one in floats)
         for name, readers in list(self._readers.items()):
-            if readers == {None}:
+            if self._is_total(name):  # Flower's own code takes a weighted mean of it
+                self._warn(name)
+            elif readers == {None}:
                 continue
-            if name in self._means:
+            elif name in self._means:
                 largest = [max(one, key=abs, default=0.0) for one in self._means[name]]
                 if has_others or sum(_count(one, floats) for one in largest) < len(readers):
-                    warn_of_pooled(self._warned, name)
+                    self._warn(name)
             elif any(one in numbers and not _count(one, known) for one in self.counts.values()):
-                warn_of_pooled(self._warned, name)
+                self._warn(name)
 
     def _watched(self, content: RecordDict, count: float, factor: float) -> RecordDict:
         watched = RecordDict()
@@ -111,7 +126,13 @@ class PooledMetrics:
         self._readers[name].add((frame.f_code.co_filename, frame.f_lineno))
         may_choose = _CHOOSING.intersection(frame.f_code.co_qualname.split("."))
         if name in self._means and (may_choose or self._is_checked):
-            warn_of_pooled(self._warned, name)
+            self._warn(name)
+
+    def _is_total(self, name: str) -> bool:
+        return self._totals and set(map(type, _numbers(self._means.get(name)))) == {int}
+
+    def _warn(self, name: str) -> None:
+        warn_of_pooled(self._warned, name, _OF_TOTAL if self._is_total(name) else _WARNING)
 
 
 class WatchedValues(dict[str, Any]):
@@ -141,9 +162,9 @@ class WatchedValues(dict[str, Any]):
         return super().pop(name, *default)
 
 
-def warn_of_pooled(warned: set[str], name: str) -> None:
+def warn_of_pooled(warned: set[str], name: str, text: str = _WARNING) -> None:
     """Warn once that code of the project may take the mean of a metric for a site's own value."""
-    warn_once(warned, f"pooled {name}", _WARNING, brief(name))
+    warn_once(warned, f"pooled {name}", text, brief(name))
 
 
 def count_in(content: RecordDict, key: str) -> float:

@@ -55,7 +55,7 @@ def warnings(caplog):
 
 
 def named(caplog):
-    return set(re.findall(r"mean of the metric '(.*?)'.*site_metrics=True", caplog.text))
+    return set(re.findall(r"of the metric '(.*?)'.*site_metrics=True", caplog.text))
 
 
 # ----- arrays
@@ -126,7 +126,8 @@ def weighted(rows, name="loss"):
 
 def all_weighted(rows):
     counts = column(rows, "num-examples")
-    means = {name: np.average(column(rows, name), 0, counts).tolist() for name in rows[0]}
+    floats = ("loss", "seen", "recall")
+    means = {name: np.average(column(rows, name), 0, counts).tolist() for name in floats}
     return means | {"num-examples": sum(counts), "sites": len(rows)}
 
 
@@ -134,6 +135,7 @@ USES = {
     "weighted": (lambda rows: {"x": weighted(rows)}, None),
     "all weighted": (all_weighted, None),
     "ratio": (lambda rows: {"x": sum(column(rows, "correct")) / sum(SIZES)}, "correct"),
+    "weighted count": (lambda rows: {"x": weighted(rows, "correct")}, "correct"),
     "float count": (lambda rows: {"x": sum(row.get("seen") for row in rows)}, "seen"),
     "plain mean": (lambda rows: {"x": np.mean(column(rows, "loss"))}, "loss"),
     "median": (lambda rows: {"x": np.median(column(rows, "loss"))}, "loss"),
@@ -163,6 +165,21 @@ def test_a_function_gets_flowers_metrics_or_a_warning(kind, step, use, caplog):
         field = f"{step}_metrics_clientapp"
         for key, value in getattr(run(FedAvg(**own)), field)[1].items():
             assert getattr(found, field)[1][key] == pytest.approx(value, rel=1e-13)
+
+
+@MASKS
+@pytest.mark.parametrize("step", ["train", "evaluate"])
+@pytest.mark.parametrize(
+    "make", [Gossip, lambda secure, **own: serverless(FedAvg(**own), secure=secure)]
+)
+def test_sums_of_counts_are_flowers(make, step, masks):
+    def totals(contents, key):
+        rows = [content["metrics"] for content in contents]
+        return MetricRecord({name: sum(column(rows, name)) for name in ("correct", key)})
+
+    own, field = {f"{step}_metrics_aggr_fn": totals}, f"{step}_metrics_clientapp"
+    found = getattr(run(make(secure=True, **own), masks=masks), field)[1]
+    assert dict(found) == dict(getattr(run(FedAvg(**own)), field)[1])
 
 
 READS = {
