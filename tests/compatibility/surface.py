@@ -46,6 +46,7 @@ PUBLIC = {
     ".server_free.runs": "*",
     ".server_free.schedules": "*",
     ".server_free.simulation": "*",
+    ".server_free.support.offline_ray": "offline_ray_variables",
     ".server_free.theory": "*",
     ".server_free.topologies": "*",
 }
