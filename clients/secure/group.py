@@ -18,7 +18,7 @@ from ...server_free.secure.metrics import Reply
 from ...server_free.secure.orders import Secure, SumReport
 from ...server_free.secure.pooling import NO_MODEL, Heads, Input
 from ...server_free.secure.protocol import SMALLEST_GROUP, Skipped, Terms
-from ...server_free.secure.updates import StartModel, swallowed
+from ...server_free.secure.updates import USUAL_CHANGE, StartModel, swallowed
 from ...server_free.support.logs import RateLimitedLog, brief
 from ..outcomes import EvaluationOutcome, Fault, TrainingOutcome
 from ..session import Session
@@ -92,7 +92,7 @@ class SecureGroup:
             summed = sums.add_noisy_updates(base, trained, self.secure.noise, charge)
         else:
             summed = sums.add_updates(base, trained, survey)
-        end, retries, mean, bounds = summed
+        end, retries, mean, surveyed = summed
         if isinstance(end, Skipped):
             self._log_skip(f"round {round}", end)
             return Pooled(None, _without_result(training, end, retries))
@@ -102,10 +102,12 @@ class SecureGroup:
         if mean is None:
             return Pooled(None, replace(training, secure_sum=report))
         total_weight, with_model = heads.weight(end.total.head), heads.with_model
-        if bounds and own.hides:
-            limits = base.limits(trained, self.secure.update_bits, options.roles)
-            names = swallowed(limits, base.bounds(bounds), total_weight)
-            report = structs.replace(report, swallowed=names)
+        if own.hides:
+            bounds = base.bounds(surveyed)
+            # Searching all arrays would take longer than encoding them.
+            coarse = {n: trained[n] for n in bounds if bounds[n] > USUAL_CHANGE * total_weight}
+            limits = base.limits(coarse, self.secure.update_bits, options.roles)
+            report = structs.replace(report, swallowed=swallowed(limits, bounds, total_weight))
         training = replace(
             training,
             metrics=pooled and pooled.metrics,

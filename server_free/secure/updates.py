@@ -11,8 +11,8 @@ g members and integers of b bits::
 With 32 bits, the mean is off by less than g / 2^31 of the mean of the members' largest changes.
 That suits the weights of a network, but not a table of unscaled columns. So statistics and small
 arrays get 128 bits, of which 112 count. The smallest arrays come first, up to 8,192 numbers in all
-or 1 % of the model. The run warns of an array that changes by more than 10 if one of its changed
-numbers keeps fewer than three digits. Smaller changes have a step below 1e-8.
+or 1 % of the model. The run warns of an array that changes by more than 10 if a changed number, or
+its change, keeps fewer than three digits. Smaller changes have a step below 1e-8.
 
 Arrays that nobody has changed keep their bits and do not travel, nor do those that are tied to
 another one at all members. Means of integers and bools are rounded. An array without a negative
@@ -61,7 +61,7 @@ _FINE_SHARE = 0.01
 _MODERATE = 1e15  # beside such a number, FINE still resolves 1e-18
 
 _LEAST_STEPS = 1000
-_USUAL_CHANGE = 10.0
+USUAL_CHANGE = 10.0
 """Up to this change nothing counts as lost, since unused weights of a network decay toward zero."""
 
 _RINGS = {8: "i1", 16: "i2", WIDE: "i4", FINE: "2i8"}
@@ -161,15 +161,16 @@ class StartModel:
         return widths
 
     def limits(self, trained: Model, update_bits: int, roles: Roles) -> dict[str, float]:
-        """Return for each array the largest mean change beside which a member's numbers survive.
+        """Return for each ``trained`` array the largest mean change that its numbers survive.
 
         A codec's own rounding is wanted, and does not count.
         """
         limits = {}
-        for name, bits in self.widths(1, update_bits, roles).items():
-            steps = _FINE_STEPS * _SUBSTEPS if bits == FINE else 2 ** (WIDE - 1)
-            smallest = _smallest_changed(trained[name], self.model[name])
-            limits[name] = max(_USUAL_CHANGE, smallest * steps / _LEAST_STEPS)
+        widths = self.widths(1, update_bits, roles)
+        for name, array in trained.items():
+            steps = _FINE_STEPS * _SUBSTEPS if widths[name] == FINE else 2 ** (WIDE - 1)
+            smallest = _smallest_changed(array, self.model[name])
+            limits[name] = max(USUAL_CHANGE, smallest * steps / _LEAST_STEPS)
         return limits
 
     def scale(self, survey: Sequence[int], size: int, update_bits: int, roles: Roles) -> Scale:
@@ -266,7 +267,8 @@ def _small_size(model: Model) -> int:
 
 def _fine_coding(base: NDArray[Any], bound: float, weight: float) -> Coding:
     largest = float(np.abs(base).max(initial=0))
-    from_zero = base.dtype.kind in "fc" and largest < _MODERATE
+    # A huge number that stays, as in a mask, would cost the others their digits.
+    from_zero = base.dtype.kind in "fc" and (largest < _MODERATE or weight * largest < 2 * bound)
     if from_zero:
         bound += weight * largest
     # Dividing by a power of two changes no digit.
@@ -274,10 +276,14 @@ def _fine_coding(base: NDArray[Any], bound: float, weight: float) -> Coding:
 
 
 def _smallest_changed(trained: NDArray[Any], base: NDArray[Any]) -> float:
-    """Return the least magnitude above zero among the numbers that a training has changed."""
+    """Return the least magnitude above zero among a training's changes and their results."""
     after = _flat(trained)
-    sizes = np.abs(after[(after != _flat(base)) & (after != 0)])
-    return float(sizes.min()) if sizes.size else math.inf
+    smallest = math.inf
+    for cut, block in changes(trained, base):
+        sizes = np.abs(block, out=block)
+        np.minimum(sizes, np.abs(after[cut]), out=sizes, where=after[cut] != 0)
+        smallest = float(sizes.min(initial=smallest, where=sizes > 0))
+    return smallest
 
 
 def _rounded_up(bound: float) -> int:

@@ -32,7 +32,7 @@ from flwr_gossip.server_free.secure.protocol import (
     Terms,
     Turn,
 )
-from flwr_gossip.server_free.secure.updates import ONE, StartModel, ring_bits
+from flwr_gossip.server_free.secure.updates import ONE, StartModel, ring_bits, swallowed
 from flwr_gossip.strategies import serverless
 from secure_sites import fedavg, tls_peers
 from secure_states import Privacy, Progress, RetriesAfterRelease
@@ -505,6 +505,22 @@ def test_small_arrays_of_each_kind(dtype, start, ends, expected, shape):
     mean, _ = mean_of(first, trained, [1, 1, 2])
     assert isinstance(mean["a"], np.ndarray)
     np.testing.assert_array_equal(mean["a"], np.full(shape, expected, dtype), strict=True)
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "is_lost"), [(1.0, 1.0001, True), (1e-4, 0.0, True), (1e-4, 1e-4, False)]
+)
+def test_a_change_that_is_rounded_away_is_noticed(start, end, is_lost):
+    base, trained = StartModel({"w": np.full(9000, start)}), {"w": np.full(9000, end)}
+    trained["w"][0] = 1e6
+    bounds = base.bounds(base.survey(trained, 1.0))
+    assert bool(swallowed(base.limits(trained, 0, Roles()), bounds, 1.0)) == is_lost
+
+
+@pytest.mark.parametrize("end", [[0.3, 1e-6], [1e20, 1e-6]])
+def test_small_numbers_survive_after_a_huge_one_and_beside_it(end):
+    mean, _ = mean_of({"w": np.array([1e20, 0.0])}, [{"w": np.array(end)}] * 3, [1, 2, 9])
+    np.testing.assert_allclose(mean["w"], end, rtol=1e-6)
 
 
 def test_frozen_arrays_keep_their_bits_and_masks_their_infinities():
