@@ -43,20 +43,27 @@ _MISSING = frozenset(
 _STATED_UNITS = UNITS | {"rtt-us": 0.5e-6, "one-way-us": 1e-6, "rtt-ns": 0.5e-9, "one-way-ns": 1e-9}
 _WAYS = {"rtt": r"\b(rtts?|round\W*trips?|pings?)\b", "one-way": r"\bone\W*way\b"}
 _SCALED = (
-    r"\bhal(f|ved)\b|½|\b(divided|doubled)\b|[a-z)\]] ?(/ ?2|[*\u00d7] ?0?\.5)\b|\.5 ?[*x\u00d7]"
+    r"\b(half|halved|divided|doubled|tenths)\b|[½÷]"
+    r"|[a-z)\]] ?(/ ?2|[*\u00d7] ?0?\.5)\b|\.5 ?[*x\u00d7]"
 )
 """After "RTT/2" or "half the ping", the word for the way does not say what the numbers are."""
+
+_ASIDES = (
+    r"\b(avg|average|mean|median|min|max|p\d+|ipv\d|matrix|values|are"
+    r"|http/\d|(first|second) half)\b ?"
+)
+"""Words that say nothing about the unit, but would hide it, as in "rtt_p50_ms"."""
 
 # Most names of units are also words, or parts of them: "U.S.", "MS Azure", "every 10 seconds". So
 # they count only where a unit stands: in brackets, at the start of a phrase, or after the quantity.
 _BEFORE = (
     r"(^[#\"]?|(?<!\w)[(\[]|[,:=]|\bin "
-    r"|\b(rtts?|ping|trip|way|times|latency|latencies|delays?)\W|time ) ?"
+    r"|\b(rtts?|ping|trip|way|times|latency|latencies|delays?) ?\W|time ) ?"
 )
-_LAST = r"(?= ?([)\],;:\"]|\.?$))"
+_LAST = r"(?=\.? ?([)\],;:\"]|$))"
 _TIMES = {
     "s": rf"{_BEFORE}(sec(ond)?s\b|(?-i:sec|s)\s|(sec|s){_LAST})",
-    "ms": rf"(?<!\d )\b((?-i:ms)|msecs?|milliseconds)\b|{_BEFORE}ms{_LAST}",
+    "ms": rf"(?<!\d )\b((?-i:ms)|msecs?|milliseconds)\b|{_BEFORE}ms({_LAST}| between| rtt)",
     "us": rf"(?<!\d )(\bµs(ec)?|\\xb5s|\busecs?|\bmicroseconds)\b|{_BEFORE}(?-i:us){_LAST}",
     "ns": rf"(?<!\d )\b(nsecs?|nanoseconds)\b|{_BEFORE}(?-i:ns){_LAST}",
 }
@@ -146,6 +153,7 @@ def _completed(path: str | PathLike[str], seconds: Floats, median_s: float) -> F
 def _unit(path: str | PathLike[str], heading: str, given: str | None) -> str:
     """Return the unit that the user or the file states."""
     words = re.sub(r"[_ \t]+", " ", heading)
+    words = re.sub(_ASIDES, "", words, flags=re.I)
     ways = [way for way, pattern in _WAYS.items() if re.search(pattern, words, re.I)]
     if ways != ["one-way"] and re.search(_SCALED, words, re.I):
         ways = []
