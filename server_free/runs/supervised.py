@@ -57,8 +57,11 @@ class Note(msgspec.Struct, frozen=True):
     state: State = "running"
     starts: dict[int, StartNote] = {}
     """Those with a checkpoint, by their place among all calls."""
-    trained: frozenset[int] = frozenset()
-    """The places of the calls whose nodes may have trained; 0 for those in other threads."""
+    trained: frozenset[int] | None = None
+    """The places of the calls whose nodes may have trained; 0 for those in other threads.
+
+    None if a version before 0.10 has begun the training, since those kept no such record.
+    """
     format: int = SUPERVISION.number
 
 

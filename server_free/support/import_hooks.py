@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from importlib.machinery import ModuleSpec, PathFinder
+from itertools import dropwhile
 from types import ModuleType
 from typing import Any
 
@@ -18,7 +20,12 @@ class ImportHook:
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         """Return the module's spec, with a loader that makes the call."""
-        spec = PathFinder.find_spec(name, path) if name == self.module else None
+        if name != self.module:
+            return None
+        # The finder of an editable install comes after Python's own.
+        later = dropwhile(lambda one: one is not PathFinder, sys.meta_path)
+        specs = filter(None, (one.find_spec(name, path) for one in later))
+        spec = PathFinder.find_spec(name, path) or next(specs, None)
         if spec is None or spec.loader is None:
             return None
         loader: Any = spec.loader

@@ -58,12 +58,12 @@ class SupervisedTraining:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.note = read_stored(folder / NOTE, Note) or Note()
+        self.note = read_stored(folder / NOTE, Note) or Note(trained=frozenset())
         self.num_starts = 0
         self.ending: State = "completed"
         self.unsaved: list[Path] = []
         self._thread = threading.current_thread()
-        self._trained_earlier = self.note.trained
+        self._earlier = self.note
 
     def update(self, **changes: object) -> None:
         """Change fields of the note. A full disk must not end the run."""
@@ -119,14 +119,19 @@ class SupervisedTraining:
 
     def note_training(self) -> None:
         """Note that the nodes are about to train for the current ``start``."""
-        self.update(trained=self.note.trained | {self._place})
+        if self.note.trained is not None:
+            self.update(trained=self.note.trained | {self._place})
 
     def repeats_training(self, settings: Settings) -> bool:
         """Return whether a ``start`` that resumes nothing may have trained in an earlier attempt.
 
         The nodes then count their privacy from zero, so this raises ``RunError`` if it is limited.
         """
-        is_repeated = self._place in self._trained_earlier
+        place, earlier = self._place, self._earlier
+        if earlier.trained is None:  # then only a start that gets its first checkpoint is new
+            is_repeated = place in earlier.starts or place not in self.note.starts
+        else:
+            is_repeated = place in earlier.trained
         # A rehearsal has its own budget, and must not block the resume of the run after it.
         if is_repeated and settings.max_epsilon is not None and not settings.rehearsal:
             raise RunError(

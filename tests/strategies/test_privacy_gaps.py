@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import sys
 from collections import Counter
@@ -26,7 +27,7 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.privacy import Release, total_epsilon
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.flower_internals import old
-from flwr_gossip.server_free.runs.supervised import FIRST_ATTEMPT, trainings_folder
+from flwr_gossip.server_free.runs.supervised import FIRST_ATTEMPT, NOTE, trainings_folder
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.strategies.supervised.server_app import supervised
@@ -120,6 +121,29 @@ def test_a_run_that_begins_again_gets_no_new_budget(attempts, how, max_epsilon, 
     assert attempts.epsilon == before
     shutil.rmtree(trainings_folder() / "one")
     assert attempts.submit(main)
+
+
+def as_noted_by_version_0_9():
+    path = trainings_folder() / "one" / NOTE
+    note = json.loads(path.read_text())
+    del note["trained"]
+    path.write_text(json.dumps(note))
+
+
+@pytest.mark.parametrize("kind", [OwnStart, Twice])
+def test_an_upgrade_gives_no_new_budget(attempts, kind):
+    attempts.submit(main_of(kind, dies=2, max_epsilon=9.0))
+    as_noted_by_version_0_9()
+    for _ in range(2):
+        with pytest.raises(RunError, match="but an earlier attempt"):
+            attempts.submit(main_of(kind, max_epsilon=9.0))
+
+
+def test_after_an_upgrade_a_resumed_run_and_the_next_one_have_an_epsilon(attempts):
+    attempts.submit(main_of(dies=2, max_epsilon=9.0))
+    as_noted_by_version_0_9()
+    results = attempts.submit(lambda grid: [main_of(max_epsilon=9.0)(grid) for _ in range(2)])
+    assert all(one.epsilon["Opacus"][0] < 9 for one in results)
 
 
 @pytest.mark.parametrize("dies", [0, 1, 2])
