@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -55,7 +55,7 @@ class ModelAtNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """In a mean: the slot of each late node -> the update that stands in for its model, if any."""
     start: ModelAtNodes | None = None
     """With ``stand_ins``: the model from which ``round`` began, to which these are added."""
-    catch_up: float = 1.0
+    catch_up: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
     """With ``stand_ins``: the factor c of :mod:`.stand_in_link`. Below 1, it needs their models."""
 
 
