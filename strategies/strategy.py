@@ -200,10 +200,6 @@ class Decentralized(SegmentStrategy):
                 if checkpoint and checkpoint.saved:
                     state = checkpoint.saved.state
                     self._follow(state.plan)
-                    if self.settings.algorithm != settings.algorithm:
-                        settings = replace(settings, algorithm=self.settings.algorithm)
-                        initial = InitialModel.of(initial_arrays, settings, self._replaces_server)
-                        model = initial
                     if state.reshaped:
                         model = initial.reshaped(state.reshaped.shapes, settings)
                 self.summary()

@@ -7,8 +7,7 @@ model x from which a round began, and d = mean - x. All slots have the same stat
 ``serverless`` runs ``FedAvgM``, ``FedAdam``, ``FedYogi`` and ``FedAdagrad`` of either API this way.
 The result of the step is the model that is trained next, evaluated and saved. For a subclass that
 overrides a method, Flower's own code takes the step in the ServerApp instead, which costs the
-server two models in each round. The nodes still take it if such a run has both ``roles`` and a
-checkpoint, or resumes one of version 0.9 or earlier.
+server two models in each round. With a checkpoint, the nodes always take it.
 
 All nodes need the same exact average. So topologies other than "complete", ``weighting="equal"``,
 codecs, ``robust`` and ``max_staleness`` are refused, and so is the vectorized simulation.

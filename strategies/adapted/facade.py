@@ -105,10 +105,8 @@ class Serverless(Decentralized):
         is_planned = _why_planned(topology, replace(Settings.of(given), rehearsal=False))
         _check_wait_for(Settings.of(given), traits, is_planned, bool(optimizer))
         self._orders_each_step = not is_planned and _decides(traits, given)
-        # A subclass may use the optimizer's state. But only steps at the nodes respect roles, as
-        # runs with a checkpoint always have.
-        is_saved = options.get("checkpoint") or options.get("resume")
-        needs_nodes = self.planned_by or (is_saved and options.get("roles"))
+        # A subclass may use the optimizer's state, but only the nodes can keep it in a checkpoint.
+        needs_nodes = self.planned_by or options.get("checkpoint") or options.get("resume")
         self.optimizer = optimizer if needs_nodes or not traits.overridden else None
         if self.optimizer:
             check_no_moments(traits)
@@ -243,12 +241,6 @@ class Serverless(Decentralized):
 
     def _follow(self, earlier: Plan) -> None:
         self._earlier = earlier
-        optimizer = server_optimizer(self.traits)
-        if optimizer and not self.optimizer and earlier.algorithm.steps_after_mixing:
-            # Up to version 0.9, the nodes kept the moments of any run with a checkpoint.
-            self.optimizer = self._options["algorithm"] = optimizer
-            self.settings = replace(self.settings, algorithm=optimizer)
-            self._gossip = Gossip(self._gossip.topology, **self._options)
         if not isinstance(earlier.schedule, Chosen):
             self.planned_by = self.planned_by or "a checkpoint that was written in segments"
             _check_wait_for(self.settings, self.traits, self.planned_by, has_steps=False)

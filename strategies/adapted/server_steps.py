@@ -27,7 +27,7 @@ _is_in_optimizer = ContextVar("is_in_optimizer", default=False)
 
 STEPS_AT_NODES = (
     "The nodes take the steps of its optimizer, so they cannot follow. The ServerApp takes them "
-    "for a subclass that overrides a method, in a new run without the option roles."
+    "for a subclass that overrides a method, in a run without a checkpoint."
 )
 
 

@@ -232,42 +232,23 @@ def test_a_subclass_of_an_optimizer_has_its_state(over_peers):
     both(lambda: Decaying(fraction_train=0.5), over_peers)
 
 
-def test_a_checkpoint_has_that_state(tmp_path):
-    Project(rounds=2).start(serverless(Decaying(), checkpoint=tmp_path))
-    found = Project(rounds=4).start(serverless(Decaying(), resume=tmp_path))
-    assert_close(found.arrays, Project(rounds=4).start(Decaying()).arrays)
-
-
-AT_NODES = {"roles": {"*": "weights"}}
-
-
-def test_a_resume_leaves_the_steps_at_the_nodes_that_have_the_moments(tmp_path):
-    class Logging(FedAdam):
-        def aggregate_train(self, server_round, replies):
-            return super().aggregate_train(server_round, replies)
-
-    Project(rounds=2).start(serverless(Logging(), checkpoint=tmp_path, **AT_NODES))
-    found = Project(rounds=4).start(serverless(Logging(), resume=tmp_path))
-    assert_close(found.arrays, Project(rounds=4).start(Logging()).arrays)
-
-
-def test_steps_at_the_nodes_hide_that_state(tmp_path):
+def test_with_a_checkpoint_the_nodes_have_that_state(tmp_path):
     class Looking(FedAdam):
         def aggregate_train(self, server_round, replies):
             self.seen = len(self.m_t or ())
 
-    with pytest.raises(PlanError, match=r"reads its optimizer's m_t.*without the option roles"):
-        Project().start(serverless(Looking(), checkpoint=tmp_path, **AT_NODES))
+    with pytest.raises(PlanError, match=r"reads its optimizer's m_t.*without a checkpoint"):
+        Project().start(serverless(Looking(), checkpoint=tmp_path))
 
 
-def test_with_steps_at_the_nodes_every_mean_must_be_the_optimizers(tmp_path):
+def test_with_a_checkpoint_every_mean_must_be_the_optimizers(tmp_path):
     class WarmingUp(FedAdam):
         def aggregate_train(self, server_round, replies):
             return FedAvg.aggregate_train(self, server_round, replies)
 
     both(WarmingUp)
     with pytest.raises(PlanError, match="averages replies without its optimizer in round 1"):
-        Project().start(serverless(WarmingUp(), checkpoint=tmp_path, **AT_NODES))
+        Project().start(serverless(WarmingUp(), checkpoint=tmp_path))
 
 
 @EVERYWHERE
@@ -365,7 +346,7 @@ def test_a_start_of_the_project_may_run_flowers_loop_twice(first, over_peers):
         Project(rounds=3).start(serverless(TwoPhases(), topology="ring"), evaluate_fn=read)
 
 
-def test_a_step_at_the_nodes_cannot_be_discarded(tmp_path):
+def test_with_a_checkpoint_a_step_of_the_optimizer_cannot_be_discarded(tmp_path):
     class Discarding(FedAdam):
         def aggregate_train(self, server_round, replies):
             arrays, metrics = super().aggregate_train(server_round, replies)
@@ -373,7 +354,7 @@ def test_a_step_at_the_nodes_cannot_be_discarded(tmp_path):
 
     both(Discarding)
     with pytest.raises(PlanError, match="changes or replaces the averaged model in round 3"):
-        Project().start(serverless(Discarding(), checkpoint=tmp_path, **AT_NODES))
+        Project().start(serverless(Discarding(), checkpoint=tmp_path))
 
 
 def test_the_own_evaluations_of_a_strategy_are_always_answered(tmp_path):

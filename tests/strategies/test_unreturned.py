@@ -238,3 +238,13 @@ def test_a_round_that_is_trained_twice_counts_twice_for_epsilon():
     with sites(deployed=True) as where:
         found = run(CASES["one segment"](), app, where)
     assert [one.rounds for one in found.privacy.values()] == [ROUNDS + 1] * NODES
+
+
+@pytest.mark.parametrize("read", [own_head(), backbone], ids=["head", "backbone"])
+def test_a_subclass_of_fedavgm_with_a_checkpoint_may_get_only_some_arrays(read, tmp_path):
+    class Logging(FedAvgM):
+        def aggregate_evaluate(self, server_round, replies):
+            return super().aggregate_evaluate(server_round, replies)
+
+    found = run(serverless(Logging(server_momentum=0.5), checkpoint=tmp_path), app_of(read), {})
+    assert numbers(found) == pytest.approx(numbers(run(CASES["optimizer"](), app_of(read), {})))
