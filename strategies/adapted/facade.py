@@ -330,7 +330,7 @@ class Facade:
     def _next_run(self, setting: Setting) -> Serverless:
         """Return the strategy for one run; the project may have changed attributes before it."""
         run = Serverless(self._strategy, setting, *self._arguments)
-        if run.optimizer and run.traits.strategy in _TRAINED:
+        if run.optimizer and run.traits.strategy in _TRAINED and not run.settings.resume:
             text = (
                 "%s is started again, but the state of its optimizer ended with the previous run, "
                 "unlike at a server. To keep it, train all rounds in one run."

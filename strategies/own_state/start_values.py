@@ -172,6 +172,11 @@ class Merge:
                 merged[step] = key, self._merged(then + step, now + step, one)
             elif _content(one) != _SAME:  # the user has removed it
                 self.reset.add(now + step)
+        if tree[0] == "list" and any(now + step in self.reset for step in entries):
+            # A mix of the run's order and a new one would repeat some items and lose others.
+            items = {self._before(then + step) for step in entries}
+            if items == {self.present.get(now + step) for step in entries}:
+                return ["given", now, tree]
         for step, entry in self._given_entries(now).items():
             if self._before(then + step) != self.present.get(now + step, ""):
                 merged.setdefault(step, entry)

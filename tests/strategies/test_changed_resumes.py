@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import pytest
 from flwr.app import ConfigRecord
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAdam, FedAvg
 
 from common.apps import initial, play, quadratic_app
 from flwr_gossip.server_free.errors import CheckpointError
@@ -124,6 +124,23 @@ def test_a_new_start_value_wins_once(make, step, read, tmp_path: Path, caplog) -
     rates = [read(run(tmp_path, make(one), step, at, at + 1)) for at, one in enumerate(starts)]
     assert rates == [8, 4, 12, 6, 8]
     assert caplog.text.count("other start values to strategy.value") == 2
+
+
+def test_a_queue_that_begins_in_another_order_keeps_each_item(tmp_path: Path, caplog) -> None:
+    def rotate(queue: Any, _: int) -> None:
+        queue.append(queue.pop(0))
+
+    run(tmp_path, list("abcd"), rotate, 0, 1)
+    snapshots._ENDED.clear()  # as in a new process
+    assert run(tmp_path, list("acbd"), rotate, 1, 2) == list("cbda")
+    assert "other start values to strategy.value" in caplog.text
+
+
+def test_a_resume_with_the_same_optimizer_does_not_warn(tmp_path: Path, caplog) -> None:
+    strategy = FedAdam()
+    train(serverless(strategy, checkpoint=tmp_path), 1)
+    train(serverless(strategy, resume=tmp_path), 2)
+    assert not warnings(caplog)
 
 
 def test_a_random_model_and_generator_go_on(tmp_path: Path, caplog) -> None:
