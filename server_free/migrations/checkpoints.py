@@ -78,7 +78,11 @@ def journal_7_to_8(records: list[Json]) -> list[Json]:
 
     Only the step before sets ``one_part_each``. If version 0.9 has resumed such a training and has
     dropped arrays since, its nodes may have trained layers of their own in their place.
+
+    Also state that the sites have got the nodes of a user's graph by position.
     """
     head, *others = records
     keeps = head["one_part_each"] and not any(one.get("names") for one in others)
+    if head["run"]["topology"].startswith(("edges:", "<networkx>")):
+        head = head | {"rows_by_position": head["run"]["rows of the topology"]}
     return [head | {"format": 8, "unreturned": "keep" if keeps else None}, *others]

@@ -53,6 +53,8 @@ class RunHead(msgspec.Struct):
         As in :class:`.InitialModel`. It decides the dtypes of the stored models.
     unreturned : str, optional
         The default of that option in the release that began the training, if it was another one.
+    rows_by_position : str, optional
+        The digest of a user's graph, if that release ignored the names of its nodes.
     """
 
     version: str
@@ -64,6 +66,7 @@ class RunHead(msgspec.Struct):
     one_part_each: bool = False
     as_server: bool = False
     unreturned: str | None = None
+    rows_by_position: str | None = None
     format: int = CHECKPOINT.number
 
 

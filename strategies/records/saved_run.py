@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from logging import INFO
+from logging import INFO, WARNING
 from pathlib import Path
 
 import msgspec
@@ -97,8 +97,15 @@ class SavedRun:
             run_identity(strategy, settings, plan, noise),
         )
         # Before 0.10.0, a run began with its graph as it was given, whatever the sites' names.
-        named = by_name(plan, [member.name for member in self.head.roster])
-        if named.topology.payload == self.state.plan.topology.payload:
+        sites = [member.name for member in self.head.roster]
+        is_unchecked = all(sites) and not (plan.topology._names or plan.has_idle_nodes)
+        if is_unchecked and given["rows of the topology"] == self.head.rows_by_position:
+            text = (
+                "The run to resume gave the sites the nodes of %s by position, so they may have "
+                "wrong neighbours. Give that graph as the topology again to join them by name."
+            )
+            log(WARNING, text, plan.topology.spec)
+        if by_name(plan, sites).topology.payload == self.state.plan.topology.payload:
             del given["rows of the topology"]
         for name in [*LATER_SETTINGS, *given]:  # these first, since they change the default plan
             if stored.get(name) != given[name]:

@@ -17,6 +17,7 @@ from common.apps import play
 from flwr_gossip import Gossip, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import CheckpointError, PlanError
+from flwr_gossip.server_free.files import Journal
 
 SITES = ["site-2", "site-1", "site-10", "site-3", "site-20"]
 CHAIN = [{0, 1}, {0, 1, 2}, {1, 2, 3}, {2, 3, 4}, {3, 4}]
@@ -94,12 +95,18 @@ def test_a_resumed_run_meets_the_sites_by_name(was_by_position: bool, tmp_path, 
     spec = f"edges:{path}"
     nameless = topologies.from_bytes(topologies.from_spec(spec, 5).payload)
     senders(Gossip(nameless if was_by_position else spec, checkpoint=saved, **QUIET))
-    for rounds, topology in enumerate([spec, "auto", spec], 3):
+    if was_by_position:
+        journal = Journal(saved / "run.jsonl")
+        journal.replace([journal.records[0] | {"format": 7}, *journal.records[1:]])
+    senders(Gossip(resume=saved, **QUIET), rounds=3)
+    assert caplog.text.count("may have wrong neighbours") == was_by_position
+    caplog.clear()
+    for rounds, topology in enumerate([spec, "auto", spec], 4):
         assert senders(Gossip(topology, resume=saved, **QUIET), rounds=rounds) == CHAIN
     assert caplog.text.count("by position") == was_by_position
     nx.write_edgelist(nx.cycle_graph(SITES), path)
     with pytest.raises(CheckpointError, match="rows of the topology"):
-        senders(Gossip(spec, resume=saved, **QUIET), rounds=6)
+        senders(Gossip(spec, resume=saved, **QUIET), rounds=7)
 
 
 @pytest.mark.parametrize(
