@@ -62,6 +62,8 @@ class Note(msgspec.Struct, frozen=True):
 
     None if a version before 0.10 has begun the training, since those kept no such record.
     """
+    restarted: frozenset[int] = frozenset()
+    """The places of the calls that have begun again, so that their checkpoints lack trainings."""
     format: int = SUPERVISION.number
 
 

@@ -132,7 +132,7 @@ class SegmentLoop:
         training = None if ledger.is_alone else current_training()
         if saved and saved.unfinished:
             ledger.add_interrupted(saved.unfinished.tasks.keys())
-        if training and not saved and training.repeats_training(run.spec.settings):
+        if training and training.repeats_training(run.spec.settings, resumes=bool(saved)):
             ledger.add_restart(plan.num_nodes)
         if run.checkpoint and not run.checkpoint.saved:
             run.checkpoint.begin(type(self.strategy).__name__, run.spec, plan, run.roster.members)

@@ -122,12 +122,14 @@ class SupervisedTraining:
         if self.note.trained is not None:
             self.update(trained=self.note.trained | {self._place})
 
-    def repeats_training(self, settings: Settings) -> bool:
-        """Return whether a ``start`` that resumes nothing may have trained in an earlier attempt.
+    def repeats_training(self, settings: Settings, resumes: bool) -> bool:
+        """Return whether an earlier attempt of this ``start`` may have trained without a record.
 
         The nodes then count their privacy from zero, so this raises ``RunError`` if it is limited.
         """
         place, earlier = self._place, self._earlier
+        if resumes:
+            return place in earlier.restarted
         if earlier.trained is None:  # then only a start that gets its first checkpoint is new
             is_repeated = place in earlier.starts or place not in self.note.starts
         else:
@@ -139,6 +141,8 @@ class SupervisedTraining:
                 "have spent that, and has left no checkpoint. To begin again with a second "
                 f"privacy budget, delete {self.folder}, and add up the epsilons of both."
             )
+        if is_repeated:
+            self.update(restarted=self.note.restarted | {place})
         return is_repeated
 
     def start_of(self, checkpoint: Path) -> StartNote:

@@ -123,6 +123,13 @@ def test_a_run_that_begins_again_gets_no_new_budget(attempts, how, max_epsilon, 
     assert attempts.submit(main)
 
 
+def test_the_resume_of_a_run_that_began_again_has_no_epsilon_either(attempts):
+    attempts.submit(main_of(dies=2))
+    shutil.rmtree(trainings_folder() / "one" / "1")
+    attempts.submit(main_of(dies=1))
+    assert set(attempts.submit(main_of()).epsilon["Opacus"].values()) == {inf}
+
+
 def as_noted_by_version_0_9():
     path = trainings_folder() / "one" / NOTE
     note = json.loads(path.read_text())
