@@ -6,7 +6,7 @@ must lead to one mean among the returned metrics, and no other fraction may be r
 ``aggregate_train`` or ``aggregate_fit`` itself always gets a warning, since it may choose models.
 
 To tell that mean from others, the replies differ slightly: two counts by a thousandth or by one,
-and all floats in their ninth digit. The total of the counts and the weighted means stay the same.
+and all floats in their sixth digit. The total of the counts and the weighted means stay the same.
 
 The check is cautious: it also warns of a mean that is only printed, rounded or scaled, or taken in
 a ``start`` of the project. It does not see a filter by the number of examples, or one that a
@@ -29,7 +29,8 @@ from ...server_free.flower_internals import metrics_of, record_with
 from ...server_free.messages import OLD_RESULT
 from ...server_free.support.logs import brief, warn_once
 
-_SPREAD = 1e-8
+_SPREAD = 1e-5
+"""A root mean square differs from the mean by about its square, which must exceed the tolerance."""
 _TOLERANCE = 1e-14
 
 _LIBRARIES = ("flwr", __name__.partition(".")[0])

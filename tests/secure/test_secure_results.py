@@ -131,6 +131,10 @@ def all_weighted(rows):
     return means | {"num-examples": sum(counts), "sites": len(rows)}
 
 
+def root_mean_square(rows):
+    return np.average(np.square(column(rows, "loss")), 0, column(rows, "num-examples")) ** 0.5
+
+
 USES = {
     "weighted": (lambda rows: {"x": weighted(rows)}, None),
     "all weighted": (all_weighted, None),
@@ -138,6 +142,7 @@ USES = {
     "weighted count": (lambda rows: {"x": weighted(rows, "correct")}, "correct"),
     "float count": (lambda rows: {"x": sum(row.get("seen") for row in rows)}, "seen"),
     "plain mean": (lambda rows: {"x": np.mean(column(rows, "loss"))}, "loss"),
+    "rms": (lambda rows: {"x": root_mean_square(rows)}, "loss"),
     "median": (lambda rows: {"x": np.median(column(rows, "loss"))}, "loss"),
     "worst too": (lambda rows: {"x": weighted(rows), "y": max(column(rows, "loss"))}, "loss"),
     "filter": (lambda rows: {"x": weighted([row for row in rows if row["loss"] < 4])}, "loss"),
