@@ -123,6 +123,9 @@ def read_latencies(path: str | PathLike[str], unit: str | None = None) -> Floats
     layout = _layout(path, read_saved_text(path, MAX_BYTES))
     unit = _unit(path, layout.heading, unit)
     seconds = _values(path, layout, unit.rpartition("-")[2]) * _STATED_UNITS[unit]
+    if len(seconds) == 3 and (seconds[2, 2] > np.nan_to_num(seconds[:, :2])).all():
+        text = "%s is read as a matrix, but its largest numbers suggest three pairs; %s."
+        log(WARNING, text, path, _NEEDED)
     np.fill_diagonal(seconds, nan)
     if np.isnan(seconds).all():
         raise PlanError(f"{path} has no latency above 0 between two nodes.")

@@ -116,6 +116,11 @@ def test_rows_and_columns_may_differ_in_a_name(read, caplog):
     assert "only a row or only a column for 'c', 'd'" in caplog.text
 
 
+def test_what_may_be_three_pairs_gets_a_warning(read, caplog):
+    read("0 1 30\n1 2 40\n2 3 20\n")
+    assert "suggest three pairs" in caplog.text
+
+
 def test_a_triangle_is_mirrored(read):
     found = read(",a,b,c\na,,,\nb,10,,\nc,20,30,\n", "one-way-ms")
     np.testing.assert_allclose(1000 * found, [[0, 10, 20], [10, 0, 30], [20, 30, 0]])
