@@ -126,7 +126,7 @@ def strategy_of(federation, folder, **options):
         return FedAvg(evaluate_metrics_aggr_fn=pooled)
     if federation.kind == "serverless":
         return serverless(FedAvg(evaluate_metrics_aggr_fn=pooled), folder="", **options)
-    options |= {"folder": "", "evaluate_every": ROUNDS}
+    options = {"folder": "", "evaluate_every": ROUNDS, **options}
     if federation.kind == "teleportation":
         return Teleportation(4, **options)
     if federation.kind == "complete":
@@ -241,8 +241,12 @@ def test_secure_over_real_peers(seed, run, tmp_path):
         assert_same_or_named(run(federation), run(federation, hosts=hosts, secure=True), EXTREMES)
 
 
+def largest_node(federation):
+    return sorted(federation.names).index(federation.names[federation.sizes.argmax()])
+
+
 def with_slow_site(federation, slowness):
-    is_largest = np.arange(len(federation.sizes)) == federation.sizes.argmax()
+    is_largest = np.arange(len(federation.sizes)) == largest_node(federation)
     return Network.lan(compute_s=np.where(is_largest, slowness, 1.0).tolist())
 
 
@@ -251,7 +255,7 @@ def with_slow_site(federation, slowness):
 def test_wait_for_converges_to_the_plain_result(seed, run):
     federation = draw(seed)
     network = with_slow_site(federation, federation.slowness)
-    hasty = run(federation, 100, RATE, network=network, wait_for=0.7)
+    hasty = run(federation, 100, RATE, network=network, wait_for=0.7, evaluate_every=100)
     limit = np.average(federation.targets, axis=0, weights=federation.sizes)
     np.testing.assert_allclose(hasty.numbers["columns", "model"], limit, rtol=0.005)
     assert not (federation.is_ordinary and hasty.warnings)
@@ -263,6 +267,18 @@ def test_wait_for_names_the_share_of_a_site_that_is_too_slow(seed, run):
     federation = replace(draw(seed), failures=frozenset())
     hasty = run(federation, 45, network=with_slow_site(federation, 40), wait_for=0.7)
     share = federation.sizes.max() / federation.sizes.sum()
-    node = sorted(federation.names).index(federation.names[federation.sizes.argmax()])
-    says = rf"lost {100 * share:.0f} % .* node {node}\b"
-    assert any("wait_for" in one and re.search(says, one) for one in hasty.warnings)
+    says = rf"wait_for has lost {100 * share:.3g} % .* node {largest_node(federation)}\b"
+    assert any(re.search(says, one) for one in hasty.warnings)
+
+
+def test_wait_for_names_the_statistics_that_lack_a_large_site(run):
+    federation = draw(0)
+    options = {"wait_for": 0.7, "roles": {"columns": "statistics"}}
+    hasty = run(federation, network=with_slow_site(federation, 3), **options)
+    says = rf"without the late node {largest_node(federation)}, .*: columns"
+    assert any(re.search(says, one) for one in hasty.warnings)
+
+
+def test_names_that_reorder_the_devices_of_a_network_get_a_warning(run):
+    found = run(draw(0), 1, network=Network.home())
+    assert any("alphabetical order: site-10, site-11" in one for one in found.warnings)

@@ -18,10 +18,11 @@ from dataclasses import dataclass, field
 from logging import INFO, WARNING
 from math import isclose
 
+from ...server_free.arrays.roles import Role
 from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.closing import Closing, StillWorking, catch_up
 from ...server_free.ordered_models import Update
-from ...server_free.support.logs import log, node_list, warn_once
+from ...server_free.support.logs import listed, log, node_list, warn_once
 from ..loop.training_run import TrainingRun
 from ..nodes.messenger import Answers
 from ..results import LateUpdate
@@ -32,6 +33,11 @@ MAX_AGE = 20
 _LOST = (
     "wait_for has lost %s of the weight: it has left out %s, with no usable model from the last %d "
     "rounds. Raise wait_for, or give slow nodes less work in a round."
+)
+_MUCH = 0.25
+_TIMELY_ONLY = (
+    "With wait_for, these statistics are averaged without the late %s, with %.0f %% of the weight: "
+    "%s. If the sites' data differ, they are not FedAvg's: raise wait_for, or keep them private."
 )
 
 
@@ -169,15 +175,29 @@ class LateSites:
         self._warn_of_lost({n for n, due in self._due.items() if due <= round and n in sizes})
         for slot in attendance.replied:
             self._due.pop(attendance.nodes[slot], None)
+        late = {attendance.nodes[slot] for slot, one in attendance.stand_ins.items() if one}
+        self._warn_of_statistics(late)
 
     def finish(self) -> None:
         """Warn of the late nodes that the final model lacks."""
         self._warn_of_lost(set(self._due))
 
-    def _warn_of_lost(self, nodes: set[int]) -> None:
+    def _weights(self, late: set[int]) -> Mapping[int, float]:
         sizes = self.run.roster.examples
-        if self.run.spec.settings.weighting != EXAMPLES:
-            sizes = dict.fromkeys(nodes.union(sizes), 1.0)
+        if self.run.spec.settings.weighting == EXAMPLES:
+            return sizes
+        return dict.fromkeys(late.union(sizes), 1.0)
+
+    def _warn_of_statistics(self, late: set[int]) -> None:
+        roles, weights = self.run.spec.initial.roles.found, self._weights(late)
+        names = [name for name, role in roles.items() if role is Role.STATISTICS]
+        share = sum(weights.get(node, 0) for node in late) / (sum(weights.values()) or 1)
+        if names and share > _MUCH:
+            about = node_list(late), 100 * share, listed(names)
+            warn_once(self._logged, "statistics", _TIMELY_ONLY, *about)
+
+    def _warn_of_lost(self, nodes: set[int]) -> None:
+        sizes = self._weights(nodes)
         lost = {node for node in nodes - self._named if sizes.get(node) != 0}
         if not lost:
             return

@@ -50,7 +50,7 @@ _ENDED: dict[Path, tuple[Digests, Digests]] = {}
 
 _ONLY_LISTED = (
     "Only this state of the ServerApp's code was restored: %s. All else begins anew, such as other "
-    "modules' variables, a scheduler's optimizer, and files that the app writes again.%s To keep "
+    "modules' variables, an unlisted optimizer, and files that the app writes again.%s To keep "
     "more, give the strategy or a callback an object with state_dict and load_state_dict."
 )
 _NOT_SAVED = (

@@ -6,6 +6,7 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from logging import WARNING
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,8 @@ from ...server_free.arrays.models import Model, num_bytes
 from ...server_free.errors import PlanError, RosterError
 from ...server_free.peers.client.auto import NO_PEER
 from ...server_free.plans import Plan
-from ...server_free.support.logs import size_text
+from ...server_free.simulation.network.networks import Network
+from ...server_free.support.logs import brief, listed, log, size_text
 from ...server_free.support.platforms import check_peers_can_run, machine_bytes
 from ..nodes.joining import check_keys
 from ..nodes.roster import Roster
@@ -49,6 +51,8 @@ def open_runtime(
         if kind == "sharded":
             _check_memory(plan.num_slots, initial, host.max_bytes)
         network = getattr(grid, "network", None)
+        if network:
+            _warn_of_order(roster, network)
         if network and clock.orders_models:
             yield OrderedNetwork(kind, host, network, clock, roster)
         elif network:
@@ -56,6 +60,20 @@ def open_runtime(
         else:
             concurrent = kind == "in-process" and getattr(grid, "max_workers", 1) >= plan.num_nodes
             yield SharedPeer(kind, not concurrent, host)
+
+
+def _warn_of_order(roster: Roster, network: Network) -> None:
+    """Warn if named nodes may get other rows of the network than the user expects."""
+    names = [brief(member.join_reply.name) for member in roster.members]
+    ids = [member.node_id for member in roster.members]
+    has_matrix = getattr(network.latency_s, "ndim", 0) == 2
+    if all(names) and (has_matrix or ids != sorted(ids)):
+        text = (
+            "The nodes get the simulated network's devices in alphabetical order: %s. Names in a "
+            "file do not count, and a strategy with a server goes by partition-id. Choose "
+            "peer-names that sort like both, such as site-02."
+        )
+        log(WARNING, text, listed(names))
 
 
 def _kind_of(roster: Roster) -> str:
