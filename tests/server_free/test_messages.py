@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from flwr_gossip.server_free import messages as orders
 from flwr_gossip.server_free.arrays.models import TensorSpec
+from flwr_gossip.server_free.backoff import Backoff
 from flwr_gossip.server_free.errors import ModelError, PlanError, PlanMismatch, one_line
 from flwr_gossip.server_free.messages import (
     MAX_SECONDS,
@@ -64,6 +65,7 @@ RUN = RunSetup(
     measures=True,
 )
 NESTED: dict[str, Any] = {
+    "Backoff | None": Backoff(count=5, since=2, paused_until=8),
     "dict[Count, SumReport]": {3: SumReport(members=(0, 1, 2), retries=1, withheld=("site",))},
     "RunSetup": RUN,
     "Signature": RUN.signature,

@@ -12,6 +12,8 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+__all__ = ["offline_ray", "offline_ray_variables"]
+
 
 def offline_ray_variables() -> dict[str, str]:
     """Return the environment variables for a program that starts Ray, or whose children do."""
