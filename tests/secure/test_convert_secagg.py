@@ -67,7 +67,7 @@ class Site(NumPyClient):
         self.number = number
 
     def fit(self, parameters, config):  # Flower's SecAgg+ would clip this
-        return [parameters[0] + 100 * self.number], 5000 * (self.number + 1), {}
+        return [parameters[0] + 100 * self.number - 50], 5000 * (self.number + 1), {}
 
     def evaluate(self, parameters, config):
         return float(parameters[0][0]), 1, {}
@@ -267,7 +267,7 @@ def test_the_converted_project_gives_the_unmasked_mean(tmp_path):
         InProcessGrid(client["app"], 3, **over_grpc(hosts)) as grid,
     ):
         server["app"](grid, new_context())
-    context, step = server["main"].context, np.average([0, 100, 200], weights=[1, 2, 3])
+    context, step = server["main"].context, np.average([-50, 50, 150], weights=[1, 2, 3])
     np.testing.assert_allclose(model_in(context), [[2 * step] * 2], rtol=1e-7)
     assert dict(context.history.losses_distributed) == pytest.approx({1: step, 2: 2 * step})
 
@@ -284,7 +284,6 @@ def with_clipping(side):
 def test_central_privacy_inside_the_workflow_still_clips(tmp_path):
     before = "from flwr.client.mod import fixedclipping_mod\n"
     client = with_mods("[secaggplus_mod, fixedclipping_mod]", before)
-    client = client.replace("* self.number]", "* self.number - 50]")  # Flower cannot clip zero
     body = f"{USUAL}\nmain.context = context"
     _, client = converted(make(tmp_path, body, client, with_clipping("Client")))
     assert "mods=[gossip_mod, fixedclipping_mod]" in client
