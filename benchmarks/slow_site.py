@@ -12,8 +12,7 @@ A training takes 2 s at the other sites. The runs use a simulated network of 100
 ``--real``, they use a SuperLink and SuperNodes on loopback instead, where a training sleeps. That
 leaves out the runs that would only wait, and the second table.
 
-The simulated results are in docs/accuracy.md. With ``--real --rounds 80``, ``serverless`` took 110
-s without a slow site, and 111 s with it and ``wait_for=0.8``, at a recall of 99 %.
+The simulated results are in docs/accuracy.md.
 
     python benchmarks/slow_site.py [--real] [--seeds 3] [--rounds 100] [--seconds 2] [--quick]
 """
