@@ -6,7 +6,7 @@ must lead to one mean among the returned metrics, and no other fraction may be r
 ``aggregate_train`` or ``aggregate_fit`` itself always gets a warning, since it may choose models.
 
 To tell that mean from others, the replies differ slightly: two counts by a thousandth or by one,
-and all floats in their sixth digit. The total of the counts and the weighted means stay the same.
+and all floats by under a millionth. The total of the counts and the weighted means stay the same.
 
 The check is cautious: it also warns of a mean that is only printed, rounded or scaled, or taken in
 a ``start`` of the project. It does not see a filter by the number of examples, or one that a
@@ -29,7 +29,7 @@ from ...server_free.flower_internals import metrics_of, record_with
 from ...server_free.messages import OLD_RESULT
 from ...server_free.support.logs import brief, warn_once
 
-_SPREAD = 1e-5
+_SPREAD = 1e-6
 """A root mean square differs from the mean by about its square, which must exceed the tolerance."""
 _TOLERANCE = 1e-14
 
@@ -74,7 +74,8 @@ class PooledMetrics:
         self._means = defaultdict[str, set[tuple[float, ...]]](set)
         self._is_checked = False
         self.counts = _told_apart({n: count_in(one, key) for n, one in sorted(given.items())})
-        offsets = {n: _SPREAD / rank for rank, n in enumerate(self.counts, 1)}
+        # Every third one differs, so that the median is not the mean, however many there are.
+        offsets = {n: 0.0 if rank % 3 else _SPREAD for rank, n in enumerate(self.counts)}
         weights = [count if by_examples and count > 0 else 1 for count in self.counts.values()]
         centre = fmean(offsets.values(), weights) if given else 0.0
         self.contents = {

@@ -201,7 +201,7 @@ def test_a_skipped_round_is_told_once_and_is_no_failure(hosts, kind, tmp_path, c
     assert not any(row.nodes for row in written.evaluations)
     if kind == "gossip":
         assert list(result.evaluate_metrics_clientapp[4]) == ["first", "first-weighted"]
-        assert list(result.train_metrics_clientapp[4]) == ["loss"]
+        assert list(result.train_metrics_clientapp[4]) == ["loss", "loss-weighted"]
         report = page(read_all([tmp_path / "run"]))
         assert "added the nodes&#39; updates in secure sums" in report
         assert "The secure sum of the training was skipped" in report
