@@ -50,7 +50,7 @@ from ..server_free.support.versions import mixed_versions
 from .evaluation import run_evaluation
 from .lease import serve_lease
 from .saved import put_bookmark, restored, restored_for_project, saving_changes, take_bookmark
-from .saved.attempts import repeatable, take_copy
+from .saved.repetitions import repeatable, take_copy
 from .secure import site_rules
 from .segment import run_segment
 from .session import configured_peer

@@ -53,8 +53,8 @@ class SharedNoise(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """The arrays in which a number keeps its value if the noise would leave it at zero or below."""
 
 
-class Totals(msgspec.Struct, frozen=True, array_like=True):
-    """The steps whose integer metrics keep their totals, since the project's code may add them."""
+class OwnAggregation(msgspec.Struct, frozen=True, array_like=True):
+    """The steps whose metrics the project aggregates itself. Their integers keep their totals."""
 
     training: bool = False
     evaluation: bool = False
@@ -75,7 +75,7 @@ class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     weighs_trainings: bool = False
     """True if train metrics are weighted by examples, whichever weights the models have."""
     weighs_evaluations: bool = False
-    totals: Totals = Totals()
+    totals: OwnAggregation = OwnAggregation()
     compares_sizes: bool = False
     """True if the members find out whether their numbers of examples differ much."""
 

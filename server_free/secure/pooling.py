@@ -59,7 +59,7 @@ class Input(NamedTuple):
         reply: Reply | None, examples: float, weighted_by: str, secure: Secure, is_unchanged: bool
     ) -> Input:
         """Return the input of a node that has a model; without a ``reply``, it is untrained."""
-        # Noise is cover too, and epsilon would not allow for telling who has changed nothing.
+        # Noise is cover too. Telling who has changed nothing would leak more than epsilon counts.
         if secure.noise and any(multipliers(secure.noise).values()):
             is_unchanged = False
         weight = _metric_weight(reply, secure, secure.weighs_trainings)

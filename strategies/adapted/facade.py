@@ -22,7 +22,7 @@ from ...server_free.messages import Report
 from ...server_free.options import refuse
 from ...server_free.plans import Plan
 from ...server_free.schedules import Chosen, Schedule
-from ...server_free.secure.orders import Totals
+from ...server_free.secure.orders import OwnAggregation
 from ...server_free.secure.protocol import SMALLEST_GROUP
 from ...server_free.support.logs import log
 from ...server_free.topologies import Topology, from_spec
@@ -218,8 +218,10 @@ class Serverless(Decentralized):
             saved = 100 * (1 - most / (count - 1))
             log(INFO, text, count - 1, _SPARSE, most, int(saved), self.traits.name)
 
-    def _totals(self) -> Totals:
-        return Totals(self.traits.aggregates_train_metrics, self.traits.aggregates_evaluations)
+    def _own_aggregation(self) -> OwnAggregation:
+        return OwnAggregation(
+            self.traits.aggregates_train_metrics, self.traits.aggregates_evaluations
+        )
 
     def _secure_schedule(self, plan: Plan) -> Schedule:
         if not isinstance(plan.schedule, Chosen):

@@ -17,7 +17,7 @@ from ...server_free.errors import PlanError
 from ...server_free.flower_internals import metrics_of
 from ...server_free.plans import Plan
 from ...server_free.schedules import Schedule
-from ...server_free.secure.orders import SharedNoise, Totals
+from ...server_free.secure.orders import OwnAggregation, SharedNoise
 from ...server_free.support.logs import log, warn_once
 from ..nodes.replies import ByRound
 from ..run.outcome import Outcome
@@ -169,11 +169,9 @@ class SegmentStrategy(Strategy):
         run.apply(Outcome(train_metrics=by_round))
         return run.state.result.train_metrics_clientapp[max(trained)] if trained else None
 
-    def _totals(self) -> Totals:
+    def _own_aggregation(self) -> OwnAggregation:
         """Return the steps whose metrics the user's code aggregates."""
-        settings = self.settings
-        evaluation = settings.evaluate_metrics_aggr_fn or overrides(self, "aggregate_evaluate")
-        return Totals(bool(settings.train_metrics_aggr_fn), bool(evaluation))
+        return OwnAggregation(bool(self.settings.train_metrics_aggr_fn), reads_evaluations(self))
 
     def _train_metrics(self, records: dict[int, RecordDict]) -> MetricRecord:
         """Return the metrics of a round, and warn if a secure sum may mislead the user's code."""
@@ -244,6 +242,12 @@ def overrides(strategy: SegmentStrategy, method: str) -> bool:
 def reads_trainings(strategy: SegmentStrategy) -> bool:
     """Return whether the ``aggregate_train`` is the user's; the search has one of its own."""
     return not getattr(strategy.aggregate_train, "__module__", "").startswith(_PACKAGE)
+
+
+def reads_evaluations(strategy: SegmentStrategy) -> bool:
+    """Return whether code of the user reads the replies of the evaluate function."""
+    has_function = strategy.settings.evaluate_metrics_aggr_fn is not None
+    return has_function or overrides(strategy, "aggregate_evaluate")
 
 
 def train_metrics(records: list[RecordDict], settings: Settings) -> MetricRecord:

@@ -100,7 +100,7 @@ class SegmentLoop:
     save_models: Callable[[], None] = lambda: None
     """Called before a wait for the strategy's minimum of nodes."""
     attributes: Mapping[str, object] = field(default_factory=dict)
-    """A live view of those of a project's strategy, which ``on_round`` may change."""
+    """A live view of the attributes of a project's strategy, which ``on_round`` may change."""
 
     def __post_init__(self) -> None:
         run, state = self.run, self.run.state

@@ -43,7 +43,7 @@ from ..supervised.release import release_sites
 from ..supervised.training import waits_for_relays
 from .accounting import Accounting, without_reason
 from .carrier import MessageCarrier
-from .contract import SegmentStrategy, overrides
+from .contract import SegmentStrategy, overrides, reads_evaluations
 from .stamps import stamping
 from .start_arguments import StartArguments
 from .training_run import TrainingRun
@@ -80,7 +80,7 @@ def default_policy(strategy: SegmentStrategy, arguments: StartArguments) -> Poli
         or strategy.settings.secure  # the evaluators of an order sum their metrics together
         or overrides(strategy, "configure_evaluate")
         # The next config may depend on the metrics of the evaluation.
-        or (by_round and (_reads_evaluations(strategy) or arguments.on_round is not None))
+        or (by_round and (reads_evaluations(strategy) or arguments.on_round is not None))
     )
     return Policy(
         length=strategy.settings.rounds_per_message,
@@ -196,10 +196,10 @@ def _specification(strategy: SegmentStrategy, arguments: StartArguments, kind: R
         training=new_training_id(),
         whole_models=not arguments.initial.fits_parts,
         has_common_model=kind.has_common_model,
-        wants_evaluate_records=_reads_evaluations(strategy),
+        wants_evaluate_records=reads_evaluations(strategy),
         as_sent=strategy._reports_as_sent,
         drops_by_default=strategy._drops_by_default,
-        totals=strategy._totals(),
+        totals=strategy._own_aggregation(),
         compares_sizes=strategy._sizes.is_due,
         orders_models=kind.orders_models,
         least_nodes=kind.least_nodes,
@@ -264,12 +264,6 @@ def _ledger(
     if spec.resumed:
         ledger.resume(len(roster.members), roster.live | roster.removed, spec.resumed)
     return ledger
-
-
-def _reads_evaluations(strategy: SegmentStrategy) -> bool:
-    """Return whether code of the user reads the replies of the evaluate function."""
-    has_function = strategy.settings.evaluate_metrics_aggr_fn is not None
-    return has_function or overrides(strategy, "aggregate_evaluate")
 
 
 def _admits(settings: Settings, kind: RunKind) -> bool:

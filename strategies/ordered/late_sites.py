@@ -34,7 +34,7 @@ _LOST = (
     "wait_for has lost %s of the weight: it has left out %s, with no usable model from the last %d "
     "rounds. Raise wait_for, or give slow nodes less work in a round."
 )
-_MUCH = 0.25
+_LARGE_SHARE = 0.25
 _TIMELY_ONLY = (
     "With wait_for, these statistics are averaged without the late %s, with %.0f %% of the weight: "
     "%s. If the sites' data differ, they are not FedAvg's: raise wait_for, or keep them private."
@@ -192,7 +192,7 @@ class LateSites:
         roles, weights = self.run.spec.initial.roles.found, self._weights(late)
         names = [name for name, role in roles.items() if role is Role.STATISTICS]
         share = sum(weights.get(node, 0) for node in late) / (sum(weights.values()) or 1)
-        if names and share > _MUCH:
+        if names and share > _LARGE_SHARE:
             about = node_list(late), 100 * share, listed(names)
             warn_once(self._logged, "statistics", _TIMELY_ONLY, *about)
 

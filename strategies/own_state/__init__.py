@@ -7,7 +7,7 @@ of callbacks, configs, random generators, and objects with a ``state_dict``. A w
   an optimizer that only its scheduler refers to. Make it an attribute of the strategy, or give it
   to a callback in an object with ``state_dict`` and ``load_state_dict``.
 - The app's ``main`` runs again. Append to files, and do not name folders by the time.
-- A value that the app now begins otherwise wins, also one key of a config, and the log names it. A
+- A start value that you have changed wins, even a single key of a config, and the log names it. A
   decayed learning rate with a new start value therefore decays anew. Generators and arrays that
   the run has changed are always restored.
 - Of an unchanged value, such as a token, only a short digest is stored. One that the run loads or

@@ -16,7 +16,7 @@ from ...server_free.compression import Codec, coded_sizes
 from ...server_free.compression.codec import NONE
 from ...server_free.flower_internals import from_record
 from ...server_free.peers.own_keys import make_key
-from ...server_free.secure.orders import UPDATE_BITS, Secure, SharedNoise, Totals
+from ...server_free.secure.orders import UPDATE_BITS, OwnAggregation, Secure, SharedNoise
 from ...server_free.secure.sizes import SumSizes
 from ..settings import Settings
 from .initial import InitialModel
@@ -81,7 +81,7 @@ class RunSpec:
     """The number of nodes without which a project's strategy would not begin a round."""
     noise: SharedNoise | None = None
     """The noise that the nodes add inside their secure sums."""
-    totals: Totals = field(default_factory=Totals)
+    totals: OwnAggregation = field(default_factory=OwnAggregation)
     compares_sizes: bool = False
     """True if a warning is due when nodes of very different sizes count alike."""
 

@@ -1,4 +1,4 @@
-"""Warns if code of the project makes anything but their weighted mean of a secure sum's metrics.
+"""Warns if the project uses a secure sum's metrics for anything but their weighted mean.
 
 All replies have the group's mean, so a total, a minimum or a filter is not what it would be with
 each site's own values. The replies therefore note which lines of code read a metric. Each such line
@@ -30,7 +30,7 @@ from ...server_free.messages import OLD_RESULT
 from ...server_free.support.logs import brief, warn_once
 
 _SPREAD = 1e-6
-"""A root mean square differs from the mean by about its square, which must exceed the tolerance."""
+"""Its square must exceed the tolerance, or a root mean square would pass for the mean."""
 _TOLERANCE = 1e-14
 
 _LIBRARIES = ("flwr", __name__.partition(".")[0])
