@@ -72,7 +72,12 @@ nav:
       - Troubleshooting: troubleshooting.md
   - Understand:
       - How a round works: how-a-round-works.md
+      - Beyond spectral gap: theory.md
+      - Algorithms: algorithms.md
+      - When something fails: failures.md
+      - How scripts run: scripts.md
       - Security model: security-model.md
+      - The secure protocol: secure-protocol.md
       - When not to use this: when-not.md
       - Architecture: architecture.md
       - Glossary: glossary.md
@@ -91,4 +96,3 @@ nav:
       - Limits: reference/limits.md
       - Stored formats: reference/formats.md
       - Public and old names: reference/imports.md
-      - Rules for rare cases: reference/details.md

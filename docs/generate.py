@@ -43,14 +43,14 @@ NUM_COMMON = 8
 # --- docstrings -----------------------------------------------------------------------------------
 
 
-def markdown(text: str, language: str = "python") -> str:
-    """Return part of a docstring as Markdown. The indented lines after ``::`` are in a language."""
+def markdown(text: str) -> str:
+    """Return part of a docstring as Markdown. The indented lines after ``::`` are Python."""
     parts = []
     for index, part in enumerate(re.split(r"::\n\n((?: {4}.*\n*)+)", text)):
         if index % 2 == 0:
             parts.append(_prose(part))
         else:
-            parts.append(f":\n\n```{language}\n{textwrap.dedent(part).rstrip()}\n```\n\n")
+            parts.append(f":\n\n```python\n{textwrap.dedent(part).rstrip()}\n```\n\n")
     return "".join(parts).rstrip()
 
 
@@ -60,14 +60,6 @@ def _prose(text: str) -> str:
     text = re.sub(r"(?m)^(.+)\n-{3,}$", r"### \1\n", text)
     text = text.replace("``", "`")
     return re.sub(r"docs/([\w/-]+\.md)", r"[\g<0>](../\1)", text)
-
-
-def rules(path: str) -> str:
-    """Return the name of a source file and its docstring, whose blocks are mostly formulas."""
-    text = ast.get_docstring(ast.parse((DOCS.parent / path).read_text("utf-8")))
-    if text is None:
-        raise LookupError(f"{path} has no docstring")
-    return f"**`{path}`**\n\n{markdown(text, 'text')}"
 
 
 def parameters(owner: Callable[..., Any]) -> dict[str, tuple[str, str]]:
@@ -312,7 +304,7 @@ def pages() -> dict[Path, str]:
     )
     templates.filters.update(cell=cell, size=size, count="{:,}".format)
     facts = [aggregated, commands, comment, constant, formats, old_names, options]
-    facts += [prometheus_metrics, public_names, releases, rules]
+    facts += [prometheus_metrics, public_names, releases]
     templates.globals.update({fact.__name__: fact for fact in facts})
     return {
         DOCS / "reference" / Path(name).stem: FIRST_LINE + templates.get_template(name).render()

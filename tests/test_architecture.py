@@ -8,7 +8,6 @@ from code_blocks import blocks_of
 from source_tree import ROOT, source_files
 
 PAGE = ROOT / "docs" / "architecture.md"
-DETAILS = ROOT / "docs" / "reference" / "details.md"
 EXCERPTS = [block for block in blocks_of(PAGE) if block.why_not.startswith("an excerpt of ")]
 
 
@@ -30,7 +29,7 @@ def test_an_excerpt_is_in_its_file(block):
     assert re.search(".*".join(map(re.escape, pieces)), source, re.DOTALL)
 
 
-@pytest.mark.parametrize("page", [PAGE, DETAILS, ROOT / "CONTRIBUTING.md"], ids=lambda p: p.name)
+@pytest.mark.parametrize("page", [PAGE, ROOT / "CONTRIBUTING.md"], ids=lambda p: p.name)
 def test_the_files_that_a_page_names_exist(page):
     named = re.findall(r"`((?:strategies|clients|server_free|tests)/[\w/.]*)`", page.read_text())
     assert named

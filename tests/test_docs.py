@@ -214,7 +214,6 @@ def test_the_reference_has_all_public_names(site: Path) -> None:
     assert ":class:" not in reference
     missing = [name for name in public_names() if f'id="{name}"' not in reference]
     assert missing == []
-    assert "on_actor_init_fn" in (site / "reference" / "details.html").read_text()
     assert "--max-memory" in (site / "reference" / "command-line.html").read_text()
 
 

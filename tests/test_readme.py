@@ -122,7 +122,7 @@ def test_the_simulation_runs_as_it_stands(tmp_path: Path, monkeypatch: pytest.Mo
 
 @pytest.mark.slow
 def test_the_ranking_is_the_one_printed() -> None:
-    page = "docs/choose.md"
+    page = "docs/theory.md"
     command = next(c for c in commands(page) if c.startswith("flwr-gossip topology --nodes"))
     (table,) = (block for block in blocks("text", page) if "per node" in block)
     done = CliRunner().invoke(app, shlex.split(command)[1:])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import re
 import sys
 from dataclasses import fields
@@ -54,18 +53,6 @@ def test_each_flag_that_typer_accepts_is_on_a_page() -> None:
         listed |= {(command, flag) for flag in re.findall(r"(?<!\S)-[\w-]+", usages)}
     lines = "\n".join(surface.command_lines(app))
     assert listed == set(re.findall(r"(?m)^command flwr-gossip (\w+) (-[\w-]+)", lines))
-
-
-def test_the_rules_for_rare_cases_are_whole_and_plain_markdown() -> None:
-    page = text_of("details.md")
-    assert not re.search(r":\w+:`|::$|^-{3,}$", page, re.MULTILINE)
-    parts = re.split(r"(?m)^\*\*`([\w/]+\.py)`\*\*$", page)
-    assert len(parts) > 1
-    for path, text in zip(parts[1::2], parts[2::2], strict=True):
-        docstring = ast.get_docstring(ast.parse((ROOT / path).read_text("utf-8")))
-        words = re.findall(r"\w+", re.sub(r":\w+:`[^`]*`", "", docstring))
-        shown = iter(re.findall(r"\w+", text))
-        assert all(word in shown for word in words), path  # in their order
 
 
 def test_a_rule_about_algorithms_also_names_those_of_users() -> None:
