@@ -11,12 +11,14 @@ import pytest
 
 from compatibility import surface
 from flwr_gossip.clients.cli.app import app
-from flwr_gossip.server_free.options import TABLE
+from flwr_gossip.server_free.options import TABLE, Option
 from flwr_gossip.strategies import Settings
 from source_tree import ROOT
 
 REFERENCE = ROOT / "docs" / "reference"
-COMMON = "evaluate_every secure relay codec wait_for checkpoint weighting momentum"
+COMMON = (
+    "topology num_active evaluate_every secure relay codec wait_for checkpoint weighting momentum"
+)
 
 
 def text_of(name: str) -> str:
@@ -38,10 +40,18 @@ def test_no_page_is_stale(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_each_option_has_a_heading_and_all_its_rules() -> None:
     parts = re.split(r"(?m)^### `(\w+)`$", text_of("options.md"))
     sections = dict(zip(parts[1::2], parts[2::2], strict=True))
-    assert list(sections)[:8] == COMMON.split()
+    assert list(sections)[:10] == COMMON.split()
     assert set(sections) == {"topology", "num_active", *(one.name for one in fields(Settings))}
+    stated_once = (
+        r"(?i)[:.] leave (?:it|one of them) out(?:, or run the app on an InProcessGrid)?\."
+    )
     for name, rules in TABLE.items():
-        assert all(rule.why[1:] in sections[name] for rule in rules), name
+        for rule in rules:
+            assert re.sub(stated_once, ".", rule.why)[1:] in sections[name], name
+            if isinstance(rule.where, Option):
+                assert f"`{rule.where.name.split()[-1]}`" in sections[name], name
+            else:
+                assert all(place.value in sections[name] for place in rule.where), name
 
 
 def test_each_flag_that_typer_accepts_is_on_a_page() -> None:

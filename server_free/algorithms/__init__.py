@@ -14,7 +14,7 @@ When something fails:
 - A neighbour's model is missing. Its weight goes to the node's own model. With exact diffusion and
   gradient tracking, this shifts the model that the nodes agree on, as does a node that leaves. Such
   a run warns once. Exact diffusion recovers in a few hundred rounds. With gradient tracking the
-  errors add up, unless you pass ``algorithm=GradientTracking(keep=0.99)``, from this package.
+  errors add up. ``GradientTracking(keep=0.99)`` lets them fade, but is not a public name.
 - A slot's own model is missing, because its node was away or a hand-over in Teleportation failed.
   The slot continues from the models of its neighbours. Its momentum, the correction of exact
   diffusion and the previous update of gradient tracking start again at 0.
