@@ -6,8 +6,7 @@ code of the project or of a package runs, and only lists of versions and their m
 The check takes at most a minute for the converted project. If that fails, it tries without
 flwr-gossip, and says whether the conversion is the cause. It leaves out packages that have no wheel
 or a source of their own. It says that it could not check if the index cannot be reached, or if the
-project names an index of its own. ``UV_OFFLINE=1`` keeps it off the network. It then knows only
-the versions in uv's cache, and may reject requirements that resolve online.
+project names an index of its own. ``UV_OFFLINE=1`` keeps it off the network.
 """
 
 from __future__ import annotations
