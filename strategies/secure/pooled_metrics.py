@@ -3,14 +3,16 @@
 All replies have the group's mean, so a total, a minimum or a filter is not what it would be with
 each site's own values. The replies therefore note which lines of code read a metric. Each such line
 must lead to one mean among the returned metrics, and no other fraction may be returned. A line of
-``aggregate_train`` or ``aggregate_fit`` itself always gets a warning, since it may choose models.
+``aggregate_train`` or ``aggregate_fit`` itself always gets a warning, since it may choose models;
+also for the number of examples, if it reads that from a record.
 
 To tell that mean from others, the replies differ slightly: two counts by a thousandth or by one,
 and all floats by under a millionth. The total of the counts and the weighted means stay the same.
 
 The check is cautious: it also warns of a mean that is only printed, rounded or scaled, or taken in
-a ``start`` of the project. It does not see a filter by the number of examples, or one that a
-function for metrics applies to values that it has read once and then averages.
+a ``start`` of the project. It does not see a filter by the number of examples in other code or in
+the old API, or one that a function for metrics applies to values that it has read once and then
+averages.
 """
 
 from __future__ import annotations
@@ -127,7 +129,7 @@ class PooledMetrics:
             return
         self._readers[name].add((frame.f_code.co_filename, frame.f_lineno))
         may_choose = _CHOOSING.intersection(frame.f_code.co_qualname.split("."))
-        if name in self._means and (may_choose or self._is_checked):
+        if may_choose or (self._is_checked and name in self._means):
             self._warn(name)
 
     def _is_total(self, name: str) -> bool:

@@ -210,6 +210,19 @@ def test_a_subclass_that_could_filter_by_a_metric_gets_a_warning(read, caplog):
     assert ("loss" in named(caplog)) == (read != "nothing")
 
 
+@pytest.mark.parametrize("filters", [False, True])
+def test_a_filter_by_the_number_of_examples_gets_a_warning(filters, caplog):
+    class Own(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            if filters:
+                replies = [one for one in replies if one.content["metrics"]["num-examples"] > 20]
+            return super().aggregate_train(server_round, replies)
+
+    found, expected = (to_vector(run(one).arrays) for one in (secure(Own()), Own()))
+    assert np.allclose(found, expected) != filters
+    assert named(caplog) == ({"num-examples"} if filters else set())
+
+
 @pytest.mark.parametrize("method", ["aggregate_train", "aggregate_evaluate"])
 def test_a_subclass_of_gossip_gets_that_warning_too(method, caplog):
     def own(self, server_round, replies):
