@@ -6,7 +6,7 @@ X. Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms?
 
 from __future__ import annotations
 
-from typing import Unpack
+from typing import Any, Unpack
 
 from ..server_free.arrays.mixing import kept_parts
 from ..server_free.arrays.weighting import EXAMPLES
@@ -36,6 +36,13 @@ class Gossip(Decentralized):
         nodes "base-graph:3". With a codec "update:...", ``wait_for`` or ``secure`` it is always
         "complete", as it is with ``overlap`` in place of a ring. With ``resume``, it is that of the
         checkpoint. Some algorithms need a fixed or a symmetric graph, and refuse others.
+    strategy : Strategy, optional
+        A strategy of the project, of either of Flower's APIs, such as ``FedAvg(...)``. The result
+        then goes where that strategy went, and has its attributes. It keeps the initial parameters,
+        the configs, the aggregation of metrics, ``evaluate_fn`` and code that reads the mean, and
+        evaluates in every round. A server optimizer is refused, and code that drops or reweights
+        replies or changes the mean stops the run; :func:`serverless` keeps those.
+        All nodes train, with a warning if the strategy samples fewer.
     **options
         The common ones are ``evaluate_every`` (rounds between evaluations), ``secure`` (secure
         aggregation), ``relay`` (for sites without an open port), ``codec`` (compression),
@@ -49,10 +56,16 @@ class Gossip(Decentralized):
 
         strategy = Gossip("torus:4x4", evaluate_every=50)
         result = strategy.start(grid=grid, initial_arrays=arrays, num_rounds=500)
+
+    In a ``server_fn``::
+
+        return ServerAppComponents(strategy=Gossip(strategy=FedAvg(...)), config=config)
     """
 
-    def __init__(self, topology: str | Topology = "auto", **options: Unpack[Options]) -> None:
-        super().__init__(**options)
+    def __init__(
+        self, topology: str | Topology = "auto", *, strategy: Any = None, **options: Unpack[Options]
+    ) -> None:
+        super().__init__(strategy=strategy, **options)
         self._is_auto = topology == "auto"
         self._is_ordered = self.settings.wait_for < 1 and not self.settings.rehearsal
         self.topology = check_topology(self._default() if self._is_auto else topology)

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from logging import INFO, WARNING
-from typing import Unpack
+from typing import Any, Self, Unpack
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 
@@ -71,6 +71,8 @@ class TeleportationSearch(Decentralized):
         Learning rates to search as well. Every pass runs once with each of them.
     learning_rate_key : str (default: "lr")
         The key of the train config that holds the learning rate.
+    strategy : Strategy, optional
+        As for :class:`Teleportation` with ``num_active="auto"``. It rules out ``learning_rates``.
     **options
         See :class:`flwr_gossip.strategies.Settings`; by default, nodes evaluate only at
         the end of a pass.
@@ -94,9 +96,10 @@ class TeleportationSearch(Decentralized):
         try_all: bool = False,
         learning_rates: Sequence[float] = (),
         learning_rate_key: str = "lr",
+        strategy: Any = None,
         **options: Unpack[Options],
     ) -> None:
-        super().__init__(**options)
+        super().__init__(strategy=strategy, **options)
         refuse(self.settings.changed(), Place.TELEPORTATION, Place.SEARCH)
         if maximize and metric is None:
             raise PlanError(
@@ -125,6 +128,9 @@ class TeleportationSearch(Decentralized):
         """Return one line about the topology and the learning rates."""
         rates = f", learning rates {list(self.learning_rates)}" if self.learning_rates else ""
         return f"search for the number of active nodes, topology: {self.topology}{rates}"
+
+    def _own_search(self) -> Self:
+        return self
 
     # --- the passes -------------------------------------------------------------------------
 

@@ -33,10 +33,14 @@ from .nodes.connections import UNREACHABLE_MODES
 T = TypeVar("T", bound=str | Topology)
 MetricsFn = Callable[[list[RecordDict], str], MetricRecord]
 
+_KEEP = "give it to your strategy: Gossip(strategy=FedAvg(...)), and likewise Teleportation"
 _INSTEAD = {
     "fraction_fit": "leave it out: Gossip trains all nodes, Teleportation(num_active=...) some",
     "fraction_train": "leave it out: Gossip trains all nodes, Teleportation(num_active=...) some",
-    "initial_parameters": "the model goes into start(initial_arrays=ArrayRecord(...))",
+    "initial_parameters": f"it goes into start(initial_arrays=ArrayRecord(...)), or {_KEEP}",
+    "evaluate_fn": f"it goes into start(evaluate_fn=...), or {_KEEP}",
+    **dict.fromkeys(("on_fit_config_fn", "on_evaluate_config_fn"), _KEEP),
+    **dict.fromkeys(("fit_metrics_aggregation_fn", "evaluate_metrics_aggregation_fn"), _KEEP),
     "k": "write Teleportation(num_active=...)",
     "num_active": "only Teleportation has it; Gossip trains all nodes",
     "num_nodes": "write min_available_nodes, the number of nodes to wait for",
@@ -57,8 +61,10 @@ def check_topology(topology: str | Topology) -> str | Topology:
     if isinstance(topology, str):
         maker_of(topology)
     elif not isinstance(topology, Topology):
+        advice = " Write strategy=... for it." if hasattr(topology, "aggregate_evaluate") else ""
         raise PlanError(
             f"topology is {topology!r}, allowed is a spec ({', '.join(SPECS)}) or a Topology."
+            + advice
         )
     return topology
 

@@ -7,12 +7,13 @@ methods of :mod:`.loop.contract`. The search and the runs in :mod:`.trials` use 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import cache, partial
+from inspect import signature
 from logging import INFO, WARNING
-from typing import Unpack
+from typing import Any, ClassVar, Self, Unpack
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord
@@ -33,7 +34,7 @@ from ..server_free.support.tracebacks import is_of_project
 from ..server_free.support.validation import check_int
 from ..server_free.topologies.specs import warn_of_seed
 from .live.grid import leasing
-from .loop.contract import SegmentStrategy
+from .loop.contract import SegmentStrategy, is_replaced
 from .loop.evaluating import EvaluateFn, evaluate_at_server
 from .loop.flower_stop import surviving_flwr_stop
 from .loop.segments import run_segments
@@ -73,10 +74,31 @@ class Decentralized(SegmentStrategy):
     _replaces_server = False
     """True if the strategy promises the numbers of one of Flower's."""
 
-    _of_run = ("_warnings", "_addressees", "_training")
+    _of_run = ("_warnings", "_addressees", "_training", "gossip_result")
     """The attributes that a checkpoint does not take for the state of a subclass."""
 
-    def __init__(self, **options: Unpack[Options]) -> None:
+    _adapter: ClassVar[Callable[[Decentralized, Any], Any]]
+    """Returns what runs a project's strategy, or Flower's old loop, with this object's plan."""
+
+    gossip_result: GossipResult | None = None
+    """The result of the latest run under Flower's old server, which returns only a History."""
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Self:
+        """With ``strategy=``, return an object of that strategy's API, with its attributes."""
+        self = super().__new__(cls)
+        if kwargs.get("strategy") is None:
+            return self
+        if is_replaced(cls, "__init__") and "strategy" in signature(cls.__init__).parameters:
+            return self  # a subclass has an argument of its own with that name
+        strategy = kwargs.pop("strategy")
+        cls.__init__(self, *args, **kwargs)
+        adapted: Self = cls._adapter(self, strategy)
+        return adapted
+
+    def __init__(self, *, strategy: Any = None, **options: Unpack[Options]) -> None:
+        if strategy is not None:
+            name = type(self).__name__
+            raise PlanError(f"{name}.__init__ passes on a strategy: write {name}(strategy=...).")
         super().__init__(Settings.of(options))
         self._sizes = SizeCheck(is_due="weighting" not in options)
 
@@ -84,6 +106,10 @@ class Decentralized(SegmentStrategy):
     def codec(self) -> Codec:
         """The compression of the models that clients exchange."""
         return Codec(self.settings.codec)
+
+    def initialize_parameters(self, client_manager: Any) -> Any:
+        """Begin a run under Flower's old server, which calls this method first."""
+        return type(self)._adapter(self, None).initialize_parameters(client_manager)
 
     def start(
         self,
@@ -266,6 +292,17 @@ class Decentralized(SegmentStrategy):
         """Return why this strategy cannot go on from a checkpoint, as a clause; "" if it can."""
         return ""
 
+    def _own_search(self) -> Any | None:
+        """Return the search that finds the number of active nodes, if there is one."""
+        return None
+
+    def _sampling(self, count: int) -> Decentralized:
+        """Return the planner for a project that samples ``count`` nodes in a round."""
+        return self
+
+    def _log_plan(self, plan: Plan) -> None:
+        """Say what the options have left open until the nodes were known."""
+
     def _follow(self, earlier: Plan) -> None:
         """Take what the user has left open from the plan of the run to resume."""
 
@@ -343,6 +380,7 @@ class Decentralized(SegmentStrategy):
         sites = [member.join_reply.name for member in roster.members]
         plan = by_name(plan.with_newcomers(joined), sites)
         warn_of_names(plan, sites)
+        self._log_plan(plan)
         if self.settings.compare != "none" and plan.num_rounds == 0 and not self.settings.rehearsal:
             raise PlanError("compare needs a run with 1 or more rounds; num_rounds is 0.")
         if arguments.saved is None:

@@ -6,19 +6,20 @@ arXiv:2501.15259, Algorithm 1.
 
 from __future__ import annotations
 
+from copy import copy
 from dataclasses import replace
 from logging import INFO, WARNING
-from typing import Literal, Unpack
+from typing import Any, Literal, Unpack
 
 from ..server_free.errors import PlanError
 from ..server_free.plans import Plan
 from ..server_free.schedules import Batches, Teleport
 from ..server_free.searches import Search
 from ..server_free.secure.protocol import SMALLEST_GROUP
-from ..server_free.support.logs import log
+from ..server_free.support.logs import log, warn_once
 from ..server_free.support.validation import as_int
 from ..server_free.topologies import Topology, from_spec, resized
-from .loop.contract import overrides
+from .loop.contract import HOOKS, overrides
 from .loop.start_arguments import StartArguments
 from .nodes.roster import Roster
 from .planning.batches import batches_text
@@ -27,7 +28,12 @@ from .search import TeleportationSearch
 from .settings import ONE_PEER, Options, check_spec, check_topology, topology_for, topology_of_slots
 from .strategy import Decentralized
 
-_HOOKS = ("configure_train", "aggregate_train", "configure_evaluate", "aggregate_evaluate")
+
+class _DefaultCount(int):
+    """The number of active nodes, if the user has left it open."""
+
+
+_EIGHT = _DefaultCount(8)
 
 
 class Teleportation(Decentralized):
@@ -44,13 +50,25 @@ class Teleportation(Decentralized):
     ----------
     num_active : int or "auto" (default: 8)
         The number k of slots, from 1 to the number of nodes n. With k = 1 a single model moves
-        from node to node. With "auto", ``start`` runs a :class:`TeleportationSearch` with the
+        from node to node. By default it is as many as ``strategy`` samples, else 8, or n if that is
+        less. With "auto", ``start`` runs a :class:`TeleportationSearch` with the
         same topology and options: it trains for up to twice ``num_rounds`` and returns the models
         of the best candidate. A search needs an evaluation, at the nodes or with ``evaluate_fn``,
         and a spec that exists for any number of slots. It refuses ``should_stop`` and ``on_round``.
+
+        With ``strategy``, or under Flower's old server, the search only finds the number. Your code
+        then sees one further run of ``num_rounds`` with it, whose model is the result.
     topology : str or Topology (default: "one-peer-exponential")
         The topology over the k slots. With ``weighting="examples"``, ``secure`` or a codec
         "update:..." it is "complete".
+    strategy : Strategy, optional
+        A strategy of the project, of either of Flower's APIs, such as ``FedAvg(...)``. The result
+        then goes where that strategy went, and has its attributes. It keeps the initial parameters,
+        the configs, the aggregation of metrics, ``evaluate_fn`` and code that reads the mean, and
+        evaluates in every round. A server optimizer is refused, and code that drops or reweights
+        replies or changes the mean stops the run; :func:`serverless` keeps those.
+        Flower's ``client_manager.sample`` and ``sample_nodes`` give it the active nodes. If it
+        writes to all nodes, only the active ones answer. Another choice of idle nodes stops it.
     **options
         The common ones are ``evaluate_every`` (rounds between evaluations), ``secure`` (secure
         aggregation), ``relay`` (for sites without an open port), ``codec`` (compression),
@@ -69,11 +87,13 @@ class Teleportation(Decentralized):
 
     def __init__(
         self,
-        num_active: int | Literal["auto"] = 8,
+        num_active: int | Literal["auto"] = _EIGHT,
         topology: str | Topology = ONE_PEER,
+        *,
+        strategy: Any = None,
         **options: Unpack[Options],
     ) -> None:
-        super().__init__(**options)
+        super().__init__(strategy=strategy, **options)
         self.settings.refuse_same_node()
         topology = topology_of_slots(check_topology(topology), self.settings)
         self._search: TeleportationSearch | None = None
@@ -83,14 +103,16 @@ class Teleportation(Decentralized):
         elif count is None or count < 1:
             raise PlanError(
                 f"num_active is {num_active!r}, allowed is 1..n, the number of nodes, or 'auto'; "
-                "the topology is the second argument."
+                "the topology is the second argument, and a strategy goes into strategy=..."
             )
         elif count < SMALLEST_GROUP and self.settings.secure:
             raise PlanError(
                 f"num_active is {count}, but a secure sum needs {SMALLEST_GROUP} or more nodes to "
                 "hide an update among them: raise num_active."
             )
-        self.num_active = num_active if count is None else count
+        self.num_active = (
+            num_active if count is None or type(num_active) is _DefaultCount else count
+        )
         self.topology = topology
 
     def search(self, num_nodes: int) -> Search | None:
@@ -108,17 +130,25 @@ class Teleportation(Decentralized):
             raise PlanError(
                 "num_active is 'auto', which has one plan per pass; see search(num_nodes)."
             )
-        if self.num_active > num_nodes:
+        count = int(self.num_active)
+        if count > num_nodes and self._is_default:
+            text = (
+                "Teleportation activates all %d nodes, since there are fewer than its default of "
+                "%d. To let some of them rest in each round, set num_active."
+            )
+            warn_once(self._warnings, "num_active", text, num_nodes, count)
+            count = num_nodes
+        if count > num_nodes:
             raise PlanError(
                 f"num_active is {self.num_active}, allowed is 1..{num_nodes} (there are "
                 f"{num_nodes} nodes); lower it, or start more nodes: in Flower's simulation with "
                 f"flwr run ... --federation-config 'num-supernodes={self.num_active}'."
             )
         kind = Batches if self.settings.secure else Teleport
-        schedule = kind(num_nodes, self.num_active, seed=self.settings.seed)
+        schedule = kind(num_nodes, count, seed=self.settings.seed)
         algorithm = self.settings.method
-        topology = topology_for(self.topology, self.num_active)
-        if schedule.num_slots > self.num_active:  # batches need the complete graph
+        topology = topology_for(self.topology, count)
+        if schedule.num_slots > count:  # batches need the complete graph
             topology = from_spec(topology.spec, schedule.num_slots)
         return Plan(algorithm.fit(topology), schedule, num_rounds, algorithm=algorithm)
 
@@ -133,11 +163,24 @@ class Teleportation(Decentralized):
         schedule = Teleport(num_nodes, num_nodes, seed=self.settings.seed)
         return replace(plan, topology=plan.algorithm.fit(topology), schedule=schedule)
 
-    def _plan_of(self, roster: Roster, arguments: StartArguments) -> Plan:
-        plan = super()._plan_of(roster, arguments)
+    @property
+    def _is_default(self) -> bool:
+        # A topology object has a size of its own.
+        return isinstance(self.num_active, _DefaultCount) and isinstance(self.topology, str)
+
+    def _own_search(self) -> TeleportationSearch | None:
+        return self._search
+
+    def _sampling(self, count: int) -> Decentralized:
+        if not self._is_default:
+            return self
+        planner = copy(self)
+        planner.num_active = max(count, SMALLEST_GROUP) if self.settings.secure else count
+        return planner
+
+    def _log_plan(self, plan: Plan) -> None:
         if isinstance(plan.schedule, Batches):
             log(INFO, "With secure=True, the nodes train in %s.", batches_text(plan.schedule))
-        return plan
 
     def _why_not_resumable(self) -> str:
         return self._search._why_not_resumable() if self._search else ""
@@ -145,7 +188,7 @@ class Teleportation(Decentralized):
     def _execute(self, roster: Roster, arguments: StartArguments) -> GossipResult:
         """Run the search if ``num_active`` is "auto", else the plan."""
         if self._search:
-            for name in _HOOKS:
+            for name in HOOKS:
                 if overrides(self, name):
                     text = "With num_active='auto', %s.%s is not called: give num_active a number."
                     log(WARNING, text, type(self).__name__, name)
@@ -156,4 +199,5 @@ class Teleportation(Decentralized):
         """Return one line about the active nodes and the topology."""
         if self._search:
             return self._search.describe()
-        return f"{self.num_active} active nodes per round, topology: {self.topology}"
+        most = "up to " if self._is_default else ""
+        return f"{most}{self.num_active} active nodes per round, topology: {self.topology}"

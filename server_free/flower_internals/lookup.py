@@ -39,6 +39,7 @@ PLACES: dict[str, tuple[str, ...]] = {
     "aggregate": _OLD_AVERAGING,
     "aggregate_inplace": _OLD_AVERAGING,
     "aggregate_arrayrecords": ("flwr.serverapp.strategy.strategy_utils",),
+    "sample_nodes": ("flwr.serverapp.strategy.strategy_utils",),
     "Strategy": _OLD_STRATEGIES,
     "FedAvg": _OLD_STRATEGIES,
     "FedAvgM": _OLD_STRATEGIES,

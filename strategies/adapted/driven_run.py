@@ -10,7 +10,7 @@ from logging import INFO, WARNING
 from typing import Any
 from unittest.mock import patch
 
-from flwr.app import MetricRecord
+from flwr.app import ConfigRecord, MetricRecord
 from flwr.serverapp import Grid
 
 from ...server_free.errors import GossipError, PlanError
@@ -26,7 +26,6 @@ from ..results import GossipResult
 from ..run.outcome import Outcome
 from .arrays.deferred import content_in
 from .arrays.stand_ins import Method, own_methods, sealed_arrays_in_flower
-from .facade import Serverless
 from .kept_models import KeptModels
 from .ordered.ordered_rounds import OrderedRounds
 from .planned_rounds import PlannedRounds, policy_for
@@ -35,6 +34,7 @@ from .rounds import Reply, Rounds, Sent
 from .secure_rounds import SecureRounds
 from .secure_sampling import SecureSampling
 from .server_steps import STEPS_AT_NODES, server_optimizer, without_steps
+from .strategy import Serverless
 
 _ABANDONED = "the Server has ended with an error of its own; see the ServerApp's log."
 
@@ -69,11 +69,17 @@ class DrivenRun:
         self._quiet = QuietRounds(0)
 
     def open(
-        self, grid: Grid, initial: Any, methods: Mapping[tuple[type, str], Method], **start: Any
+        self,
+        grid: Grid,
+        initial: Any,
+        methods: Mapping[tuple[type, str], Method],
+        train_by_round: Callable[[int], ConfigRecord] | None = None,
+        **start: Any,
     ) -> None:
         """Begin the run with the arguments of ``start``; ``initial`` is the loop's first model.
 
-        ``methods`` replace those of Flower's classes for the strategy object.
+        ``methods`` replace those of Flower's classes for the strategy object. ``train_by_round``
+        returns the configs of a search.
         """
         strategy, traits = self.strategy, self.strategy.traits
         arguments = self._stack.enter_context(strategy._starting(grid, **start))
@@ -98,6 +104,7 @@ class DrivenRun:
         if strategy.settings.rehearsal:
             self.result = strategy._execute(roster, arguments)
             return
+        strategy.search_first(roster, replace(arguments, train_by_round=train_by_round))
         plan = strategy._plan_of(roster, arguments)
         strategy.log_plan(plan)
         policy, is_ordered = policy_for(strategy, plan, arguments), strategy.orders_models(plan)
@@ -106,14 +113,15 @@ class DrivenRun:
             orders_models=is_ordered,
             least_nodes=traits.least_for_training,
             admits=strategy.admits(plan),
+            follows_search=strategy.searches,
         )
         enter = self._run_stack.enter_context
         run = self.run = enter(open_run(strategy, roster, plan, arguments, policy, kind))
         self.result, self.round = run.state.result, run.state.last
         if strategy.settings.secure:
-            self._secure[False] = SecureSampling(run, traits, self.refusals, evaluating=False)
+            self._secure[False] = SecureSampling(run, strategy, self.refusals, evaluating=False)
         if strategy.settings.pools_metrics:
-            self._secure[True] = SecureSampling(run, traits, self.refusals, evaluating=True)
+            self._secure[True] = SecureSampling(run, strategy, self.refusals, evaluating=True)
         is_stop_requested = enter(stop_requests(run.runtime, arguments.recording.written))
         enter(sealed_arrays_in_flower(traits.is_old))
         enter(own_methods(traits.strategy, methods))
@@ -288,11 +296,13 @@ class DrivenRun:
     def drawn(self, round: int, count: int, evaluating: bool) -> list[int] | None:
         """Return the nodes that a seed draws instead of ``count`` that Flower's code has drawn."""
         run, plan = self.run, self.run.state.plan
+        if self.strategy.imposes_nodes and not evaluating and round == run.spec.resumed + 1:
+            self._warn_of_sample(count, sum(node != VACANT for node in plan.active(round)))
         if secure := self._secure.get(evaluating):
             return secure.drawn(round, self._offered or ())
         if evaluating:
             return None
-        if isinstance(plan.schedule, Teleport):
+        if self.strategy.imposes_nodes or isinstance(plan.schedule, Teleport):
             active = plan.active(round)
         elif self.strategy.is_seeded and 0 < count < plan.num_nodes:
             schedule = Teleport(plan.num_nodes, count, run.spec.settings.seed)
@@ -302,6 +312,12 @@ class DrivenRun:
         else:
             return None
         return [run.roster.members[node].node_id for node in active if node != VACANT]
+
+    def _warn_of_sample(self, count: int, active: int) -> None:
+        if count not in (active, len(self._offered or ())):
+            text = "%s samples %s, but %s decides who trains, and activates %d."
+            details = self.strategy.traits.name, counted(count, "node"), self.strategy.label, active
+            warn_once(self.arguments.warned, "sample", text, *details)
 
     def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Return the replies to the messages of a round."""
@@ -353,6 +369,7 @@ class DrivenRun:
                 if not is_stopped:
                     self.strategy._compare(self.run, self.arguments)
             self._stack.close()
+            self.result = self.strategy.with_search(self.result)
             self.arguments.log.end(self.result, self.arguments.recording.written)
         return self.result
 

@@ -116,24 +116,46 @@ def serverless(
         strategy = serverless(FedAdam(fraction_train=0.5, eta=0.01))
         result = strategy.start(grid=grid, initial_arrays=arrays, num_rounds=100)
     """
-    if isinstance(strategy, Facade):
+    return _facade(strategy, topology, options)
+
+
+def adapt(planner: Decentralized, strategy: Any | None) -> Any:
+    """Return what runs a project's ``strategy`` with the plan of Gossip or Teleportation.
+
+    Without a strategy, Flower's old server has called the ``planner`` itself.
+    """
+    if strategy is None:
+        from .old_api import take_place_of  # only now, since Flower may remove its old API
+
+        return take_place_of(planner)
+    options: Any = dict(planner.settings.changed())
+    if not planner._sizes.is_due:  # the user has chosen, if only the default
+        options["weighting"] = planner.settings.weighting
+    return _facade(strategy, "auto", options, planner)
+
+
+def _facade(
+    strategy: Any, topology: str | Topology, options: Options, planner: Decentralized | None = None
+) -> Any:
+    label = type(planner).__name__ if planner else "serverless"
+    if isinstance(strategy, Facade) and strategy._label == label == "serverless":
         raise PlanError("strategy is serverless already: call serverless(...) only once.")
-    if isinstance(strategy, Decentralized):
-        name = type(strategy).__name__
-        raise PlanError(f"{name} needs no server as it is: start it without serverless(...).")
+    if isinstance(strategy, Facade | Decentralized):
+        name = strategy._label if isinstance(strategy, Facade) else type(strategy).__name__
+        raise PlanError(f"{name} needs no server as it is: start it without {label}(...).")
     if isinstance(strategy, Strategy):
-        return MessageApiStrategy(strategy, topology, options)
+        return MessageApiStrategy(strategy, topology, options, planner)
     # A proxy's start is that of the strategy inside it, which never calls the proxy.
     started = getattr(getattr(strategy, "start", None), "__self__", None)
     if isinstance(started, Strategy):
-        return MessageApiStrategy(started, topology, options)
+        return MessageApiStrategy(started, topology, options, planner)
     # Flower's old server takes any object with these methods, such as a wrapper.
     has_methods = not isinstance(strategy, type) and hasattr(strategy, "aggregate_fit")
     if is_flowers(strategy, "Strategy") or has_methods:
         from .old_api import facade_of  # only now, since Flower may remove its old API
 
-        return facade_of(strategy, topology, options)
+        return facade_of(strategy, topology, options, planner)
     raise PlanError(
         f"strategy is {strategy!r:.80}, allowed is an object of one of Flower's strategies: "
-        "serverless(FedAvg(...))."
+        f"{label}({'strategy=' if planner else ''}FedAvg(...))."
     )

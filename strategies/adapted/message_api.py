@@ -77,8 +77,7 @@ class MessageApiStrategy(Facade):
             )
             log(WARNING, text, traits.name)
             start["evaluate_fn"] = None
-        trains_without_strategy = is_rehearsal or driven.strategy.settings.compare != "none"
-        if isinstance(strategy, FedProx) and trains_without_strategy:
+        if isinstance(strategy, FedProx) and driven.strategy.trains_by_itself:
             mu = {"proximal-mu": strategy.proximal_mu}
             # Not a copy: the checkpoint has what the strategy changes in it.
             config = given.get("train_config")
@@ -111,10 +110,10 @@ class MessageApiStrategy(Facade):
         return result
 
     def _only_in_start(self, *_: Any, **__: Any) -> NoReturn:
-        name = type(self._strategy).__name__
+        name, label = type(self._strategy).__name__, self._label
         raise PlanError(
-            f"a loop or a wrapper calls a method of serverless({name}), and would then send all "
-            "models through the server. Put serverless(...) around the outermost strategy, and "
+            f"a loop or a wrapper calls a method of {label}({name}), and would then send all "
+            f"models through the server. Put {label}(...) around the outermost strategy, and "
             "call its start; a subclass may have the loop in a start of its own."
         )
 
@@ -243,7 +242,8 @@ class _ForFlowersLoop(Strategy):
             if round > driven.run.state.plan.num_rounds:
                 raise _Ended
             return []
-        messages = self._configure(self.strategy.configure_train, server_round, *args)
+        with self.grid.sampling(round):
+            messages = self._configure(self.strategy.configure_train, server_round, *args)
         self.grid.expect(self.grid.round_of(server_round))  # the strategy may have trained
         return messages
 

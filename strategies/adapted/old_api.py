@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from logging import WARNING
@@ -33,12 +34,14 @@ from ..run.order import Header
 from ..run.outcome import HistoryMethod, Outcome
 from ..secure.pooled_metrics import WatchedValues
 from ..settings import Options
+from ..strategy import Decentralized
 from .arrays.stand_ins import Method
 from .central_dp import is_central_dp
 from .driven_run import DrivenRun
 from .earlier_rounds import fill_history, history_entry
 from .facade import Facade
 from .rounds import Reply, Sent
+from .strategy import OF_THE_STRATEGY
 from .traits import Setting
 
 _TIMEOUT_S = 12 * 3600.0
@@ -71,11 +74,11 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
 
     def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
         state = {"gossip_result": self.gossip_result}
-        return facade_of, (self._strategy, *self._arguments), state
+        return facade_of, (self._strategy, *self._arguments, self._planner), state
 
     def initialize_parameters(self, client_manager: Any) -> Any:
         """Return the strategy's initial parameters; without any, Flower asks a client."""
-        caller = _caller()
+        caller = _caller(self._label)
         if isinstance(caller, WorkflowCaller):
             _check_workflow(caller, self)
         parameters = self._strategy.initialize_parameters(client_manager=client_manager)
@@ -120,7 +123,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
 
     def _running(self, parameters: Any) -> _Run:
         """Return the run of the loop that calls. Its first call with a model begins that run."""
-        caller = _caller()
+        caller = _caller(self._label)
         run = self._run
         if run is not None and run.caller.owner is caller.owner and not run.driven.has_ended:
             return run
@@ -142,21 +145,52 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
     def _close(self, run: _Run) -> None:
         object.__setattr__(self, "_run", None)
         object.__setattr__(self, "gossip_result", run.close())
+        if self._planner:  # without a strategy of its own, the project has only that object
+            self._planner.gossip_result = self.gossip_result
 
 
-def facade_of(strategy: Any, topology: str | Topology, options: Options) -> OldApiStrategy:
+def facade_of(
+    strategy: Any, topology: str | Topology, options: Options, planner: Decentralized | None = None
+) -> OldApiStrategy:
     """Return the facade, whose class has the strategy's name: a ``Server`` may decide by that."""
     kind = type(strategy)
     names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
     named: type[OldApiStrategy] = type(kind.__name__, (OldApiStrategy,), names)
-    return named(strategy, topology, options)
+    return named(strategy, topology, options, planner)
 
 
-def _caller() -> OldCaller:
+def take_place_of(planner: Decentralized) -> OldApiStrategy:
+    """Give the loop that has called ``planner`` a strategy of its own API, and return that.
+
+    The two APIs have methods of the same name, so one object cannot serve both.
+    """
+    name = type(planner).__name__
+    caller = _caller(name)
+    if caller.owner.strategy is not planner:
+        raise PlanError(
+            f"the strategy is a {type(caller.owner.strategy).__name__} around {name}. Write it "
+            f"the other way round: {name}(strategy=...) takes the outermost strategy."
+        )
+    options: Any = {**planner.settings.changed(), "weighting": planner.settings.weighting}
+    share = options.pop("fraction_evaluate", 1.0)
+    if share:
+        options["evaluate_every"] = planner._evaluate_every(caller.config.num_rounds)
+    for option in options.keys() & OF_THE_STRATEGY:
+        raise PlanError(
+            f"{option} is for Flower's Message API. With its old one, leave it out, and write "
+            f"{name}(strategy=FedAvg(...)) with the functions that aggregate your metrics."
+        )
+    minimums = {f"min_{kind}_clients": 1 for kind in ("fit", "evaluate", "available")}
+    facade = facade_of(old.FedAvg(fraction_evaluate=share, **minimums), "auto", options, planner)
+    caller.owner.strategy = facade
+    return facade
+
+
+def _caller(label: str) -> OldCaller:
     found = old_caller()
     if found is None:
         raise PlanError(
-            "serverless(...) needs a ServerApp with server_fn or DefaultWorkflow(); start_server, "
+            f"{label}(...) needs a ServerApp with server_fn or DefaultWorkflow(); start_server, "
             "start_simulation and other loops cannot run it. `flwr-gossip convert FOLDER` writes "
             "such an app. In place of Flower's SecAgg+, write serverless(strategy, secure=True)."
         )
@@ -165,12 +199,13 @@ def _caller() -> OldCaller:
 
 def _check_workflow(caller: WorkflowCaller, facade: OldApiStrategy) -> None:
     """Raise ``PlanError`` unless the workflow does nothing but call this strategy."""
+    label = facade._label
     for name, step in caller.own_steps().items():
         if is_flowers(step, "SecAggPlusWorkflow"):
             raise PlanError(f"{name} is a {type(step).__name__}. {SECAGG_WORKFLOW}")
         raise PlanError(
             f"{name} is {getattr(step, '__name__', type(step).__name__)}, whose messages would go "
-            f"through the server. With serverless(...), leave {name} out of DefaultWorkflow(...). "
+            f"through the server. With {label}(...), leave {name} out of DefaultWorkflow(...). "
             "If that step does secure aggregation, write serverless(strategy, secure=True)."
         )
     if caller.config.num_rounds < 1:  # only a step of the workflow can end the run
@@ -178,7 +213,7 @@ def _check_workflow(caller: WorkflowCaller, facade: OldApiStrategy) -> None:
     if caller.server.strategy is not facade:
         raise PlanError(
             f"the strategy of the LegacyContext is a {type(caller.server.strategy).__name__} "
-            "around serverless(...). Put serverless(...) around the outermost strategy."
+            f"around {label}(...). Put {label}(...) around the outermost strategy."
         )
 
 
@@ -268,15 +303,17 @@ class _Run:
             (old.FedAvg, "configure_fit"): partial(self._drawn, False),
             (old.FedAvg, "configure_evaluate"): partial(self._drawn, True),
         }
+        searches = driven.strategy.searches
         driven.open(
             self.grid,
             parameters.tensors,
             methods,
+            partial(self._config, "on_fit_config_fn") if searches else None,
             initial_arrays=ArrayRecord(old.parameters_to_ndarrays(parameters)),
             num_rounds=num_rounds,
             timeout=self.timeout_s,
-            train_config=self._first_config("on_fit_config_fn"),
-            evaluate_config=self._first_config("on_evaluate_config_fn"),
+            train_config=self._config("on_fit_config_fn", 1),
+            evaluate_config=self._config("on_evaluate_config_fn", num_rounds if searches else 1),
             evaluate_fn=self._evaluate_record if evaluates else None,
         )
         if not driven.is_open and driven.result.arrays:  # the run to resume was complete
@@ -397,6 +434,7 @@ class _Run:
         with (
             patch.object(self.grid, "get_node_ids", lambda: driven.node_ids(list(online()))),
             driven.run.runtime.time.waiting_in(self.server.client_manager()),
+            nullcontext() if evaluating else self._sampling(round),
         ):
             given = self._handed(parameters)
             pairs = list(method(server_round=round, parameters=given, client_manager=manager) or [])
@@ -414,6 +452,24 @@ class _Run:
             for proxy, ins in pairs
         ]
         return [proxy for proxy, _ in pairs], sent
+
+    def _sampling(self, round: int) -> AbstractContextManager[object]:
+        """Let Flower's manager sample the active nodes of a round, if a plan has them."""
+        strategy, manager = self.driven.strategy, self.server.client_manager()
+        if not strategy.imposes_nodes or strategy.traits.setting.has_own_manager:
+            return nullcontext()
+
+        def sample(num_clients: int, min_num_clients: object = None, criterion: Any = None) -> Any:
+            active = self._proxies(round, num_clients, evaluating=False) or []
+            return [proxy for proxy in active if criterion is None or criterion.select(proxy)]
+
+        return patch.object(manager, "sample", sample)
+
+    def _proxies(self, round: int, count: int, evaluating: bool) -> list[Any] | None:
+        """Return the clients that replace a sample of ``count``, if any do."""
+        proxies = {one.node_id: one for one in self.server.client_manager().all().values()}
+        node_ids = self.driven.drawn(round, count, evaluating)
+        return None if node_ids is None else [proxies[id] for id in node_ids if id in proxies]
 
     def _drawn(
         self,
@@ -433,20 +489,17 @@ class _Run:
         counting = "num_evaluation_clients" if evaluating else "num_fit_clients"
         if self.driven.strategy.settings.secure and counting in traits.overridden:
             return pairs  # batches have a fixed size, and would silently ignore that method
-        node_ids = self.driven.drawn(server_round, len(pairs), evaluating)
-        if node_ids is None:
-            return pairs
-        proxies = {proxy.node_id: proxy for proxy in client_manager.all().values()}
-        return [(proxies[node_id], pairs[0][1]) for node_id in node_ids if node_id in proxies]
+        proxies = self._proxies(server_round, len(pairs), evaluating)
+        return pairs if proxies is None else [(proxy, pairs[0][1]) for proxy in proxies]
 
-    def _first_config(self, name: str) -> ConfigRecord:
-        """Return the config for a rehearsal and for training alone, which have only one."""
-        settings, strategy = self.driven.strategy.settings, self.strategy
-        if not settings.rehearsal and settings.compare == "none":
+    def _config(self, name: str, round: int) -> ConfigRecord:
+        """Return a config for the trainings that do not pass the strategy's methods."""
+        strategy = self.strategy
+        if not self.driven.strategy.trains_by_itself:
             return ConfigRecord()
         function = getattr(strategy, name, None)
         mu = {"proximal_mu": strategy.proximal_mu} if isinstance(strategy, old.FedProx) else {}
-        return ConfigRecord({**(function(1) if function else {}), **mu})
+        return ConfigRecord({**(function(round) if function else {}), **mu})
 
     def _evaluate_record(self, round: int, arrays: ArrayRecord) -> MetricRecord | None:
         found = self.strategy.evaluate(round, _parameters(arrays))

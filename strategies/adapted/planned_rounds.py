@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 
+from ...server_free.arrays.weighting import EQUAL
 from ...server_free.errors import PeerError
 from ...server_free.flower_internals import metrics_of
 from ...server_free.messages import ReplyForm
@@ -33,10 +34,10 @@ from ..run.order import Policy, UserRecords
 from ..run.outcome import Outcome
 from .arrays.deferred import content_in, deferred, has_numbers_of, is_unread, record_of
 from .arrays.sealed import TrainedModels, Weights
-from .facade import Serverless
 from .refusals import Refusals
 from .rounds import Reply, Sent, records_of
 from .server_steps import check_stepped
+from .strategy import Serverless
 
 
 class PlannedMeans:
@@ -65,6 +66,9 @@ class PlannedMeans:
         examples = {place: count for place, count in examples.items() if count}
         if len(weights) < len(examples):
             self.refuse(f"averages only {len(weights)} of {len(examples)} replies")
+        is_alike = isclose(min(weights.values()), max(weights.values()))
+        if is_alike and self._strategy.settings.weighting == EQUAL:
+            return self.mean()
         scale = sum(examples.values()) / sum(weights.values())
         if not all(isclose(scale * w, examples.get(p, 0.0)) for p, w in weights.items()):
             self.refuse("changes the weights of the replies")
@@ -96,8 +100,8 @@ class PlannedMeans:
 
     def refuse(self, deed: str) -> NoReturn:
         """End the run, because the plan cannot follow what the strategy does."""
-        cause = self._strategy.planned_by
-        remedy = f"With {cause}, the nodes mix their models by a fixed rule. Leave that out."
+        cause, advice = self._strategy.planned_by, self._strategy.without_plan
+        remedy = f"With {cause}, the nodes mix their models by a fixed rule. {advice}"
         self._refusals.refuse(deed, self.round, remedy)
 
     def _lend(self, round: int) -> Any:
@@ -158,6 +162,8 @@ class PlannedRounds:
         if self._trained:
             self._trained.close()
         self._means.next_round(round)
+        idle = self._idle(round, written)
+        written = {node: one for node, one in written.items() if one.node_id not in idle}
         if round > self._run.state.last:
             self._choose(round, written)
             self._advance(written)
@@ -168,7 +174,8 @@ class PlannedRounds:
         forms = {node: self._forms[node] for node in records}
         mean_of = partial(self._means.mean_of, examples)
         self._trained = TrainedModels(round, forms, mean_of, self._refusals)
-        return _replies_to(self._run, sent, records, self._trained)
+        replies = _replies_to(self._run, sent, records, self._trained)
+        return [None if one.node_id in idle else it for one, it in zip(sent, replies, strict=True)]
 
     def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Return the replies of an evaluation after the current round."""
@@ -255,6 +262,18 @@ class PlannedRounds:
         by_node = {self._run.roster.node_of(one.node_id): one for one in sent}
         return {node: one for node, one in by_node.items() if node >= 0}
 
+    def _idle(self, round: int, written: Mapping[int, Sent]) -> set[int]:
+        """Return the ids of the idle nodes if the strategy writes to them and to all active ones.
+
+        Any other choice of its own would let only the overlap train, so that stops the run.
+        """
+        if not self._strategy.imposes_nodes:
+            return set()
+        active = set(self._run.state.plan.active(round))
+        if not written.keys() >= active & self._run.roster.live:
+            return set()
+        return {one.node_id for node, one in written.items() if node not in active}
+
     def _choose(self, round: int, written: Mapping[int, Sent]) -> None:
         """Make the plan of a round fit the nodes that the strategy has written to."""
         run, plan = self._run, self._run.state.plan
@@ -269,7 +288,8 @@ class PlannedRounds:
             run.apply(Outcome(plan=with_turn(plan, round, nodes[: plan.num_slots])))
         elif plan.has_idle_nodes:
             if self._policy.by_round and not written.keys() <= set(plan.active(round)) - {VACANT}:
-                self._means.refuse("replaces nodes that Flower's code has sampled by others")
+                deed = "replaces nodes that Flower's code has sampled by others"
+                self._means.refuse("chooses idle nodes" if self._strategy.imposes_nodes else deed)
         elif len(written) < plan.num_nodes:
             self._policy = self._policy.round_by_round()
 

@@ -18,7 +18,7 @@ from ..planning.batches import (
 )
 from .refusals import Refusals
 from .rounds import Sent
-from .traits import Traits
+from .strategy import Serverless
 
 _WHY = "Comparing secure sums over changing sets of nodes can reveal single nodes."
 
@@ -27,10 +27,11 @@ class SecureSampling:
     """Decides which nodes train in a secure run or, if it is ``evaluating``, which evaluate."""
 
     def __init__(
-        self, run: TrainingRun, traits: Traits, refusals: Refusals, evaluating: bool
+        self, run: TrainingRun, strategy: Serverless, refusals: Refusals, evaluating: bool
     ) -> None:
         self._run = run
-        self._traits = traits
+        self._traits = strategy.traits
+        self._is_imposed = strategy.imposes_nodes and not evaluating
         self._refusals = refusals
         self._evaluating = evaluating
         self._is_planned = not (evaluating or run.spec.orders_models)
@@ -41,6 +42,8 @@ class SecureSampling:
     def drawn(self, round: int, offered: Sequence[int]) -> list[int]:
         """Return the node ids that replace Flower's sample of the ``offered`` ones."""
         run, traits = self._run, self._traits
+        if self._is_imposed:
+            return self._as_batch(run.state.plan.active(round))
         # Even then Flower samples, if nodes have come after it has counted them.
         if not (traits.samples_evaluators if self._evaluating else traits.samples):
             return list(offered)
@@ -56,7 +59,10 @@ class SecureSampling:
             waiting = batches.waiting(round, live)
             warn_of_waiting(batches, round, waiting - self._waiting)
             self._waiting = waiting
-        node_ids = [roster.members[node].node_id for node in active if node != VACANT]
+        return self._as_batch(active)
+
+    def _as_batch(self, active: Sequence[int]) -> list[int]:
+        node_ids = [self._run.roster.members[node].node_id for node in active if node != VACANT]
         self._batch = set(node_ids)
         return node_ids
 

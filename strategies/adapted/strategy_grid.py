@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext
 from math import inf
 from typing import Any, NoReturn
 from uuid import uuid4
@@ -10,10 +11,18 @@ from uuid import uuid4
 from flwr.app import ArrayRecord, ConfigRecord, Error, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
-from ...server_free.flower_internals import ErrorCode, content_of, set_message_id, unavailable
+from ...server_free.flower_internals import (
+    ErrorCode,
+    content_of,
+    find_function,
+    set_message_id,
+    unavailable,
+)
+from ...server_free.support.patching import wrapped
 from ..run.order import Header
 from .arrays.deferred import Deferred
 from .arrays.sealed import SealedRecord
+from .arrays.stand_ins import Method
 from .driven_run import DrivenRun
 from .rounds import Reply, Sent
 
@@ -30,6 +39,7 @@ class StrategyGrid:
         self.latest_round = 0  # the last one that was asked for, even if it was not due
         self._has_flowers_loop = False
         self._rounds_before = 0  # those that Flower's running loop does not count
+        self._sampling = 0  # the round for whose training the strategy is choosing nodes
         self._pulled: dict[str, Message] = {}  # replies that wait for pull_messages
 
     def __getattr__(self, name: str) -> Any:
@@ -41,7 +51,8 @@ class StrategyGrid:
         driven = self._driven
         self._rounds_before = driven.round - driven.run.spec.resumed
         if self._rounds_before and not driven.run.spec.orders_models:
-            remedy = f"With {driven.strategy.planned_by}, a run has only one. Leave that out."
+            remedy = f"With {driven.strategy.planned_by}, a run has only one."
+            remedy += f" {driven.strategy.without_plan}"
             driven.refusals.refuse("begins a second loop", driven.round + 1, remedy)
 
     def round_of(self, server_round: int) -> int:
@@ -51,6 +62,18 @@ class StrategyGrid:
     def expect(self, round: int) -> None:
         """Note that the next messages are those of a round, even if there are none."""
         self._expected = round
+
+    @contextmanager
+    def sampling(self, round: int) -> Iterator[None]:
+        """Let Flower's ``sample_nodes`` return the active nodes of a round, if a plan has them."""
+        function = find_function("sample_nodes", ["grid", "min_available_nodes", "sample_size"])
+        is_imposed = self._driven.strategy.imposes_nodes
+        self._sampling = round
+        try:
+            with wrapped(function, _sample_nodes) if function and is_imposed else nullcontext():
+                yield
+        finally:
+            self._sampling = 0
 
     def get_node_ids(self) -> list[int]:
         """Return the nodes that the strategy can choose from."""
@@ -155,6 +178,15 @@ class StrategyGrid:
             model = content_of(content[key])  # type: ignore[arg-type]
             sent.append(Sent(metadata.dst_node_id, model, records, header, keys))
         return sent
+
+
+def _sample_nodes(
+    original: Method, /, grid: Any, min_available_nodes: int, sample_size: int
+) -> Any:
+    sampled, offered = original(grid, min_available_nodes, sample_size)
+    if isinstance(grid, StrategyGrid) and grid._sampling:
+        sampled = grid._driven.drawn(grid._sampling, sample_size, evaluating=False)
+    return sampled, offered
 
 
 def model_key(content: RecordDict, usual: str) -> str | None:

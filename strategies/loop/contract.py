@@ -27,6 +27,8 @@ from .training_run import TrainingRun
 
 _PACKAGE = __name__.partition(".")[0] + ".strategies."
 
+HOOKS = ("configure_train", "aggregate_train", "configure_evaluate", "aggregate_evaluate")
+
 Addressees = Sequence[tuple[int, str]]
 """The Flower node id and the message type for each node of an order."""
 
@@ -138,14 +140,6 @@ class SegmentStrategy(Strategy):
         changed = [f"; {k}={v!r}" for k, v in options.items() if v != defaults[k]]
         log(INFO, "%s: %s%s", type(self).__name__, self.describe(), "".join(changed))
 
-    def initialize_parameters(self, client_manager: object) -> None:
-        """Raise ``PlanError``: only Flower's old ``server_fn`` API calls this method."""
-        raise PlanError(
-            f"{type(self).__name__} needs Flower's current ServerApp API. In a server_fn, write "
-            "strategy=serverless(FedAvg(...)). Or write app = ServerApp() and @app.main() above "
-            "def main(grid, context), which calls strategy.start(grid=grid, initial_arrays=...)."
-        )
-
     def _secure_schedule(self, plan: Plan) -> Schedule:
         """Return the schedule that has the groups of a secure run with this plan."""
         return plan.schedule
@@ -237,6 +231,12 @@ def overrides(strategy: SegmentStrategy, method: str) -> bool:
     """Return whether the strategy has its own version of one of Flower's methods."""
     function = getattr(getattr(strategy, method), "__func__", None)
     return function is not getattr(SegmentStrategy, method)
+
+
+def is_replaced(kind: type, method: str) -> bool:
+    """Return whether a class from outside this package supplies the method."""
+    owner = next(one for one in kind.__mro__ if method in vars(one))
+    return not owner.__module__.startswith(_PACKAGE)
 
 
 def reads_trainings(strategy: SegmentStrategy) -> bool:

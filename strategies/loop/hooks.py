@@ -114,7 +114,8 @@ class Hooks:
 
     def train_records(self, order: SegmentOrder) -> UserRecords:
         """Return the records for the nodes of a segment."""
-        config = self.arguments.train
+        by_round = self.arguments.train_by_round
+        config = by_round(order.first) if by_round else self.arguments.train
         self._catch_up(order.first - 1)
         if not overrides(self.strategy, "configure_train"):
             return UserRecords(config)

@@ -53,6 +53,8 @@ class StartArguments:
     own_state: OwnState | None = None
     """What the user's code remembers between rounds, if there is a checkpoint."""
     warned: set[str] = field(default_factory=set)
+    train_by_round: Callable[[int], ConfigRecord] | None = None
+    """Returns the config of a round, in place of ``train``."""
     given_timeout_s: float | None = None
     """The user's ``timeout``, for messages, if ``timeout_s`` is another one."""
 

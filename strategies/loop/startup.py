@@ -60,6 +60,8 @@ class RunKind:
     """True if the nodes train alone for a comparison."""
     counts_idle: bool = True
     """True if the metrics include the older models of idle nodes."""
+    follows_search: bool = False
+    """True if the nodes have trained in a search before, which the privacy count lacks."""
     asks_for_sketches: bool = True
     orders_models: bool = False
     least_nodes: int = 0
@@ -74,7 +76,7 @@ PLAIN = RunKind()
 
 def default_policy(strategy: SegmentStrategy, arguments: StartArguments) -> Policy:
     """Return the policy with the longest segments that the user's code allows."""
-    by_round = overrides(strategy, "configure_train")
+    by_round = overrides(strategy, "configure_train") or arguments.train_by_round is not None
     waits = (
         arguments.should_stop is not None
         or strategy.settings.secure  # the evaluators of an order sum their metrics together
@@ -257,7 +259,7 @@ def _ledger(
 ) -> PrivacyLedger:
     settings = spec.settings
     is_compared = settings.compare == "cross-site" and not settings.rehearsal
-    is_partial = is_compared or isinstance(state.result, SearchResult)
+    is_partial = is_compared or kind.follows_search or isinstance(state.result, SearchResult)
     noise = None if spec.run_no else spec.noise
     bounds = dict(state.result.privacy)
     ledger = PrivacyLedger(settings, bounds, is_partial, kind.is_alone, warned, noise)

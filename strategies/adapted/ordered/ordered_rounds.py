@@ -23,10 +23,10 @@ from ...ordered.ordered_steps import OrderedSteps, Silent, Wave
 from ...run.outcome import Outcome
 from ...secure.conduct import unequal
 from ..arrays.sealed import TrainedModels, Weights, shares_of
-from ..facade import Serverless
 from ..refusals import Refusals
 from ..rounds import Reply, Sent, records_of
 from ..server_steps import STEPS_AT_NODES, check_stepped
+from ..strategy import Serverless
 from .held_model import HeldModel
 from .known_models import KnownModels
 from .summed_models import SummedModels

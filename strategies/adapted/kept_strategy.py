@@ -1,0 +1,152 @@
+"""Gossip and Teleportation around a project's own strategy, or under Flower's old server.
+
+These are runs of ``serverless`` in which the plan is given. The project's strategy writes the
+configs, aggregates the metrics and may read the mean. It does not choose the nodes or the weights.
+"""
+
+from __future__ import annotations
+
+from copy import copy
+from dataclasses import fields, replace
+from logging import INFO, WARNING
+from typing import Any
+
+from ...server_free.arrays.weighting import EQUAL, SizeCheck
+from ...server_free.errors import PlanError
+from ...server_free.plans import Plan
+from ...server_free.support.logs import counted, log
+from ...server_free.topologies import Topology
+from ..loop.contract import HOOKS, is_replaced
+from ..loop.start_arguments import StartArguments
+from ..nodes.roster import Roster
+from ..results import GossipResult, SearchResult
+from ..settings import Options, Settings
+from ..strategy import Decentralized
+from ..teleportation import Teleportation
+from .central_dp import is_central_dp, unwrapped
+from .server_steps import server_optimizer
+from .strategy import Serverless
+from .traits import Setting, Traits
+
+_INSTEAD = "Use serverless(strategy) in its place."
+
+
+class KeptStrategy(Serverless):
+    """One run of a project's strategy, with the plan of a ``planner`` such as ``Gossip``."""
+
+    imposes_nodes = True
+    without_plan = _INSTEAD
+
+    def __init__(
+        self, project: Any, setting: Setting, planner: Decentralized, options: Options
+    ) -> None:
+        _check(project, Traits.of(unwrapped(project), setting), planner)
+        self._planner = copy(planner)  # a resume or a search settles what the user has left open
+        self._found: SearchResult | None = None
+        self._names_weights = "weighting" not in options
+        given: Options = {"weighting": EQUAL, "admit_new_nodes": False, **options}
+        super().__init__(project, setting, "auto", given)
+        self._sizes = SizeCheck(is_due=planner._sizes.is_due and not self._names_weights)
+
+    def _why_planned(self, topology: str | Topology, settings: Settings) -> str:
+        return self.label
+
+    def _planner_for(self, topology: str | Topology, options: Options) -> Decentralized:
+        return self._planner
+
+    def _inner(self, num_nodes: int) -> Decentralized:
+        if not self.traits.samples:
+            return self._planner
+        return self._planner._sampling(min(max(1, self.traits.num_trained(num_nodes)), num_nodes))
+
+    def plan(self, num_nodes: int, num_rounds: int) -> Plan:
+        """Return the planner's plan."""
+        return self._inner(num_nodes).plan(num_nodes, num_rounds)
+
+    def describe(self) -> str:
+        """Return one line about the active nodes, the topology and the project's strategy."""
+        name = self.traits.name
+        if self.traits.samples and self._planner._sampling(1) is not self._planner:
+            return f"as many active nodes as {name} samples, topology: {self.topology}"
+        return f"{self._planner.describe()}, with {name}"
+
+    def log_plan(self, plan: Plan) -> None:
+        """Say what the planner makes of the nodes, and which weights it does not keep."""
+        self._inner(plan.num_nodes)._log_plan(plan)
+        if self._names_weights:
+            text = (
+                "With %s, all nodes count alike. To weight them by their examples, as FedAvg does, "
+                "write weighting='examples'; weighting='equal' ends this warning."
+            )
+            log(WARNING, text, self.label)
+
+    def _follow(self, earlier: Plan) -> None:
+        self._planner._follow(earlier)
+
+    def _why_not_resumable(self) -> str:
+        return self._planner._why_not_resumable() or super()._why_not_resumable()
+
+    def search_first(self, roster: Roster, arguments: StartArguments) -> None:
+        """Run the planner's search, if it has one, and plan with the number that it finds."""
+        search = self._planner._own_search()
+        if search is None:
+            return
+        name = self.traits.name
+        text = "The search runs first. Then %s trains %s with the best number of active nodes."
+        log(INFO, text, name, counted(arguments.num_rounds, "round"))
+        if self.traits.writes_configs:
+            text = "The search has the configs without what the methods of %s add to them."
+            log(WARNING, text, name)
+        asks_nodes = bool(self.traits.evaluates and roster.evaluating)
+        search = copy(search)
+        search.settings = replace(self.settings, fraction_evaluate=float(asks_nodes))
+        search._reports_as_sent, search._drops_by_default = True, self._drops_by_default
+        given = replace(
+            arguments,
+            evaluate_every=arguments.num_rounds,
+            # It may keep a history or the best model, so it sees candidates only if it must.
+            evaluate_fn=None if asks_nodes else arguments.evaluate_fn,
+            should_stop=None,
+            on_round=None,
+        )
+        self._found = search._execute(roster, given)
+        self._planner = Teleportation(self._found.num_active, search.topology, **self._options)
+
+    def with_search(self, result: GossipResult) -> GossipResult:
+        """Return the result with the trials of the search, and with its traffic and time."""
+        found = self._found
+        if found is None:
+            return result
+        seconds = result.simulated_seconds
+        values = {one.name: getattr(result, one.name) for one in fields(result)}
+        values["traffic"] += found.traffic
+        values["simulated_seconds"] = seconds and seconds + (found.simulated_seconds or 0.0)
+        return replace(found, slots=range(found.num_active), **values)
+
+
+def _check(project: Any, traits: Traits, planner: Decentralized) -> None:
+    """Raise ``PlanError`` for what the two cannot do together."""
+    name = type(planner).__name__
+    if server_optimizer(traits):
+        raise PlanError(
+            f"{traits.name} has a server optimizer, which needs one exact average, so {name} "
+            f"cannot keep it. {_INSTEAD} Or give {name} a FedAvg, and momentum=0.9."
+        )
+    if is_central_dp(project):
+        raise PlanError(
+            f"{name} cannot keep the central noise of {type(project).__name__}. {_INSTEAD}"
+        )
+    if planner.settings.wait_for < 1:
+        raise PlanError(
+            f"wait_for is {planner.settings.wait_for!r}, which {name} supports only by itself, in "
+            "its own start(...). Leave it out, or use serverless(strategy, wait_for=...)."
+        )
+    if getattr(planner, "learning_rates", ()):
+        raise PlanError(
+            f"learning_rates is given, but {traits.name} writes the configs: leave it out."
+        )
+    for method in (one for one in (*HOOKS, "start") if is_replaced(type(planner), one)):
+        raise PlanError(
+            f"{name} overrides {method}, but Flower calls that of {traits.name}: move the code to "
+            f"a subclass of FedAvg, and pass it as {name}(strategy=...)."
+        )
