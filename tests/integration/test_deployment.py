@@ -168,7 +168,9 @@ def test_failures_name_the_nodes_that_failed_and_say_why(failing: Played) -> Non
     assert "its client process ended unexpectedly" in failures[3][0]
     # Flower misses a heartbeat after 30 to 60 s. On a busy machine, the others need longer to start
     # and miss the peer. test_secure_deployment.py has a SuperLink that never reports a dead node.
-    assert re.search(r"node 2's peer at 127\.0\.0\.1:\d+ |Node Unavailable", failures[2][0])
+    # The ServerApp may also see the node leave Flower's list before Flower answers for it.
+    noticed = r"node 2's peer at 127\.0\.0\.1:\d+ |Node Unavailable|^the node is offline$"
+    assert re.search(noticed, failures[2][0])
 
 
 def test_the_other_nodes_go_on_with_the_numbers_of_the_reference(failing: Played) -> None:
