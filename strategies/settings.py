@@ -61,10 +61,9 @@ def check_topology(topology: str | Topology) -> str | Topology:
     if isinstance(topology, str):
         maker_of(topology)
     elif not isinstance(topology, Topology):
-        advice = " Write strategy=... for it." if hasattr(topology, "aggregate_evaluate") else ""
         raise PlanError(
-            f"topology is {topology!r}, allowed is a spec ({', '.join(SPECS)}) or a Topology."
-            + advice
+            f"topology is {topology!r}, allowed is a spec ({', '.join(SPECS)}) or a Topology. A "
+            "strategy goes into strategy=..."
         )
     return topology
 

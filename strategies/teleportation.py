@@ -110,9 +110,7 @@ class Teleportation(Decentralized):
                 f"num_active is {count}, but a secure sum needs {SMALLEST_GROUP} or more nodes to "
                 "hide an update among them: raise num_active."
             )
-        self.num_active = (
-            num_active if count is None or type(num_active) is _DefaultCount else count
-        )
+        self.num_active = count if count and type(num_active) is not _DefaultCount else num_active
         self.topology = topology
 
     def search(self, num_nodes: int) -> Search | None:

@@ -365,6 +365,7 @@ def test_an_old_project_searches_and_then_trains_with_the_best_number(make, over
     assert len(history.losses_distributed) == 5
 
 
+@pytest.mark.slow
 def test_the_search_runs_by_itself_under_the_old_server():
     project, strategy = Project(4), Teleportation("auto")
     arrays, _ = project.serve(strategy)
@@ -418,7 +419,7 @@ def noisy(strategy):
         ),
         (lambda: noisy(Gossip()), "around Gossip. Write it the other way round"),
         (lambda: Gossip(strategy=old.FedAvg), r"Gossip\(strategy=FedAvg\(...\)\)"),
-        (lambda: Gossip(old.FedAvg()), "Write strategy="),
+        (lambda: Gossip(old.FedAvg()), "A strategy goes into strategy="),
         (lambda: Teleportation(old.FedAvg()), "a strategy goes into strategy="),
         (lambda: Gossip(strategy=serverless(old.FedAvg())), r"without Gossip\(...\)"),
         (lambda: serverless(Gossip(strategy=old.FedAvg())), r"without serverless\(...\)"),
