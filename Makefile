@@ -1,8 +1,9 @@
-# make demo     train a Flower project without a server
+# make demo     train with Gossip and Teleportation over gRPC, and compare them with FedAvg
 # make test     run all but the slow tests; make test-all runs those too. ARGS passes options to
 #               pytest: "-k ring" or a path selects tests, slow or not, and "-n 0" uses one process.
 #
-# Both create .venv if it is missing. For another Python: make PYTHON=/path/to/python3.12 test
+# Both create .venv if it is missing; the demo installs only what it needs, and the tests add the
+# rest. For another Python: make PYTHON=/path/to/python3.12 test
 
 # The distribution's build of a Python release is optimized with profiles, unlike pyenv's, and runs
 # the tests about a fifth faster. So it replaces python3 if it is the same release.
@@ -12,8 +13,10 @@ PYTHON ?= $(shell release=$$(python3 -c $(PYTHON_RELEASE) 2>/dev/null) && \
     echo /usr/bin/python3 || echo python3)
 BIN := .venv/bin
 STAMP := .venv/.installed
+DEMO_STAMP := .venv/.installed-demo
 PIP := $(BIN)/python -m pip
-INSTALL := $(PIP) install -qq --disable-pip-version-check
+INSTALL := $(PIP) install --disable-pip-version-check -c constraints.txt
+INSTALL_LOG := .venv/pip.log
 NEW_ENOUGH := 'import sys; sys.exit(sys.version_info < (3, 11))'
 ARGS ?=
 
@@ -46,8 +49,8 @@ FLOWER_TESTS := $(addprefix tests/integration/test_, deployment.py simulation.py
     install clean distclean
 
 help:
-	@echo "make demo         train without a server in Flower's simulation, print a table"
-	@echo "make deploy-demo  run the same app on a real SuperLink, 4 SuperNodes and 4 peers"
+	@echo "make demo         train with Gossip and Teleportation over gRPC, and compare with FedAvg"
+	@echo "make deploy-demo  train on a real SuperLink and 4 SuperNodes; installs PyTorch"
 	@echo "make test         run all but the slow tests, in at most five minutes"
 	@echo "make test-all     run all tests"
 	@echo "make test-flower  test with another release of Flower (VERSION=1.38.0)"
@@ -59,8 +62,8 @@ help:
 	@echo "make release      build and check the files for PyPI in dist/; uploads nothing"
 	@echo "make clean        remove build results, but not runs/ (make distclean: also .venv)"
 
-demo: $(STAMP)
-	@$(BIN)/python examples/demo.py $(ARGS)
+demo: $(DEMO_STAMP)
+	@OMP_NUM_THREADS=1 $(BIN)/python examples/demo.py $(ARGS)
 
 deploy-demo: $(STAMP)
 	@$(BIN)/python examples/deploy_demo.py $(ARGS)
@@ -146,15 +149,31 @@ release: $(STAMP)
 
 install: $(STAMP)
 
+# Installs this package with pip's arguments $(1), and creates the target if that succeeds. pip's
+# hundreds of lines go to a log; the user sees a dot for each package, and the log's end on failure.
 # editable_mode=compat puts src/ on Python's path. The default is an import hook, which editors and
 # type checkers cannot follow.
+define install_package
+@rm -f $@
+@{ $(INSTALL) setuptools && \
+    $(INSTALL) --no-build-isolation --config-settings editable_mode=compat $(1) && touch $@; \
+    } 2>&1 | tee $(INSTALL_LOG) | while read -r line; do case "$$line" in \
+    Collecting*) printf . ;; \
+    "Installing collected"*,*) printf ' unpacking' ;; \
+    *Retrying*) echo "$$line" ;; \
+    esac; done; echo
+@test -e $@ || { tail -n 20 $(INSTALL_LOG); echo "The installation failed; see $(INSTALL_LOG)"; exit 1; } >&2
+endef
+
 $(STAMP): pyproject.toml constraints.txt | $(BIN)/python
-	@echo "Installing flwr-gossip and the packages pinned in constraints.txt into .venv" \
-	    "(minutes the first time)"
-	@$(INSTALL) -c constraints.txt setuptools
-	@$(INSTALL) -c constraints.txt --no-build-isolation --config-settings editable_mode=compat \
-	    -e '.[dev]'
-	@touch $@
+	@echo "Installing all packages for development into .venv, with PyTorch (minutes the first time)"
+	$(call install_package,-e '.[dev]')
+	@touch $(DEMO_STAMP)
+
+# pip would compile every module of every package. Python compiles and keeps the few that it imports.
+$(DEMO_STAMP): pyproject.toml constraints.txt | $(BIN)/python
+	@echo "Installing flwr-gossip, Flower and scikit-learn into .venv (about a minute the first time)"
+	$(call install_package,--no-compile -e '.[metrics]' scikit-learn)
 
 $(BIN)/python:
 	@$(PYTHON) -c $(NEW_ENOUGH) 2>/dev/null || { \

@@ -1,4 +1,4 @@
-"""``make deploy-demo``: run the app of ``make demo`` as on real machines, but on this one.
+"""``make deploy-demo``: run Teleportation as on real machines, but on this one.
 
 Starts a SuperLink and four SuperNodes, each with a peer that serves its models to the others, runs
 examples/quickstart, and stops everything again. On separate machines the commands are the same,

@@ -1,4 +1,4 @@
-"""Output of the two demos: the progress of the app, and a table at the end."""
+"""Output of the demos: a console, and the progress and the table of examples/quickstart."""
 
 from __future__ import annotations
 

@@ -1,0 +1,114 @@
+"""Test ``make demo``: its script at a small size, its model, and what the Makefile installs."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from flwr_gossip.server_free.runs import read_run
+from harness import demo_app
+from source_tree import ROOT
+
+NODES, ACTIVE, UPDATES = 4, 2, 32
+MODEL_MB = 4 * 19_210 / 1e6
+
+SMALL_DEMO = f"""
+import sys
+# The demo's environment lacks these.
+class Missing:
+    def find_spec(self, name, path=None, target=None):
+        if name in ("torch", "ray", "flwr_datasets", "pandas"):
+            raise ModuleNotFoundError(name)
+sys.meta_path.insert(0, Missing())
+
+import demo
+demo.NUM_NODES, demo.NUM_ACTIVE, demo.LOCAL_UPDATES = {NODES}, {ACTIVE}, {UPDATES}
+demo.main()
+"""
+
+
+@pytest.mark.slow
+def test_the_demo_shows_where_the_models_go(tmp_path: Path) -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", SMALL_DEMO],
+        cwd=ROOT / "examples",
+        env=os.environ | {"FLWR_GOSSIP_RUNS": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        timeout=500,
+    )
+    assert done.returncode == 0, done.stderr
+    rows = re.findall(r"(?m)^ *(\w.*?) +(\d+) +(\S+) % +(\S+) MB +(\S+) MB +(\d+) *$", done.stdout)
+    labels = ["Gossip", "FedAvg", f"Teleportation, {ACTIVE} active", f"FedAvg, {ACTIVE} active"]
+    assert [row[0] for row in rows] == labels
+    for (label, *numbers), active in zip(rows, (NODES, NODES, ACTIVE, ACTIVE), strict=True):
+        rounds, accuracy, server, clients, fetches = map(float, numbers)
+        assert rounds * active == UPDATES
+        assert accuracy > 30  # a guess gets 10
+        if label.startswith("FedAvg"):
+            assert server == pytest.approx((2 * UPDATES + 4) * MODEL_MB, rel=0.03)
+            assert clients == fetches == 0
+        else:
+            assert server < UPDATES * MODEL_MB / 2
+            assert fetches >= clients / MODEL_MB - 1 > UPDATES / 2
+
+    (report,) = tmp_path.glob("*/report.html")
+    assert str(report) in done.stdout
+    runs = [read_run(folder) for folder in report.parent.iterdir() if folder.is_dir()]
+    assert sorted(run.config.num_slots for run in runs) == [ACTIVE, ACTIVE, NODES, NODES]
+    assert all(name in report.read_text() for name in ("Gossip", "Teleportation", "FedAvg"))
+
+
+def test_the_gradients_are_those_of_torch() -> None:
+    weights = demo_app.initial_weights(0)
+    images, labels = demo_app.split(16, 0)[0]
+    tensors = [torch.tensor(array, requires_grad=True) for array in weights]
+    logits = (torch.tensor(images) @ tensors[0] + tensors[1]).relu() @ tensors[2] + tensors[3]
+    torch.nn.functional.cross_entropy(logits, torch.tensor(labels)).backward()
+    for ours, tensor in zip(demo_app.gradients(weights, images, labels), tensors, strict=True):
+        np.testing.assert_allclose(ours, tensor.grad, atol=1e-6)
+
+
+def test_each_node_has_a_few_digits_and_no_test_image() -> None:
+    parts = demo_app.split(16, 0)
+    assert max(len(set(labels)) for _, labels in parts) <= 4
+    trained = sorted(image.tobytes() for images, _ in parts for image in images)
+    assert trained == sorted(one.tobytes() for one in demo_app.digits()[0][demo_app.TEST_IMAGES :])
+
+
+def make(folder: Path, target: str, status: int = 0) -> tuple[int, str]:
+    """Return make's exit code, and the calls of a Python whose installs of "." end with status."""
+    for name in ("Makefile", "pyproject.toml", "constraints.txt"):
+        shutil.copy2(ROOT / name, folder)
+    python, calls = folder / ".venv" / "bin" / "python", folder / "calls"
+    python.parent.mkdir(parents=True, exist_ok=True)
+    python.write_text(
+        f'#!/bin/sh\necho "$*" >> calls\ncase "$*" in *"-e ."*) exit {status}; esac\n'
+    )
+    python.chmod(0o755)
+    calls.write_text("")
+    done = subprocess.run(["make", target], cwd=folder, env={"PATH": os.environ["PATH"]})
+    return done.returncode, calls.read_text()
+
+
+def test_the_demo_installs_little_and_the_tests_add_the_rest(tmp_path: Path) -> None:
+    _, calls = make(tmp_path, "demo")
+    assert "scikit-learn" in calls and "[dev]" not in calls
+    assert make(tmp_path, "demo") == (0, "examples/demo.py\n")
+    assert "[dev]" in make(tmp_path, "test")[1]
+    assert make(tmp_path, "demo") == (0, "examples/demo.py\n")
+
+
+@pytest.mark.parametrize("target", ["demo", "install"])
+def test_a_failed_installation_stops_make_and_is_repeated(target: str, tmp_path: Path) -> None:
+    status, calls = make(tmp_path, target, status=1)
+    assert status != 0 and "demo.py" not in calls
+    assert "-e ." in make(tmp_path, target)[1]
