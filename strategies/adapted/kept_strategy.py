@@ -71,8 +71,12 @@ class KeptStrategy(Serverless):
         return f"{self._planner.describe()}, with {name}"
 
     def log_plan(self, plan: Plan) -> None:
-        """Say what the planner makes of the nodes, and which weights it does not keep."""
+        """Say what the planner makes of the nodes."""
         self._inner(plan.num_nodes)._log_plan(plan)
+
+    def summary(self) -> None:
+        """Log the options, and warn that the project's weights are not kept."""
+        super().summary()
         if self._names_weights:
             text = (
                 "With %s, all nodes count alike. To weight them by their examples, as FedAvg does, "

@@ -104,6 +104,8 @@ class RunLog:
             self._earlier_passes_s += self._state.result.simulated_seconds or 0.0
         self._simulated = {}
         self._note_played(earlier)
+        if shows_evaluations and not self._shows_evaluations:  # the run after a search
+            self._table, self._last = LogTable(self.num_rounds), 0
         self._shows_evaluations = shows_evaluations
         self._counts_idle = counts_idle
         self._resumed = earlier.last or 0

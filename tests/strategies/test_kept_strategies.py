@@ -1,5 +1,6 @@
 """Gossip and Teleportation in the place of a project's strategy, in both of Flower's APIs."""
 
+import math
 import random
 from copy import deepcopy
 
@@ -8,6 +9,7 @@ import pytest
 from flwr import common
 from flwr.app import ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
+from flwr.clientapp.mod import LocalDpMod
 from flwr.server import LegacyContext, ServerConfig, SimpleClientManager
 from flwr.server import strategy as old
 from flwr.server.criterion import Criterion
@@ -15,6 +17,7 @@ from flwr.server.workflow import DefaultWorkflow
 from flwr.serverapp import strategy as new
 from flwr.serverapp.strategy.strategy_utils import sample_nodes
 
+from common.apps import initial, quadratic_app
 from common.reference import by_examples, dense
 from flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
 from flwr_gossip import Gossip, Teleportation, gossip_mod, serverless
@@ -373,12 +376,25 @@ def test_the_search_runs_by_itself_under_the_old_server():
     assert_close(arrays, reference(Teleportation(best), project))
 
 
-def test_the_search_of_a_strategy_with_start_can_go_by_evaluate_fn():
+def test_no_epsilon_leaves_out_the_trainings_of_the_search():
+    def epsilon(strategy):
+        app = quadratic_app(train_mods=[LocalDpMod(1.0, 2.0, 0.5, 1e-5)])
+        with InProcessGrid(app, 2) as grid:
+            return max(strategy.start(grid, initial(), 2).epsilon["LocalDpMod"].values())
+
+    assert epsilon(Teleportation(2, strategy=new.FedAvg())) < math.inf
+    assert epsilon(TeleportationSearch(metric="first", strategy=new.FedAvg())) == math.inf
+
+
+def test_the_search_of_a_strategy_with_start_can_go_by_evaluate_fn(caplog):
     def evaluate(round, arrays):
         return MetricRecord({"loss": float(arrays.to_numpy_ndarrays()[1].sum() ** 2)})
 
+    caplog.set_level("INFO", "flwr")
     project, theirs = Project(4), new.FedProx(fraction_evaluate=0.0, proximal_mu=0.1)
     found = project.start(Teleportation("auto", strategy=theirs), evaluate_fn=evaluate)
+    rows = caplog.text.partition("Best number")[2]
+    assert all(f" {round}/5 " in rows for round in range(1, 6))
     wanted = Project(4).start(
         Teleportation("auto", fraction_evaluate=0.0),
         train_config=ConfigRecord({"rate": 0.4}),
