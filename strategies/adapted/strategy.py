@@ -65,6 +65,8 @@ class Serverless(Decentralized):
         Flower's wrapper around that strategy, if the nodes take over its clipping and its noise.
     planned_by : str
         What decides on the mixing instead of the strategy; "" if it can order any mean.
+    searches : bool
+        True if a search for the number of active nodes precedes the run.
     """
 
     label = "serverless"
@@ -126,17 +128,13 @@ class Serverless(Decentralized):
         self._options: Options = given
         self._planner = self._planner_for(topology, given)
         self.topology: str | Topology = vars(self._planner).get("topology", topology)
+        self.searches = self._planner._own_search() is not None
         self._earlier: Plan | None = None
 
     @property
     def is_seeded(self) -> bool:
         """True if a seed draws the nodes instead of Flower's code."""
         return _is_seeded(self._options)
-
-    @property
-    def searches(self) -> bool:
-        """True if a search for the number of active nodes precedes the run."""
-        return self._planner._own_search() is not None
 
     @property
     def trains_by_itself(self) -> bool:
