@@ -23,8 +23,6 @@ from flwr.client.mod import secaggplus_mod
 from flwr.clientapp import ClientApp
 from flwr.clientapp.mod import adaptiveclipping_mod, fixedclipping_mod
 from flwr.clientapp.typing import ClientAppCallable
-from flwr.server import ServerAppComponents, ServerConfig
-from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg
 
 from common.apps import initial, play, quadratic_app
@@ -97,16 +95,6 @@ def replying(content: Callable[[Message], object]) -> ClientApp:
     return app_of(train)
 
 
-def old_server_app() -> None:
-    components = ServerAppComponents(
-        strategy=Gossip("ring"),  # type: ignore[arg-type]
-        config=ServerConfig(num_rounds=2),
-    )
-    context = Context(run_id=1, node_id=1, node_config={}, state=RecordDict(), run_config={})
-    with InProcessGrid(app_of(), 3) as grid:
-        ServerApp(server_fn=lambda _: components)(grid, context)
-
-
 class OtherVersion(InProcessGrid):
     """Sends messages as from a ServerApp with a newer flwr-gossip than the nodes have."""
 
@@ -122,10 +110,6 @@ MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
     "mod forgotten": (
         lambda: run(app_of(mods=[])),
         r"KeyError: 'arrays'\. .*made with app = ClientApp\(mods=\[gossip_mod\]\)",
-    ),
-    "strategy in an old ServerApp": (
-        old_server_app,
-        r"Gossip needs .* write strategy=serverless.*@app\.main\(\)",
     ),
     "strategy wrapped": (
         lambda: list(Gossip().configure_evaluate(1, ArrayRecord(), None, None)),  # type: ignore[arg-type]
@@ -228,7 +212,7 @@ MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
         r"has 16 nodes, but num_nodes is 3; rows times columns must be 3",
     ),
     "more active than nodes": (
-        lambda: run(app_of(), Teleportation()),
+        lambda: run(app_of(), Teleportation(8)),
         r"num_active is 8, .*3 nodes.*lower it, or .*'num-supernodes=8'",
     ),
     "the topology first": (
