@@ -55,8 +55,7 @@ def failures(reading: Reading) -> list[Failure]:
         is_assumed = is_simulated and _SIMULATED.search(reason)
         return not (is_assumed or reason.endswith(SITS_OUT))
 
-    earlier = run.earlier.missing_models if run.earlier else ()
-    missing = [one for one in (*earlier, *run.missing_models) if is_real(one.reason)]
+    missing = [one for one in reading.missing_models if is_real(one.reason)]
     holders = {one.holder for one in missing}
     for segment in run.segments:  # nobody may have needed the model of a failed node
         missing += [

@@ -16,6 +16,7 @@ from ..runs.verdict import share_text
 from ..support.logs import counted, size_text
 from ..support.pictures import save_picture
 from . import simulated_network, verdicts
+from .activity import STATES, activity_of, blocks
 from .charts import (
     MAX_RUNS,
     NARROW,
@@ -29,6 +30,7 @@ from .charts import (
     window,
 )
 from .faults import link_text
+from .graph import graph_of
 from .race import Race, race_of
 from .reading import Reading, common_metrics, is_finite, is_loss, plain
 from .sites import baseline, overall, sites
@@ -103,18 +105,22 @@ def page(
     )
     environment.filters |= {"size": _size, "time": _time, "number": verdicts.number}
     environment.filters |= {"share": share_text, "unbroken": _unbroken}
+    environment.filters["received"] = lambda node, reading: reading.received(node)
     template = environment.from_string(Path(__file__).with_name("page.html").read_text("utf-8"))
     return template.render(
         about=_about,
+        activity_of=activity_of,
         answer=answer,
         axes=axes,
         baseline=baseline,
+        blocks=blocks,
         chart=chart,
         charted=charted,
         color=lambda reading: palette.get(id(reading)),
         device_runs=device_runs,
         devices=simulated_network,
         epsilon_text=epsilon_text,
+        graph_of=graph_of,
         has_bands=has_bands,
         late_nodes=_late_nodes,
         link_text=link_text,
@@ -132,6 +138,7 @@ def page(
         shares=_shares,
         sites=sites,
         span=_span(device_runs),
+        states=STATES,
         time_ticks=time_ticks,
         timelines=[one for one in timelines if one],
         verdicts=verdicts,

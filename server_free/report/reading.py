@@ -26,7 +26,7 @@ import numpy as np
 from ..arrays.weighting import EXAMPLES
 from ..compat.arguments import current_value
 from ..errors import PlanError, RunError
-from ..messages import SITS_OUT
+from ..messages import SITS_OUT, MissingModel
 from ..plans import Plan
 from ..reachability import relayed_text
 from ..runs.reader import ALONE, CONFIG, Run, RunConfig, read_run
@@ -34,6 +34,7 @@ from ..runs.single_file import read_single_file
 from ..runs.verdict import MissingTally, Verdict
 from ..schedules import Batches, Chosen, Teleport
 from ..topologies.live import num_parts
+from ..topologies.specs import SIDE_BY_SIDE
 from .delivery import Delivery
 from .wall_clock import WallClock
 
@@ -116,6 +117,29 @@ class Reading:
         own = options.get("robust") or options.get("private") or not options.get("final_average")
         is_connected = num_parts(self.plan.topology, range(self.plan.num_slots)) == 1
         return is_connected and not own and self.run.config.status == "finished"
+
+    @property
+    def ends_with_mean(self) -> bool:
+        """True if only the last evaluation at the nodes is one of the mean model."""
+        plan, rows = self.plan, self.run.evaluations
+        if plan is None or len(self.evaluations) < 2 or not rows:
+            return False
+        if plan.topology.spec.startswith(SIDE_BY_SIDE):  # each candidate of a search has its mean
+            averages = self.settings.get("final_average") == "True"
+            return averages and self.run.config.status == "finished"
+        is_exact = plan.is_complete or len(plan.group(0, 1, least=1)) == plan.num_slots
+        return self.has_one_model and (not is_exact or any(row.idle for row in rows))
+
+    @property
+    def missing_models(self) -> tuple[MissingModel, ...]:
+        """The models that did not arrive, also those before a resume."""
+        earlier = self.run.earlier.missing_models if self.run.earlier else ()
+        return earlier + self.run.missing_models
+
+    @property
+    def lacks_missing_models(self) -> bool:
+        """True if further models did not arrive, of which the folder has only the number."""
+        return self.run.missing_left_out > 0 or any(r.get("missing") for r in self.run.simulated)
 
     @property
     def is_alone(self) -> bool:
@@ -201,6 +225,10 @@ class Reading:
         names = self.run.config.nodes
         name = plain(names[index]) if 0 <= index < len(names) else ""
         return f"{index}: {name}" if name and name != f"partition-id {index}" else f"node {index}"
+
+    def site(self, index: int) -> str:
+        """Return the short name of a node, for a picture."""
+        return re.sub(r"peer-name ['\"](.*?)['\"]?$", r"\1", self.node(index))
 
     def received(self, node: int) -> int:
         """Return the bytes that a node got from other clients."""

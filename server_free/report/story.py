@@ -16,7 +16,6 @@ trained on. Such rounds get the time of their adoption, and earlier times are in
 
 from __future__ import annotations
 
-import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -113,6 +112,8 @@ class Story:
     episodes: Sequence[Episode]
     began: float
     ended: float
+    lost: Sequence[Failure]
+    """The failures that are nothing but absences."""
 
     @property
     def kinds(self) -> dict[str, str]:
@@ -129,19 +130,32 @@ class Story:
     def summary(self) -> str:
         """A sentence or two about all episodes, or "" if nodes have only failed."""
         by_kind: defaultdict[str, list[Episode]] = defaultdict(list)
+        lost = {one.node for one in self.lost}  # see `losses`
         for one in self.told:
-            by_kind[one.kind].append(one)
+            if one.kind != "absence" or not lost.issuperset(one.nodes):
+                by_kind[one.kind].append(one)
         counts = []
         for kind in ("outage", "resume", "pause"):
             if found := by_kind[kind]:
                 seconds = sum(one.ended - one.began for one in found)
-                lost = f" ({time_text(seconds)})" if seconds else ""
-                counts.append(f"{counted(f'{len(found):,}', kind)}{lost}")
+                took = f" ({time_text(seconds)})" if seconds else ""
+                counts.append(f"{counted(f'{len(found):,}', kind)}{took}")
         texts = [f"The run had {listed(counts)}."] if counts else []
         clauses = [_clause(kind, by_kind[kind]) for kind in ("absence", *_MEMBERS) if by_kind[kind]]
         if clauses:
             texts.append(f"{'; '.join(clauses).capitalize()}.")
         return " ".join(texts)
+
+    def losses(self) -> Iterator[str]:
+        """Yield a sentence for each cause of the absences that have cost models."""
+        by_cause: defaultdict[str, set[int]] = defaultdict(set)
+        for failure in self.lost:
+            # The words of the network library are in the table of failures.
+            cause = "no connection." if failure.blame == "unreachable" else failure.cause
+            by_cause[cause].add(failure.node)
+        for cause, nodes in by_cause.items():
+            own = [e for e in self.episodes if e.kind == "absence" and nodes.intersection(e.nodes)]
+            yield f"{_clause('absence', own).capitalize()}: {cause}"
 
     def nodes(self) -> list[int]:
         """Return the nodes with a lane: all of a few, else those with the most episodes."""
@@ -153,9 +167,7 @@ class Story:
 
     def name(self, node: int | None) -> str:
         """Return the short name of a lane."""
-        if node is None:
-            return "coordinator"
-        return re.sub(r"peer-name ['\"](.*?)['\"]?$", r"\1", self.reading.node(node))
+        return "coordinator" if node is None else self.reading.site(node)
 
     def lane(self, node: int | None) -> list[Shape]:
         """Return the shapes for a node, or for the coordinator; later ones cover earlier ones."""
@@ -197,12 +209,23 @@ def story_of(reading: Reading) -> Story | None:
     events = events_of(run, reading.plan, clock)
     times = [*clock.times, *(at for one in events for at in (one.began, one.ended) if at)]
     episodes = list(_of_events(events, clock, max(times), run.last_round))
-    episodes += _of_failures(failures(reading), clock)
+    absent: defaultdict[int, list[Episode]] = defaultdict(list)
+    for one in episodes:
+        for node in one.nodes if one.kind == "absence" else ():
+            absent[node].append(one)
+    found = failures(reading)
+    lost = [one for one in found if one.blame != "link" and _is_within(one, absent[one.node])]
+    episodes += _of_failures(found, clock)
     episodes += _of_skips(events, clock)
     if not episodes:
         return None
     episodes.sort(key=lambda one: one.began)
-    return Story(reading, clock, episodes, min(times), max(times))
+    return Story(reading, clock, episodes, min(times), max(times), lost)
+
+
+def _is_within(failure: Failure, absences: Sequence[Episode]) -> bool:
+    """Return whether all its rounds are in absences; the last model before one may be unread."""
+    return all(any(one.first - 1 <= t <= one.last for one in absences) for t in failure.rounds)
 
 
 def _of_events(

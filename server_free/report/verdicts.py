@@ -29,6 +29,7 @@ from ..support.logs import counted, listed, node_list, size_text
 from .faults import failure_texts, failures
 from .reading import Evaluation, Reading, is_finite, is_loss, logs_weighted_means, plain
 from .sites import BETTER_ALONE, GAINED, NOTHING, SiteComparison, baseline, overall, sites, summary
+from .story import story_of
 
 MAX_DISTANCE = 0.1  # nodes agree if their models are closer; see Reading.distance
 MAX_FALSE_ALARM = 0.01  # probability that any node is called odd if all are equally good
@@ -68,7 +69,9 @@ def _problems(reading: Reading) -> Iterator[str]:
     training = run.rounds[-1].train if run.rounds else next(reversed(run.simulated), {})
     if any(is_loss(name) and value != value for name, value in training.items()):
         yield "The training loss is not a number any more: try a smaller learning rate."
-    yield from failure_texts(failures(reading))
+    story = story_of(reading)
+    yield from story.losses() if story else ()
+    yield from failure_texts([f for f in failures(reading) if not story or f not in story.lost])
     for node, counts in reading.outliers.items():
         yield outlier_text(node, *counts)
 

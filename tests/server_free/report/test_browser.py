@@ -22,8 +22,8 @@ pytestmark = [
 LONG = "Teleportation (32 active, bf16)"
 VISIBLE = """[...document.querySelectorAll('.chart')].filter(chart => chart.offsetHeight)
   .map(chart => chart.getAttribute('aria-label'))"""
-SPILLED = """[...document.querySelectorAll('.chart svg')].filter(svg => svg.checkVisibility())
-  .flatMap(svg => {
+SPILLED = """[...document.querySelectorAll('.chart svg, .graph')]
+  .filter(svg => svg.checkVisibility()).flatMap(svg => {
     const frame = svg.getBoundingClientRect();
     return [...svg.querySelectorAll('text')].filter(text => {
       const box = text.getBoundingClientRect();

@@ -9,6 +9,7 @@ import pytest
 from flwr_gossip.server_free.messages import MissingModel
 from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.report.charts import draw
+from flwr_gossip.server_free.report.faults import failures
 from flwr_gossip.server_free.report.story import MAX_LANES, story_of
 from flwr_gossip.server_free.report.verdicts import odd_nodes, problems
 from flwr_gossip.server_free.runs.events import Event
@@ -128,14 +129,30 @@ def absent_for_a_while(folder, kinds, **event):
 def test_a_site_that_was_cut_off_has_not_failed(kinds, cause, tmp_path):
     event = {"cause": "it has lost its connection", "is_unreachable": True}
     reading = absent_for_a_while(tmp_path / "run", kinds, **event)
-    assert problems([reading]) == [f"Node 3 could not be reached in rounds 2 to 4: {cause}"]
+    assert problems([reading]) == ["Node 3 was absent in rounds 2 to 4: no connection."]
+    assert [(one.blame, one.cause) for one in failures(reading)] == [("unreachable", cause)]
     assert [one.kind for one in story_of(reading).episodes] == ["absence"]
 
 
 def test_a_crash_is_one_failure_whatever_its_words(tmp_path):
     cause = "the database does not answer"
     reading = absent_for_a_while(tmp_path / "run", [("known", cause)] * 2, cause=cause)
-    assert problems([reading]) == [f"Node 3 failed 3 times, in rounds 2 to 4: {cause}"]
+    assert problems([reading]) == [f"Node 3 was absent in rounds 2 to 4: {cause}"]
+    assert odd_nodes(reading, "accuracy") == {3: "failed"}
+
+
+def test_the_death_of_a_site_is_one_statement_without_the_words_of_grpc(tmp_path):
+    raw = "could not be reached for 5 s: UNAVAILABLE: failed to connect to all addresses"
+    absence = Event(kind="absence", round=11, nodes=(2,), began=9.0, is_unreachable=True)
+    rows = [EventRow(absence), SegmentRow(1, 77, 99.0, 3)]
+    for round in range(11, 15):
+        rows.append(MissingModelRow(MissingModel(round, 2, 2, 1, 1, "unreachable", raw, "")))
+    run = write_sample(tmp_path / "run", sample_config(4, 77, None), rows)
+    tree = parsed(page(read_all([run])))
+    problem, verdict = (one.words() for one in tree.all("div")[:2])
+    assert problem == "Node 2 was absent in rounds 11 to 77: no connection."
+    assert "absent" not in verdict
+    assert any(raw in table.words() for table in tree.all("table"))
 
 
 def test_a_node_that_is_lost_in_the_last_evaluation_has_missed_no_round(tmp_path):
@@ -156,10 +173,10 @@ def test_an_outage_in_which_the_run_died_lasts_until_the_resume(tmp_path):
 
 def test_a_folder_without_events_shows_those_of_its_plan(tmp_path):
     (reading,) = read_all([write_sample(tmp_path / "run")])
-    assert story_of(reading).summary == "Node 7 was absent in rounds 7 to 12."
+    assert problems([reading]) == ["Node 7 was absent in rounds 7 to 12: no connection."]
     config = replace(reading.run.config, resumed_after=3)
     resumed = replace(reading, run=replace(reading.run, config=config))
-    assert story_of(resumed).summary.startswith("The run had 1 resume. Node 7")
+    assert story_of(resumed).summary == "The run had 1 resume."
 
 
 def test_a_run_without_a_story_or_without_real_times_has_no_timeline(tmp_path):
