@@ -85,6 +85,13 @@ def test_a_pin_for_an_older_python_has_resolved_before():
     assert resolve(text.format(">=3.11")).is_solved is False
 
 
+def test_offline_a_failure_proves_nothing(monkeypatch):
+    """uv knows only the versions in its cache then, as it does here with the folder."""
+    monkeypatch.setenv("UV_OFFLINE", "1")
+    assert resolve(PROJECT + "dependencies = ['modern>1']").is_solved is None
+    assert resolve(PROJECT + "dependencies = ['modern']").is_solved is True
+
+
 def test_an_index_that_is_silent_or_offline_proves_nothing(index, monkeypatch):
     text = PROJECT + "dependencies = ['modern']"
     with socket.create_server(("127.0.0.1", 0)) as silent:

@@ -204,7 +204,9 @@ def _judge(done: subprocess.CompletedProcess[str], skipped: tuple[str, ...]) -> 
         lines = [*lines[:2], "  ...", *lines[3 - _MAX_LINES :]]
     said = "uv says:\n" + "\n".join(f"    {line}" for line in lines if line.strip())
     words = " ".join(done.stderr.split())
-    if "network was disabled" in words or "Network connectivity is disabled" in words:
+    # With a partly filled cache, uv may blame the requirements without a word of being offline.
+    is_offline = os.environ.get("UV_OFFLINE", "").lower() in ("1", "true", "yes", "on", "y", "t")
+    if is_offline or re.search("network was disabled|Network connectivity is disabled", words):
         return Resolution(None, "uv is set to work offline.")
     if "building from source is disabled" in words:
         return Resolution(None, f"a package has no wheel, and this command builds none. {said}")
