@@ -32,6 +32,7 @@ from .relay import run_relay
 from .run.command import run_app
 from .run_commands import make_report, remove_node, show_models, stop_run, watch_run
 from .simulate import simulate_app
+from .strategy_flag import Choice
 
 MISUSE = 2
 
@@ -89,6 +90,14 @@ def convert(
             "Give it once, or once for each node.",
         ),
     ] = None,
+    strategy: Annotated[
+        Choice | None,
+        typer.Option(
+            case_sensitive=False,
+            help="What to write around your strategy. By default serverless, which keeps its "
+            "result; a converted project keeps its choice.",
+        ),
+    ] = None,
 ) -> int:
     """Make a Flower app decentralized: show the changes as a diff, or apply them.
 
@@ -100,7 +109,9 @@ def convert(
     """
     from .convert_command import convert_app
 
-    return convert_app(app_dir, check, apply, server, client or ())
+    return convert_app(
+        app_dir, check, apply, server, client or (), strategy.name if strategy else None
+    )
 
 
 def topology(options: TopologyOptions) -> None:

@@ -19,6 +19,7 @@ from .convert.packaging.bundle import Bundle, build_bundle, list_files, plan_git
 from .convert.packaging.dependency import VENDORED, conflicts
 from .convert.planning import plan_conversion
 from .convert.scripts.script_project import has_scripts
+from .strategy_flag import choice_line
 
 _PROJECT = "pyproject.toml"
 _BY_HAND = "To check them yourself: uv sync --dry-run --no-install-project"
@@ -30,7 +31,12 @@ _SECURE = (
 
 
 def convert_app(
-    folder: Path, check: bool, apply: bool, server: str | None = None, clients: Sequence[str] = ()
+    folder: Path,
+    check: bool,
+    apply: bool,
+    server: str | None = None,
+    clients: Sequence[str] = (),
+    strategy: str | None = None,
 ) -> int:
     """Show or apply the changes that make a project decentralized, and return the exit code.
 
@@ -38,8 +44,14 @@ def convert_app(
     run makes the same checks as ``apply``. Raises ``PlanError`` if ``folder`` has no project or
     several, or if a file cannot be parsed or written.
     """
-    conversion = plan_conversion(folder, server, clients)
-    again = _repeated(conversion, server, clients)
+    print("Reading the project's code; a large one may take a minute.\n", flush=True)
+    conversion = plan_conversion(folder, server, clients, strategy)
+    flags = {
+        "--server": [server],
+        "--client": clients,
+        "--strategy": [strategy and strategy.lower()],
+    }
+    again = _repeated(conversion, flags)
     if conversion.obstacles:
         _print_advice("In the way", conversion.obstacles)
         print(f"Nothing was changed. Once this is solved: {again}")
@@ -58,6 +70,8 @@ def convert_app(
         is_ready = not bundle.problems
     if not conversion.is_loose:
         is_ready &= _check_requirements(conversion)
+    if conversion.strategies:
+        print(choice_line(conversion.strategies))
     code = 1 if bundle and not bundle.is_built else 0
     if conversion.changes and (check or not apply):
         print(f"Nothing was changed yet. To apply the changes: {again} --apply")
@@ -82,12 +96,12 @@ def convert_app(
     return code
 
 
-def _repeated(conversion: Conversion, server: str | None, clients: Sequence[str]) -> str:
+def _repeated(conversion: Conversion, flags: Mapping[str, Sequence[str | None]]) -> str:
     """Return the command for the next attempt, without the flags that an obstacle asks for."""
     words = ["flwr-gossip", "convert", str(conversion.folder)]
-    for flag, values in (("--server", [server] if server else []), ("--client", clients)):
+    for flag, values in flags.items():
         if not any(flag in advice for advice in conversion.obstacles):
-            words += [word for value in values for word in (flag, value)]
+            words += [word for value in values if value for word in (flag, value)]
     return shlex.join(words)
 
 

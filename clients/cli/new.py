@@ -13,16 +13,26 @@ from typing import Annotated
 
 import typer
 
+from .strategy_flag import Choice, choice_line
+
 _NAME = re.compile(r"[A-Za-z]([A-Za-z0-9_-]{0,30}[A-Za-z0-9])?")  # Flower allows 32 characters
 
+_CALLS = {
+    Choice.Gossip: "Gossip()  # each node averages with its neighbours",
+    Choice.Teleportation: "Teleportation(num_active=4)  # four nodes train in each round",
+    Choice.serverless: "serverless(strategy)  # the nodes average among themselves",
+}
+
 _NEXT = """\
-Created {name}/. Its data and its model are in {name}/{package}/task.py. Next:
+Created {name}/. Its data and its model are in {name}/{package}/task.py.
+{choice}
+Next:
 
     cd {name}
 {install}    flwr-gossip simulate . --nodes 8
     flwr-gossip simulate . --nodes 8 --run-config serverless=false   # Flower's FedAvg
     flwr-gossip report runs/* --open
-    flwr-gossip compare . --nodes 50 --network home   # is it faster without a server?
+    flwr-gossip compare . --nodes 50 --network home --message-seconds 6   # drop the server?
 
 Or with Flower's own simulation, which needs flwr[simulation]:
 
@@ -32,6 +42,9 @@ Or with Flower's own simulation, which needs flwr[simulation]:
 def new_app(
     name: Annotated[str, typer.Argument(metavar="NAME")],
     torch: Annotated[bool, typer.Option("--torch", help="Use PyTorch instead of numpy.")] = False,
+    strategy: Annotated[
+        Choice, typer.Option(case_sensitive=False, help="How the nodes average their models.")
+    ] = Choice.serverless,
 ) -> None:
     """Write a minimal Flower app that trains without a server.
 
@@ -57,14 +70,17 @@ def new_app(
         ".gitignore": "__pycache__/\nruns/\nreport.html\n",
         f"{package}/__init__.py": "",
         f"{package}/client_app.py": _template("client_app.py"),
-        f"{package}/server_app.py": _template("server_app.py"),
+        f"{package}/server_app.py": Template(_template("server_app.py")).substitute(
+            name=strategy.name, call=_CALLS[strategy]
+        ),
         f"{package}/task.py": _template(f"task_{framework}.py"),
     }
     for path, text in texts.items():
         (folder / path).parent.mkdir(parents=True, exist_ok=True)
         (folder / path).write_text(text, "utf-8")
     install = "" if find_spec(framework) else f"    pip install {framework}\n"
-    print(_NEXT.format(name=name, package=package, install=install))
+    choice = choice_line([strategy.name])
+    print(_NEXT.format(name=name, package=package, install=install, choice=choice))
 
 
 def _package_name(name: str) -> str:

@@ -26,7 +26,7 @@ from ...server_free.runs.writer import RUNS_VARIABLE
 from ...server_free.simulation.in_process import InProcessGrid
 from ...server_free.support.logs import WaitLog, log
 from ..noise import as_script
-from .calls import StartCall, accept_weights
+from .calls import StartCall, accept_weights, needs_no_server
 from .children import SEVERAL_RUNS, Children, Targets
 from .client_script import ClientScript, secret_of
 from .folders import Folders
@@ -57,7 +57,10 @@ class Scripts:
         self._root = Path(app_file).resolve().parent
 
     def server_app(self, wrap: Callable[[Any], Any]) -> ServerApp:
-        """Return an app that runs the server's script, with ``wrap(strategy)`` as its strategy."""
+        """Return an app that runs the server's script, with ``wrap(strategy)`` as its strategy.
+
+        If the script has Gossip, Teleportation or ``serverless`` itself, that runs as it is.
+        """
         app = ServerApp()
         app.main()(partial(_serve, self._root, wrap))
         return app
@@ -159,11 +162,12 @@ def _warn_of_left_out_clients(num_clients: int, grid: Grid) -> None:
 def _run_server(grid: Grid, call: StartCall, config: Any, strategy: Any, wrap: Any) -> Any:
     """Return the ``History`` of Flower's server, with the wrapped strategy."""
     server = call.given.get("server")
+    wrapped = _wrapped(strategy, wrap)
     try:
         if server is None:
-            parts = {"strategy": wrap(strategy), "client_manager": call.given.get("client_manager")}
+            parts = {"strategy": wrapped, "client_manager": call.given.get("client_manager")}
             return start_grid(grid=grid, config=config, **parts)
-        server.set_strategy(wrap(strategy))
+        server.set_strategy(wrapped)
         return start_grid(grid=grid, config=config, server=server)
     except ValueError as error:
         # Usually the first node that is asked for parameters. The server's script is not to blame.
@@ -174,6 +178,24 @@ def _run_server(grid: Grid, call: StartCall, config: Any, strategy: Any, wrap: A
     finally:
         if server is not None:
             server.set_strategy(strategy)
+
+
+def _wrapped(strategy: Any, wrap: Callable[[Any], Any]) -> Any:
+    """Return ``wrap(strategy)``, or a script's own Gossip or the like, which cannot be wrapped."""
+    try:
+        wrapped = wrap(strategy)
+    except PlanError:
+        if not needs_no_server(strategy):
+            raise
+        text = (
+            "The script's strategy needs no server, and runs as it is, without wrap in "
+            "serverless_app.py and its options. To end this warning, write `return strategy` there."
+        )
+        log(WARNING, text)
+        return strategy
+    if wrapped is None:  # Flower would run its FedAvg
+        raise PlanError("wrap in serverless_app.py returns nothing; end it with `return strategy`.")
+    return wrapped
 
 
 def _common_seed(context: Context) -> bytes:

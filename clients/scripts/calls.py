@@ -199,7 +199,7 @@ class StartCall:
             )
         if unknown := sorted(given.get("actor_kwargs", {}).keys() - {"on_actor_init_fn"}):
             raise PlanError(f"actor_kwargs has {unknown[0]}, allowed is only on_actor_init_fn.")
-        if "server" in given or "strategy" in given:
+        if ("server" in given or "strategy" in given) and not needs_no_server(self.strategy):
             _check_strategy(self.strategy)
 
 
@@ -208,6 +208,11 @@ def check_argument(function: str, key: str) -> None:
     if key not in (*_IN_ORDER[function], *_BY_NAME[function]):
         advice = "Add them in serverless_app.py" if key == "mods" else "Remove it"
         raise PlanError(f"{function} got {key}, which Flower does not take there. {advice}.")
+
+
+def needs_no_server(strategy: Any) -> bool:
+    """Return True for Gossip, Teleportation and the result of ``serverless``."""
+    return bool(getattr(strategy, "records_itself", False))
 
 
 def _check_strategy(strategy: Any) -> None:

@@ -15,6 +15,7 @@ from ....server_free.files import read_text, write_whole
 from .old_flower import missing_fields, moved, renamed_keywords
 from .packaging.dependency import VENDORED, conflicts, local_source, raised_limits, with_dependency
 from .packaging.project_table import with_project_table
+from .source.configured_code import ConfiguredCode
 from .source.modules import Module, Node
 from .source.project_code import Code
 
@@ -45,6 +46,8 @@ class Conversion:
     is_secure: bool = False  # True if the project uses secure aggregation
     own_project: str = ""  # pyproject.toml before this package is added and limits are raised
     outdated: list[str] = field(default_factory=list)  # places that fail with the installed Flower
+    code: ConfiguredCode | None = None  # before the changes, with the project's default settings
+    strategies: list[str] = field(default_factory=list)  # "serverless" or the like, after them
 
     def name(self, path: Path) -> str:
         """Return the name under which the user sees a file."""
@@ -84,9 +87,9 @@ class Conversion:
             if text != module.text:
                 self.write(module.path, text)
 
-    def text(self, name: str) -> str:
+    def text(self, name: str | Path) -> str:
         """Return the text that a file of the project has once the changes are applied."""
-        path = self.folder / name
+        path = name if isinstance(name, Path) else self.folder / name
         return self.changes[path][1] if path in self.changes else read_text(path)
 
     def write_project(self, text: str, near: Sequence[Path] = ()) -> None:

@@ -10,14 +10,14 @@ from __future__ import annotations
 import ast
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
 from ....server_free.flower_strategies import FIXED_CLIPPING, base_advice, why_unsupported
 from .conversion import Conversion
 from .old_flower import old_calls, refused_arguments, removed
-from .secagg import Doubt, find_secagg
+from .secagg import Doubt, Places, find_secagg
 from .single_models import ADVICE, single_model_uses
 from .source.configured_code import ConfiguredCode
 from .source.modules import Module, is_flower
@@ -42,9 +42,21 @@ _OWN_FLOWER = (
 )
 _MAX_TRIALS = 40
 _UNKNOWN = (
-    "The source does not show which strategy this is. serverless(...) runs it, and stops it if it "
-    "needs a server."
+    "The source does not show which strategy this is. It runs, and is stopped if it needs a server."
 )
+_NOT_KEPT = (
+    "{} has {}, which needs one exact average, so {} cannot keep it. --strategy serverless does."
+)
+_SAMPLES = "Gossip trains all nodes in each round. --strategy teleportation keeps this sampling."
+_OWN_METHODS = (
+    "{} chooses the nodes and their weights itself. This class keeps its configs, its metrics and "
+    "code that reads the mean. If it asks idle nodes, drops or reweights replies or changes the "
+    "mean, the run stops; --strategy serverless keeps all that."
+)
+_WITHOUT_STEP = {"server_momentum": 0.0, "server_learning_rate": 1.0}
+
+Advice = Callable[[str, bool], str]
+"""Says what to do instead of a class of Flower, or of a subclass of it; "" if it can run."""
 
 
 def judge(
@@ -60,7 +72,7 @@ def judge(
     ``is_app`` is False for scripts, whose calls of Flower are not edited.
     """
     code = Code(modules, (conversion.folder, conversion.folder / "src"), is_imported)
-    configured = ConfiguredCode(code, settings)
+    configured = conversion.code = ConfiguredCode(code, settings)
 
     def place(node: ast.AST) -> str:
         return conversion.place(code.module[node], node)
@@ -87,26 +99,61 @@ def judge(
             conversion.obstacles[advice].append(place(node))
     if uses(code, r"flwr_gossip\.strategies\.(\w+\.)?(Gossip|Teleportation)"):
         return code  # it was converted by hand, or by an earlier version
-    places = strategy_places(code)
-    for node in single_model_uses(code, _server_classes(configured, places)):
+    for node in single_model_uses(code, _server_classes(configured, strategy_places(code))):
         conversion.notes[ADVICE].append(place(node))
-    possible = _verdict(code, places)
-    default = _verdict(configured, places)
+    _judge_strategies(code, configured, conversion, base_advice)
+    return code
+
+
+def judge_plan(code: ConfiguredCode, conversion: Conversion, name: str) -> None:
+    """Add obstacles and notes for what Gossip or Teleportation cannot keep, unlike serverless."""
+    keywords = [node for node in code.live if isinstance(node, ast.keyword)]
+    given = [(one, getattr(code.known(one.value), "value", None)) for one in keywords]
+    has_step = any(_WITHOUT_STEP.get(one.arg or "", value) != value for one, value in given)
+
+    def why_not(base: str, is_extended: bool) -> str:
+        kind = base.rpartition(".")[2]
+        if kind in ("FedAdam", "FedYogi", "FedAdagrad") or (kind == "FedAvgM" and has_step):
+            return _NOT_KEPT.format(kind, "a server optimizer", name)
+        if re.fullmatch(FIXED_CLIPPING, kind):
+            return _NOT_KEPT.format(kind, "central noise", name)
+        return base_advice(base, is_extended)
+
+    _judge_strategies(code.plain, code, conversion, why_not)
+    for kind in _server_classes(code, strategy_places(code)):
+        if _methods(kind, "(aggregate|configure)_(fit|train)"):
+            place = conversion.place(code.module[kind], kind)
+            conversion.notes[_OWN_METHODS.format(name)].append(place)
+    for node, value in given if name == "Gossip" else ():
+        if node.arg in ("fraction_fit", "fraction_train") and value != 1:
+            conversion.notes[_SAMPLES].append(conversion.place(code.module[node], node))
+
+
+def _judge_strategies(
+    code: Code, configured: ConfiguredCode, conversion: Conversion, why_not: Advice
+) -> None:
+    """Add obstacles if the project's default strategy is refused, and notes if others are."""
+
+    def place(node: ast.AST) -> str:
+        return conversion.place(code.module[node], node)
+
+    places = strategy_places(code)
+    possible = _verdict(code, places, why_not)
+    default = _verdict(configured, places, why_not)
     for call in default.unknown:
         conversion.notes[_UNKNOWN].append(place(call))
     if possible.is_refused:
         for node, advice in possible.refused:
             conversion.obstacles[advice].append(place(node))
     elif default.is_refused:
-        way_out = _other_default(configured, places)
+        way_out = _other_default(configured, places, why_not)
         for node, advice in default.refused:
             text = f"The project chooses this strategy by default. {advice} {way_out}"
             conversion.obstacles[text].append(place(node))
     else:
         for node, advice in possible.refused:
-            text = f"serverless(...) will refuse this choice of strategy. {advice}"
+            text = f"The run will refuse this choice of strategy. {advice}"
             conversion.notes[text].append(place(node))
-    return code
 
 
 def _has_secure_strategy(code: Code) -> bool:
@@ -147,7 +194,7 @@ class _Verdict:
         return bool(self.refused) and not self.has_choice
 
 
-def _verdict(code: Code, places: Sequence[tuple[ast.Call, ast.expr | None]]) -> _Verdict:
+def _verdict(code: Code, places: Places, why_not: Advice) -> _Verdict:
     refused: list[tuple[ast.AST, str]] = []
     unknown = []
     has_choice = False
@@ -160,8 +207,8 @@ def _verdict(code: Code, places: Sequence[tuple[ast.Call, ast.expr | None]]) -> 
         if given and (not choices or _is_from_another_library(code, given)):
             unknown.append(call)
         verdicts = [
-            _objections(line, node)
-            for kind, node in _unwrapped(code, choices, made).items()
+            _objections(line, node, why_not)
+            for kind, node in _unwrapped(code, choices, made, why_not).items()
             for line in code.lineages(kind)
             if _bases(line)
         ]
@@ -170,11 +217,11 @@ def _verdict(code: Code, places: Sequence[tuple[ast.Call, ast.expr | None]]) -> 
     return _Verdict(list(dict.fromkeys(refused)), unknown, has_choice)
 
 
-def _other_default(code: ConfiguredCode, places: Sequence[tuple[ast.Call, ast.expr | None]]) -> str:
+def _other_default(code: ConfiguredCode, places: Places, why_not: Advice) -> str:
     """Return advice on the setting that chooses a strategy which needs no server."""
     for key, value in islice(dict.fromkeys(code.alternatives()), _MAX_TRIALS):
         setting = replace(code.settings[key], value=value)
-        verdict = _verdict(ConfiguredCode(code, code.settings | {key: setting}), places)
+        verdict = _verdict(ConfiguredCode(code, code.settings | {key: setting}), places, why_not)
         if verdict.has_choice and not verdict.refused and not verdict.unknown:
             if setting.name.startswith("-") and not isinstance(value, bool):
                 script = setting.place if setting.place.endswith(".py") else "SCRIPT"
@@ -275,7 +322,7 @@ def _choices(code: Code, given: ast.expr, named: dict[Value, ast.AST]) -> dict[V
 
 
 def _unwrapped(
-    code: Code, choices: dict[Value, ast.AST], named: dict[Value, ast.AST]
+    code: Code, choices: dict[Value, ast.AST], named: dict[Value, ast.AST], why_not: Advice
 ) -> dict[Value, ast.AST]:
     """Return the choices with the strategies inside each wrapper in its place.
 
@@ -288,7 +335,7 @@ def _unwrapped(
     for kind, node in waiting:  # grows meanwhile
         inside = [_given_strategies(code, call) for call in calls if kind in called[call]]
         inner = {one: named.get(one, node) for given in inside for one in given if one != kind}
-        is_refused = base_advice(code.base(kind, STRATEGY), isinstance(kind, ast.ClassDef))
+        is_refused = why_not(code.base(kind, STRATEGY), isinstance(kind, ast.ClassDef))
         if inner and all(inside) and not is_refused:
             waiting += [item for item in inner.items() if item[0] not in dict(waiting)]
         else:
@@ -315,11 +362,11 @@ def _bases(line: list[Value]) -> list[str]:
     return [one for one in line if isinstance(one, str) and re.fullmatch(STRATEGY, one)]
 
 
-def _objections(line: list[Value], node: ast.AST) -> list[tuple[ast.AST, str]]:
+def _objections(line: list[Value], node: ast.AST, why_not: Advice) -> list[tuple[ast.AST, str]]:
     """Return the reasons why a class with these bases needs a server, with their places."""
     kind = line[0]
     for base in _bases(line):
-        advice = base_advice(base, is_extended=isinstance(kind, ast.ClassDef))
+        advice = why_not(base, isinstance(kind, ast.ClassDef))
         if advice and isinstance(kind, ast.ClassDef):
             return [(kind, f"{kind.name} extends {base.rpartition('.')[2]}. {advice}")]
         if advice:
@@ -327,9 +374,7 @@ def _objections(line: list[Value], node: ast.AST) -> list[tuple[ast.AST, str]]:
     return []
 
 
-def _server_classes(
-    code: ConfiguredCode, places: Sequence[tuple[ast.Call, ast.expr | None]]
-) -> list[ast.ClassDef]:
+def _server_classes(code: ConfiguredCode, places: Places) -> list[ast.ClassDef]:
     """Return the used classes that get replies: strategies, mixins, wrappers and servers."""
     # Hydra's config may name a class that no code mentions.
     chosen = [value for _, given in places if given for value in code.values(given)]

@@ -6,7 +6,7 @@ and comments stay as they are.
 ``ServerAppComponents``, ``ServerApp``, ``Server`` and ``LegacyContext`` get
 ``strategy=serverless(strategy)``, or ``serverless(FedAvg())`` if they have none. With a wrapper,
 ``serverless`` goes around the outermost strategy. Apps that only ``run_simulation`` starts get the
-same changes. ``secagg.py`` has those for secure aggregation.
+same changes. ``secagg.py`` has those for secure aggregation, and ``choice.py`` for ``--strategy``.
 
 - If the components in pyproject.toml do not exist, it converts the scripts that start a server, or
   else the project's only ServerApp and ClientApp.
@@ -33,13 +33,14 @@ import tomlkit
 from ....server_free.errors import PlanError
 from ....server_free.files import read_text
 from ....server_free.secure.protocol import SMALLEST_GROUP
+from .choice import choose
 from .components import component_files, defined_apps, is_stale, settle_components, why_stale
 from .conversion import Conversion
 from .node_count import documented_counts, federation_counts, settle_count
 from .obstacles import SCRIPTS, judge, strategy_places, uses
 from .outside_values import note_environment, settle_node_config
 from .packaging.dependency import table_at
-from .scripts.script_apps import plan_scripts, stored_num_nodes
+from .scripts.script_apps import plan_scripts, plan_stored
 from .scripts.script_project import APP, plan_repair
 from .scripts.script_roles import find_scripts
 from .secagg import SecAgg, find_secagg
@@ -81,10 +82,19 @@ _HIDDEN = "The source does not show the argument {0}. Write {0}=... in this call
 
 
 def plan_conversion(
-    folder: Path, server: str | None = None, clients: Sequence[str] = ()
+    folder: Path,
+    server: str | None = None,
+    clients: Sequence[str] = (),
+    strategy: str | None = None,
 ) -> Conversion:
-    """Return the changes for the project at or below ``folder`` without making them."""
+    """Return the changes for the project at or below ``folder`` without making them.
+
+    ``strategy`` is "serverless", "Gossip" or "Teleportation". By default a converted project keeps
+    its own, and others get the first.
+    """
     conversion = _plan_project(folder, server, clients)
+    if not conversion.obstacles:
+        choose(conversion, strategy)
     count = conversion.num_nodes
     if conversion.is_secure and count and count < SMALLEST_GROUP:
         conversion.notes[_TOO_FEW.format(count)].append("number of nodes")
@@ -137,8 +147,8 @@ def _plan_stated(file: Path, server: str | None, clients: Sequence[str]) -> Conv
     if components.get("serverapp") == f"{APP}:server_app":
         if server or clients:
             return plan_scripts(file.parent, server, clients)
-        num_nodes = stored_num_nodes(file.parent, _run_config(file))
-        return replace(plan_repair(file.parent), num_nodes=num_nodes)
+        stored = plan_stored(file.parent, _run_config(file))
+        return replace(plan_repair(file.parent), num_nodes=stored.num_nodes, code=stored.code)
     if not is_stale(file.parent, components.get("serverapp")):
         return _plan_app_or_scripts(file, components, server, clients)
     stale = f"`flwr run` cannot start this app: {why_stale(file.parent, components, 'serverapp')}"
@@ -330,12 +340,7 @@ def _wrap_strategy(
     if strategy and (is_started or not any(map(is_none, code.values(strategy)))):
         module.wrap(strategy, "serverless(", f"{options})")
         return
-    default = "FedAvg"
-    if module.names.get(default) == "flwr.server.strategy.FedAvg" or default not in module.text:
-        module.add_import("from flwr.server.strategy import FedAvg", call)
-    else:
-        default = "DefaultFedAvg"
-        module.add_import(f"from flwr.server.strategy import FedAvg as {default}", call)
+    default = module.import_fedavg("server", call)
     if strategy is None:
         if not _is_hidden(code, call, "strategy", conversion):
             module.add_argument(call, f"strategy=serverless({default}(){options})")

@@ -80,7 +80,11 @@ class ConfiguredCode(Code):
 
     def __init__(self, code: Code, settings: Settings) -> None:
         vars(self).update(vars(code))  # the analysis of the modules is costly, and never changes
+        vars(self).pop("_called", None)  # this depends on the settings
+        self.plain: Code = getattr(code, "plain", code)  # without any settings
         self.settings = settings
+        returns = (node for node in self.module if isinstance(node, ast.Return))
+        self._returning = {outer for node in returns for outer in self.around(node)}
         self._by_key = {_key(key): one for key, one in settings.items()}
         self._known: dict[ast.AST, Known | None] = {}
         self._depth = 0
@@ -192,10 +196,7 @@ class ConfiguredCode(Code):
                 return True
             if isinstance(statement, ast.match_case) and self._leaves(statement.body):
                 return True
-            may_leave = isinstance(statement, ast.If | ast.Match) and any(
-                isinstance(one, ast.Return) for one in ast.walk(statement)
-            )
-            if may_leave and self._leaves(self._taken(statement) or ()):
+            if statement in self._returning and self._leaves(self._taken(statement) or ()):
                 return True
         return False
 
@@ -346,9 +347,8 @@ class ConfiguredCode(Code):
         name = getattr(definition, "name", "")
         return [
             node
-            for node in self.live
-            if isinstance(node, ast.Call)
-            and name in (getattr(node.func, "id", None), getattr(node.func, "attr", None))
+            for node in self._calls
+            if name in (getattr(node.func, "id", None), getattr(node.func, "attr", None))
             and not self.is_skipped(node)
         ]
 

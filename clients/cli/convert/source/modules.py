@@ -27,6 +27,12 @@ _USUAL_NAMES = {
 }
 
 
+CHOICES = {
+    f"flwr_gossip.strategies.{one}": one for one in ("serverless", "Gossip", "Teleportation")
+}
+"""The full names of the strategies that ``convert`` can write -> their short names."""
+
+
 def usual_name(name: str) -> str:
     """Return a full name, with the subpackage if it is one from the top of this package."""
     return _USUAL_NAMES.get(name, name)
@@ -45,7 +51,8 @@ def _own_starred(prefix: str) -> dict[str, str]:
 class Module:
     """A parsed module, and edits of its text.
 
-    Raises ``PlanError`` if the file cannot be read or has a syntax error.
+    A ``text`` stands for that of the file. Raises ``PlanError`` if the file cannot be read or has a
+    syntax error.
 
     Attributes
     ----------
@@ -60,9 +67,9 @@ class Module:
         The modules of ``from ... import *``, each with a dot at its end.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, text: str | None = None) -> None:
         self.path = path
-        self.text = re.sub("\r\n?", "\n", read_text(path))
+        self.text = re.sub("\r\n?", "\n", read_text(path) if text is None else text)
         if "\0" in self.text:
             raise PlanError(f"{path} has a zero byte, which Python refuses; save it in UTF-8.")
         try:
@@ -73,7 +80,10 @@ class Module:
                 f"later Python than {python_version()}, run this command with that one."
             ) from error
         self.nodes = sorted(ast.walk(self.tree), key=lambda node: getattr(node, "lineno", 0))
-        self._parents = {child: n for n in self.nodes for child in ast.iter_child_nodes(n)}
+        self._around: dict[ast.AST, list[ast.AST]] = {}
+        for outer in ast.walk(self.tree):
+            around = [outer, *self.enclosing(outer)]
+            self._around |= dict.fromkeys(ast.iter_child_nodes(outer), around)
         self.calls = [node for node in self.nodes if isinstance(node, ast.Call)]
         self._imports = [n for n in self.nodes if isinstance(n, ast.Import | ast.ImportFrom)]
         self.names: dict[str, str] = {}
@@ -88,6 +98,7 @@ class Module:
             for alias in node.names:
                 whole = bool(prefix or alias.asname)  # `import a.b` binds only `a`
                 self.names[_bound(alias)] = f"{prefix}{alias.name}" if whole else _bound(alias)
+        self._files: dict[tuple[object, ...], list[Path]] = {}
         self._edits: list[tuple[int, int, str]] = []
 
     def full_name(self, node: ast.AST) -> str:
@@ -109,6 +120,12 @@ class Module:
 
     def file_of(self, name: str, roots: Sequence[Path]) -> list[Path]:
         """Return the file of a module that this one imports, as a list that may be empty."""
+        key = name, *roots
+        if key not in self._files:  # it is asked at each use of a name, and the disk is slow
+            self._files[key] = self._find(name, roots)
+        return self._files[key]
+
+    def _find(self, name: str, roots: Sequence[Path]) -> list[Path]:
         inner = name.lstrip(".")
         if level := len(name) - len(inner):
             return find_module(inner or "__init__", self.path.parents[level - 1 : level])
@@ -138,12 +155,12 @@ class Module:
 
     def enclosing(self, node: ast.AST) -> list[ast.AST]:
         """Return the nodes around ``node``, from the innermost one to the module."""
-        parent = self._parents.get(node)
-        return [parent, *self.enclosing(parent)] if parent else []
+        return self._around.get(node, [])
 
     def replace(self, start: int, end: int, text: str) -> None:
         """Replace the text between two positions; see :meth:`span`."""
-        self._edits.append((start, end, text))
+        if (start, end, text) not in self._edits or start == end:
+            self._edits.append((start, end, text))
 
     def wrap(self, node: ast.expr, before: str, after: str) -> None:
         """Put text around an expression."""
@@ -207,6 +224,15 @@ class Module:
         place = sum(len(text) + 1 for text in lines)
         if (place, place, f"{line}\n") not in self._edits:
             self._edits.insert(0, (place, place, f"{line}\n"))
+
+    def import_fedavg(self, package: str, near: ast.AST) -> str:
+        """Import FedAvg from Flower's "server" or "serverapp", and return its name here."""
+        source = f"flwr.{package}.strategy"
+        if self.names.get("FedAvg") == f"{source}.FedAvg" or "FedAvg" not in self.text:
+            self.add_import(f"from {source} import FedAvg", near)
+            return "FedAvg"
+        self.add_import(f"from {source} import FedAvg as DefaultFedAvg", near)
+        return "DefaultFedAvg"
 
     def edited(self) -> str:
         """Return the text with all edits; raise ``PlanError`` if it is no Python any more."""

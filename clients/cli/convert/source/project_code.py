@@ -6,10 +6,11 @@ import ast
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from itertools import product
 from pathlib import Path
 
-from .modules import Module, usual_name
+from .modules import CHOICES, Module, usual_name
 
 Value = str | ast.AST | Module
 """The full name of something from a library, a module, class or function of the project, or an
@@ -43,6 +44,7 @@ class Code:
                 case ast.FunctionDef(name=name) | ast.ClassDef(name=name):
                     self._bindings[self._scopes(node)[0], name].append(node)
         self.live = self._find_live(modules, is_imported)
+        self._calls = [node for node in self.live if isinstance(node, ast.Call)]
 
     def around(self, node: ast.AST) -> list[ast.AST]:
         """Return the nodes around ``node``, from the innermost one to the module."""
@@ -54,8 +56,21 @@ class Code:
 
     def calls(self, pattern: str) -> list[ast.Call]:
         """Return the live calls of a library's functions or classes, and of their subclasses."""
-        calls = [node for node in self.live if isinstance(node, ast.Call)]
-        return [c for c in calls if any(self.base(v, pattern) for v in self.values(c.func))]
+        matches = re.compile(pattern).fullmatch
+        return [call for call, names in self._called.items() if any(map(matches, names))]
+
+    @cached_property
+    def _called(self) -> dict[ast.Call, list[str]]:
+        """Each live call -> the full names that its function may have or extend."""
+        return {
+            call: [
+                one
+                for value in self.values(call.func)
+                for one in self.ancestry(value)
+                if isinstance(one, str)
+            ]
+            for call in self._calls
+        }
 
     def base(self, value: Value, pattern: str) -> str:
         """Return the matching full name that ``value`` has or extends; "" if there is none."""
@@ -109,6 +124,10 @@ class Code:
                 for called in self.values(node.func, seen):
                     if isinstance(called, ast.FunctionDef):
                         parts = [*parts, *self._results(called)]
+                    elif called in CHOICES and (
+                        own := self.module[node].argument(node, "strategy")
+                    ):
+                        parts = [*parts, own]
                     elif self.base(called, _TRANSPARENT):
                         parts = [*parts, *node.args[:1]]
                     else:
