@@ -19,7 +19,7 @@ LOG = "output.log"
 
 
 class Mixing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The arguments of ``serverless`` that a comparison varies, with their defaults."""
+    """The options that a comparison varies, with the defaults of ``serverless``."""
 
     topology: str = COMPLETE
     momentum: float = 0.0
@@ -41,7 +41,7 @@ class Entrant(msgspec.Struct, frozen=True, kw_only=True):
     is_converted : bool
         True for the run that ``convert`` gives, or that a converted project has.
     mixing : Mixing, optional
-        With it, the strategy runs through ``serverless``, and is evaluated only at the end.
+        With it, the strategy runs as :func:`call_of` says, and is evaluated only at the end.
     active : int, optional
         The nodes that train in a round, if not as many as the strategy samples.
     least : int, optional
@@ -118,7 +118,7 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
     Attributes
     ----------
     name : str
-        Its class; FedAvg if the project has Gossip or Teleportation.
+        Its class; FedAvg if it ``is_stand_in``.
     written : str
         "serverless", "Gossip" or the like if the project is converted, else "".
     is_old : bool
@@ -140,6 +140,10 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
         The same as arguments in Python.
     stand_in_code : list of str
         The arguments that FedAvg takes over from Gossip or Teleportation.
+    is_stand_in : bool
+        True if the project has no strategy with a server, and FedAvg takes that part.
+    has_central_dp : bool
+        True inside one of Flower's wrappers for differential privacy.
     """
 
     name: str
@@ -154,11 +158,8 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
     kept: dict[str, Any]
     kept_code: list[str]
     stand_in_code: list[str] = []
-
-    @property
-    def is_stand_in(self) -> bool:
-        """True if the project has no strategy with a server, and FedAvg takes that part."""
-        return self.written not in ("", "serverless")
+    is_stand_in: bool = False
+    has_central_dp: bool = False
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True):
@@ -251,6 +252,26 @@ def sampling(strategy: StrategyFacts, entrant: Entrant, num_nodes: int) -> dict[
     if not (entrant.active or (fewest in lowered and strategy.can_sample)):
         return dict(lowered)
     return {fraction: fraction_for(active, num_nodes), **lowered}
+
+
+def call_of(
+    strategy: StrategyFacts, entrant: Entrant, num_nodes: int
+) -> tuple[str, dict[str, Any]]:
+    """Return "serverless", "Gossip" or "Teleportation", and the arguments for an entrant's mixing.
+
+    The trial and the printed code both come from this. They add the project's ``kept`` options.
+    """
+    mixing = entrant.mixing or Mixing()
+    is_exact = mixing.topology == COMPLETE and not (mixing.momentum or mixing.overlap)
+    if is_exact or strategy.has_central_dp:
+        return "serverless", mixing.arguments()
+    arguments = {"topology": mixing.topology} | mixing.arguments()
+    if not ("weighting" in strategy.kept or strategy.kept.get("robust")):
+        arguments["weighting"] = "examples"  # like the rivals with a server
+    active = entrant.active or strategy.num_active
+    if active < num_nodes:
+        return "Teleportation", {"num_active": active} | arguments
+    return "Gossip", arguments
 
 
 def fraction_for(active: int, num_nodes: int) -> float:

@@ -8,15 +8,17 @@ from typing import Any
 
 from flwr.serverapp.strategy import FedAvg, FedAvgM
 
-from ...server_free.comparison import Entrant, StrategyFacts, fraction_for, sampling
+from ...server_free.comparison import Entrant, StrategyFacts, call_of, fraction_for, sampling
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import old
 from ..adapted.central_dp import is_central_dp, unwrapped
-from ..adapted.function import serverless
+from ..adapted.function import adapt, serverless
 from ..adapted.server_steps import server_optimizer
 from ..adapted.traits import Setting, Traits
+from ..gossip import Gossip
 from ..strategy import Decentralized
-from .takeover import with_server
+from ..teleportation import Teleportation
+from .takeover import Start, with_server
 
 _SHARED_ARGUMENTS = ("fraction_evaluate", "weighted_by_key", "arrayrecord_key", "configrecord_key")
 
@@ -36,6 +38,8 @@ _KEPT = (
 )
 """The options that are about what a project computes or reveals, and not about its speed."""
 
+_CALLS: dict[str, Any] = {one.__name__: one for one in (serverless, Gossip, Teleportation)}
+
 _WITHOUT_SERVER_ONLY = ("private", "travelling")
 
 _NO_RECORDS: dict[str, Any] = {
@@ -52,30 +56,38 @@ _NO_RECORDS: dict[str, Any] = {
 class Project:
     """The project's strategy, as it is written and with a server.
 
-    FedAvg stands in for Gossip and Teleportation, which have no form with a server.
+    FedAvg stands in for a Gossip or Teleportation that has no ``strategy``.
     """
 
-    def __init__(self, written: Any, num_rounds: int, num_nodes: int) -> None:
-        self._written = written
+    def __init__(self, start: Start, num_nodes: int) -> None:
+        written = start.strategy
+        self._planner: Decentralized | None = None
         self._num_nodes = num_nodes
         self.plain = with_server(written)
         self._topology: Any = "complete"
         self._options: dict[str, Any] = {}
+        self._is_stand_in = isinstance(written, Decentralized)
         kind = ""
         if self.plain is not written:
             self._topology, self._options = vars(written)["_arguments"]
-            kind = "serverless"
-        elif isinstance(written, Decentralized):
-            self.plain = _stand_in(written, num_nodes)
+            self._planner, kind = vars(written)["_planner"], written._label
+        elif self._is_stand_in:
+            self._planner = written
+            self.plain = _stand_in(written, num_nodes, start.is_old)
             self._options = dict(written.settings.changed())
             kind = type(written).__name__
+        if self._planner and self._planner._own_search():
+            raise PlanError(
+                "the project searches for num_active, which is several runs. compare tries some "
+                "numbers itself, so give num_active one for the comparison."
+            )
         for name in filter(self._options.get, _WITHOUT_SERVER_ONLY):
             raise PlanError(
                 f"the project's option {name} has no counterpart, so its runs cannot be compared. "
                 f"Leave {name} out for the comparison, or race your own runs with simulate."
             )
         self._kept = {name: self._options[name] for name in _KEPT if name in self._options}
-        self.facts = self._facts(kind, num_rounds)
+        self.facts = self._facts(kind, start.num_rounds)
 
     def strategy_for(self, entrant: Entrant, num_rounds: int) -> Any:
         """Return the strategy of an entrant. It shares the project's object, so call this once."""
@@ -84,13 +96,14 @@ class Project:
         if entrant.server_momentum:
             return _with_momentum(self.plain, entrant.server_momentum)
         if entrant.mixing:
-            arguments = self._kept | entrant.mixing.arguments()
-            return serverless(self.plain, evaluate_every=num_rounds, **arguments)
+            name, arguments = call_of(self.facts, entrant, self._num_nodes)
+            arguments |= self._kept
+            return _CALLS[name](strategy=self.plain, evaluate_every=num_rounds, **arguments)
         if not entrant.is_converted:
             return self.plain
-        if isinstance(self._written, Decentralized):
-            self._written.settings = replace(self._written.settings, **_NO_RECORDS)
-            return self._written
+        if planner := self._planner:
+            planner.settings = replace(planner.settings, **_NO_RECORDS)
+            return planner if self._is_stand_in else adapt(planner, self.plain)
         options = {k: value for k, value in self._options.items() if k not in _NO_RECORDS}
         return serverless(self.plain, topology=self._topology, **options)
 
@@ -124,14 +137,18 @@ class Project:
                 for name in _SHARED_ARGUMENTS
                 if name in self._options
             ],
+            is_stand_in=self._is_stand_in,
+            has_central_dp=is_central_dp(self.plain),
             kept_code=[f"{name}={value!r}" for name, value in self._kept.items()],
         )
 
 
-def _stand_in(written: Decentralized, num_nodes: int) -> FedAvg:
+def _stand_in(written: Decentralized, num_nodes: int, is_old: bool) -> Any:
     settings = written.settings
     active = getattr(written, "num_active", None)
     share = fraction_for(min(active, num_nodes), num_nodes) if isinstance(active, int) else 1.0
+    if is_old:
+        return old.FedAvg(fraction_fit=share, fraction_evaluate=settings.fraction_evaluate)
     shared = {name: getattr(settings, name) for name in _SHARED_ARGUMENTS}
     return FedAvg(fraction_train=share, **shared)
 

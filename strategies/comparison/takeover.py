@@ -37,12 +37,15 @@ class Start:
         ``timeout``, or None for the app's.
     arguments : dict
         In the message API, the call's arguments by Flower's names.
+    is_old : bool
+        False for the message API.
     """
 
     strategy: Any
     num_rounds: int
     run: Callable[[Any, int | None, float | None], object]
     arguments: dict[str, Any] = field(default_factory=dict)
+    is_old: bool = True
 
 
 Take = Callable[[Start], NoReturn]
@@ -77,7 +80,7 @@ def taking_over(take: Take) -> Iterator[None]:
 
 
 def with_server(strategy: Any) -> Any:
-    """Return the strategy inside ``serverless``, or else the given one."""
+    """Return the strategy inside ``serverless``, Gossip or Teleportation, or else the given one."""
     # Not isinstance: the facade of the old API has the class of its strategy.
     return vars(strategy)["_strategy"] if issubclass(type(strategy), Facade) else strategy
 
@@ -93,7 +96,7 @@ def _message_api(strategy: Any, /, *args: Any, **kwargs: Any) -> Start:
     kwargs = {k: v for k, v in kwargs.items() if k in own or k not in ("on_round", "should_stop")}
     arguments = start_arguments(inner, args, kwargs)
     run = partial(_start, inner, args, kwargs)
-    return Start(strategy, arguments.get("num_rounds", _DEFAULT_ROUNDS), run, arguments)
+    return Start(strategy, arguments.get("num_rounds", _DEFAULT_ROUNDS), run, arguments, False)
 
 
 def _start(

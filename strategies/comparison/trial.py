@@ -114,7 +114,7 @@ def run_trial(
     ask = partial(grid.evaluate_aside, plain)
 
     def take(start: Start) -> NoReturn:
-        project = Project(start.strategy, start.num_rounds, grid.num_nodes)
+        project = Project(start, grid.num_nodes)
         judges = Judges(project.plain, project.facts.is_old, start.arguments, grid.num_nodes, ask)
         raise _Finished(_JudgedRun(trial, folder, grid, probe, judges).run(project, start, network))
 
@@ -263,6 +263,8 @@ def _has_equal_weights(strategy: Any) -> bool:
     if isinstance(strategy, Decentralized):
         return strategy.settings.weighting == EQUAL
     _, options = vars(strategy).get("_arguments", (None, {}))
+    if vars(strategy).get("_planner"):
+        return _has_equal_weights(vars(strategy)["_planner"])
     return bool(options.get("weighting") == EQUAL or options.get("robust"))
 
 

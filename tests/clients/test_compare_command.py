@@ -12,6 +12,7 @@ from math import inf
 from pathlib import Path
 
 import pytest
+from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
 from flwr_gossip.clients.cli.app import app
@@ -20,10 +21,12 @@ from flwr_gossip.clients.cli.compare.project import AppFlags, copy_project
 from flwr_gossip.clients.cli.compare.runners import LocalRunner, RayRunner
 from flwr_gossip.clients.cli.compare.trials import Trials
 from flwr_gossip.clients.cli.compare.wording import code_of
+from flwr_gossip.clients.cli.convert.planning import plan_conversion
 from flwr_gossip.clients.cli.network_flags import NetworkFlags
 from flwr_gossip.server_free.comparison import CONVERTED, OWN, Entrant, Goal, Mixing, Trial
 from flwr_gossip.server_free.runs import read_run
 from source_tree import ROOT
+from styled_projects import styled_project
 
 COMMAND = [sys.executable, "-m", "flwr_gossip.clients.cli"]
 NODES = 6
@@ -176,9 +179,17 @@ def test_a_trial_has_the_losses_and_the_times_of_flowers_own_run(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mixing", [Mixing(), Mixing(topology="base-graph:1", momentum=0.5)])
-def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(tmp_path, mixing):
-    entrant = Entrant(mixing=mixing)
+@pytest.mark.parametrize(
+    ("name", "entrant"),
+    [
+        ("serverless", Entrant(mixing=Mixing())),
+        ("Gossip", Entrant(mixing=Mixing(topology="base-graph:1", momentum=0.5))),
+        ("Teleportation", Entrant(mixing=Mixing(momentum=0.5), active=3)),
+    ],
+)
+def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(
+    tmp_path, name, entrant
+):
     goal = Goal("loss", 0.15, is_loss=True)
     with trials_of(write_app(tmp_path / "pull"), tmp_path) as run:
         result = run(entrant, goal=goal, num_rounds=50)
@@ -187,6 +198,7 @@ def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(tmp_
 
     pasted = simulated(write_app(tmp_path / "pasted", code, arrival.round, is_converted=True))
 
+    assert f"strategy = {name}(" in "".join(code)
     assert result.curve[-1].round <= arrival.round + 2
     assert pasted.server_evaluations[-1].metrics == pytest.approx(arrival.metrics)
     assert pasted.end.simulated_seconds == pytest.approx(arrival.seconds, rel=0.02)
@@ -198,6 +210,7 @@ def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(tmp_
     [
         ("strategy = serverless(strategy, codec='bf16', folder='mine')", "serverless"),
         ("strategy = Gossip('ring', fraction_evaluate=0.0, folder='mine')", "Gossip"),
+        ("strategy = Gossip('ring', strategy=strategy, folder='mine')", "Gossip"),
     ],
 )
 def test_a_converted_project_also_runs_with_a_server(tmp_path, code, written):
@@ -225,6 +238,30 @@ def test_the_old_api_and_scripts_run_with_and_without_a_server(tmp_path, name):
     first, *_, last = (point.metrics["loss"] for point in late.curve)
     assert last < first
     assert exact.curve[-1].metrics["loss"] == pytest.approx(last, abs=0.1 * (first - last))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("style", "written"),
+    [("server_fn", "Teleportation(2)"), ("start_simulation", "Teleportation(strategy=strategy)")],
+)
+def test_code_pasted_into_the_old_api_gives_the_run_of_the_trial(tmp_path, style, written):
+    def with_lines(name, *lines):
+        config = "config = fl.server.ServerConfig"
+        folder = styled_project(tmp_path / name, style, (config, "\n".join([*lines, config])))
+        plan_conversion(folder).apply()
+        return folder
+
+    entrant = Entrant(mixing=Mixing(momentum=0.5), active=4)
+    project = with_lines("mine", "from flwr_gossip import Teleportation", f"strategy = {written}")
+    with trials_of(project, tmp_path) as run:
+        own, converted, tried = run(OWN), run(CONVERTED), run(entrant)
+    pasted = simulated(with_lines("pasted", *code_of(entrant, tried.strategy, NODES, 3)))
+
+    assert own.error == converted.error == tried.error == ""
+    assert own.between_clients == 0 < converted.between_clients
+    (model,) = load_file(pasted.folder / "model.safetensors").values()
+    assert tried.curve[-1].metrics["loss"] == pytest.approx(model[0])  # the clients' "loss"
 
 
 @pytest.mark.slow

@@ -148,7 +148,7 @@ def answer_of(standings: Standings, was_scripts: bool) -> Answer:
         reason=_reason(standings.goal, [rows[one] for one in dict.fromkeys([winner, *rival, OWN])]),
         winner=rows[winner].name,
         code=code_of(winner, _strategy(standings), standings.forecast.num_nodes, rounds),
-        where=_where(winner, "" if was_scripts else _strategy(standings).written),
+        where=_where(winner, _strategy(standings), was_scripts),
         num_rounds=rounds,
         turning_mbits=turning_mbits,
         turning=turning,
@@ -169,14 +169,15 @@ def _strategy(standings: Standings) -> StrategyFacts:
     return standings.forecast.strategy
 
 
-def _where(winner: Entrant, written: str) -> str:
-    if written and winner.has_server:
-        return f"in place of {written}(...)"
-    if written:
-        return f"in place of {written}(...), whose relay, checkpoint and the like you can keep"
-    if winner.has_server:
-        return "in your app"
-    return "on a line of its own, and remove the serverless(...) that flwr-gossip convert writes"
+def _where(winner: Entrant, strategy: StrategyFacts, was_scripts: bool) -> str:
+    place = "after the line that makes your strategy"
+    if was_scripts or not strategy.written:
+        return (
+            place if winner.has_server else f"{place}, and then run `flwr-gossip convert --apply`"
+        )
+    old = f"your present {strategy.written}(...)"
+    place = f"in place of {old}" if strategy.is_stand_in else f"{place}, and take it out of {old}"
+    return place if winner.has_server else f"{place}. Carry over a relay, a checkpoint and the like"
 
 
 def _row(standings: Standings, entrant: Entrant) -> EntrantRow:

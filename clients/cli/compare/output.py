@@ -129,7 +129,7 @@ def advice_lines(answer: Answer) -> list[str]:
     rounds = f"about {counted(answer.num_rounds or 0, 'round')}"
     if not answer.code:
         return [f"{answer.winner} needs no other settings."]
-    text = f"For {answer.winner}, train {rounds} with this {answer.where}:"
+    text = f"{answer.winner} needs {rounds}. Paste this {answer.where}:"
     return [text, *(f"    {line}" for line in answer.code)]
 
 
@@ -152,7 +152,7 @@ def _cells(row: EntrantRow, answer: Answer) -> list[str]:
     spread = range_text(row.seconds)
     if row.status == "dropped":
         count = len(row.seconds)
-        spread = f"{count} so far" if answer.verdict == "incomplete" else f"only {count}: dropped"
+        spread = f"{count} so far" if answer.verdict == "incomplete" else f"behind after {count}"
     if not isfinite(row.median_seconds):
         return [row.name, f"> {time_text(row.limit_seconds)}", spread, "", ""]
     rounds = f"{median(filter(None, row.rounds)):.0f}"

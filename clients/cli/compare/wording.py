@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ....server_free.comparison import COMPLETE, Entrant, StrategyFacts, fraction_for, sampling
+from ....server_free.comparison import Entrant, StrategyFacts, call_of, fraction_for, sampling
 
 _WIDTH = 76
 
@@ -10,7 +10,7 @@ _WIDTH = 76
 def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
     """Return a short name, such as "Gossip (groups:8, momentum 0.9)"."""
     if entrant.is_converted:
-        if strategy.is_stand_in:
+        if strategy.written not in ("", "serverless"):
             return f"{strategy.written} (yours)"
         return f"serverless({strategy.name})"
     mixing, count = entrant.mixing, entrant.active or strategy.num_active
@@ -22,12 +22,10 @@ def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
             f"at least {entrant.least}": bool(entrant.least) and not entrant.deadline_s,
         }
     else:
-        is_exact = mixing.topology == COMPLETE and not (mixing.momentum or mixing.overlap)
-        name = "Teleportation" if count < num_nodes else "Gossip"
-        name = "serverless" if is_exact else name
+        name, arguments = call_of(strategy, entrant, num_nodes)
         details = {
-            f"{count} active": count < num_nodes or is_exact,
-            mixing.topology: count == num_nodes and not is_exact,
+            f"{count} active": name != "Gossip",
+            mixing.topology: count == num_nodes and "topology" in arguments,
             "momentum": bool(mixing.momentum),
             mixing.codec.removeprefix("update:"): mixing.codec != "none",
             "overlap": mixing.overlap,
@@ -43,11 +41,13 @@ def code_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int, rounds: i
         return []
     lines = []
     if strategy.is_stand_in:
-        arguments = [f"fraction_train={fraction_for(strategy.num_active, num_nodes)}"]
+        fraction, package = ("fit", "server") if strategy.is_old else ("train", "serverapp")
+        arguments = [f"fraction_{fraction}={fraction_for(strategy.num_active, num_nodes)}"]
         arguments += strategy.stand_in_code
         if entrant.server_momentum:
             arguments.append(f"server_momentum={entrant.server_momentum}")
         name = "FedAvgM" if entrant.server_momentum else "FedAvg"
+        lines.append(f"from flwr.{package}.strategy import {name}")
         lines.append(f"strategy = {name}({', '.join(arguments)})")
     elif entrant.server_momentum:
         call = f"FedAvgM(..., server_momentum={entrant.server_momentum})"
@@ -55,11 +55,14 @@ def code_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int, rounds: i
     changed = sampling(strategy, entrant, num_nodes)
     lines += [f"strategy.{name} = {value!r}" for name, value in changed.items()]
     if entrant.mixing:
-        options = entrant.mixing.arguments() | {"evaluate_every": rounds}
-        arguments = [f"{name}={value!r}".replace("'", '"') for name, value in options.items()]
-        text = ", ".join(["strategy", *arguments, *strategy.kept_code])
-        call = f"strategy = serverless({text})"
-        lines += [call] if len(call) <= _WIDTH else ["strategy = serverless(", f"    {text}", ")"]
+        name, options = call_of(strategy, entrant, num_nodes)
+        options["evaluate_every"] = rounds
+        arguments = [f"{key}={value!r}".replace("'", '"') for key, value in options.items()]
+        own = "strategy" if name == "serverless" else "strategy=strategy"
+        text = ", ".join([own, *arguments, *strategy.kept_code])
+        call = f"strategy = {name}({text})"
+        lines.insert(0, f"from flwr_gossip.strategies import {name}")
+        lines += [call] if len(call) <= _WIDTH else [f"strategy = {name}(", f"    {text}", ")"]
     elif entrant.deadline_s and strategy.is_old:
         timeout = f"round_timeout={entrant.deadline_s:g}"
         lines.append(f"config = ServerConfig(num_rounds={rounds}, {timeout})")
