@@ -269,6 +269,14 @@ def test_wait_for_names_the_share_of_a_site_that_is_too_slow(seed, run):
     share = federation.sizes.max() / federation.sizes.sum()
     says = rf"wait_for has lost {100 * share:.3g} % .* node {largest_node(federation)}\b"
     assert any(re.search(says, one) for one in hasty.warnings)
+    assert not any("has 0 % of the training" in one for one in hasty.warnings)  # of a guessed size
+
+
+def test_wait_for_says_that_a_slow_large_site_needs_more_rounds(run, caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    federation = replace(draw(0), failures=frozenset())
+    run(federation, 20, network=with_slow_site(federation, 8), wait_for=0.7)
+    assert re.search(rf"older models of node {largest_node(federation)} .* plan more", caplog.text)
 
 
 def test_wait_for_names_the_statistics_that_lack_a_large_site(run):

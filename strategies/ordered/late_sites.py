@@ -34,6 +34,11 @@ _LOST = (
     "wait_for has lost %s of the weight: it has left out %s, with no usable model from the last %d "
     "rounds. Raise wait_for, or give slow nodes less work in a round."
 )
+_SLOW_PACE = 0.5
+_MORE_ROUNDS = (
+    "With wait_for, the older models of %s have %.0f %% of the weight. Rounds are shorter, but "
+    "each moves the model less than FedAvg's: plan more of them, and check that the loss settles."
+)
 _LARGE_SHARE = 0.25
 _TIMELY_ONLY = (
     "With wait_for, these statistics are averaged without the late %s, with %.0f %% of the weight: "
@@ -177,6 +182,7 @@ class LateSites:
             self._due.pop(attendance.nodes[slot], None)
         late = {attendance.nodes[slot] for slot, one in attendance.stand_ins.items() if one}
         self._warn_of_statistics(late)
+        self._tell_of_pace(attendance, late)
 
     def finish(self) -> None:
         """Warn of the late nodes that the final model lacks."""
@@ -195,6 +201,16 @@ class LateSites:
         if names and share > _LARGE_SHARE:
             about = node_list(late), 100 * share, listed(names)
             warn_once(self._logged, "statistics", _TIMELY_ONLY, *about)
+
+    def _tell_of_pace(self, attendance: Attendance, late: set[int]) -> None:
+        if not late or "pace" in self._logged:
+            return
+        sizes = self._weights(late)
+        weights = {slot: sizes.get(node, 0.0) for slot, node in enumerate(attendance.nodes)}
+        if any(weights.values()) and attendance.catch_up(weights) < _SLOW_PACE:
+            self._logged.add("pace")
+            share = sum(sizes.get(node, 0.0) for node in late) / sum(weights.values())
+            log(INFO, _MORE_ROUNDS, node_list(late), 100 * share)
 
     def _warn_of_lost(self, nodes: set[int]) -> None:
         sizes = self._weights(nodes)

@@ -84,7 +84,9 @@ class Variables:
             return True
         package = kind.__module__.partition(".")[0]
         is_library = package in ("builtins", "numpy", "torch")
-        return package == "typing" or (is_library and kind.__name__ in _STATELESS_NAMES)
+        return package in ("typing", "dataclasses") or (
+            is_library and kind.__name__ in _STATELESS_NAMES
+        )
 
 
 def find_variables(strategy: object | None, given: Mapping[str, Any]) -> Variables:

@@ -205,7 +205,7 @@ def _with_shares(
         return verdict
     if settings.weighting == EXAMPLES and settings.pools_metrics:  # the sizes are the group's mean
         return verdict
-    if settings.weighting == EXAMPLES and not spec.orders_models:
+    if settings.weighting == EXAMPLES:
         unknown = list(set(range(len(intended))) - {node for _, node, _ in history.sizes})
         if shares.real[unknown].any():  # they have died before they reported their sizes
             return verdict

@@ -47,8 +47,9 @@ _WARNING = (
 )
 _OF_TOTAL = (
     "With secure=True, each reply has an even share of the total of the metric %r, since it is an "
-    "integer. Its sum is right, but a weighted mean, a minimum or a filter may not be. For a "
-    "weighted mean, report it as a float; for each site's own value, set site_metrics=True."
+    "integer. Its sum over the nodes with examples is right, but a weighted mean, a minimum or a "
+    "filter may not be. For a weighted mean, report it as a float; for each site's own value, set "
+    "site_metrics=True."
 )
 
 

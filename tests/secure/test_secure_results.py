@@ -187,6 +187,17 @@ def test_sums_of_counts_are_flowers(make, step, masks):
     assert dict(found) == dict(getattr(run(FedAvg(**own)), field)[1])
 
 
+def test_a_total_without_an_empty_site_says_so(caplog):
+    def totals(contents, key):
+        return MetricRecord({"epochs": sum(one["metrics"]["epochs"] for one in contents)})
+
+    result = run(secure(FedAvg(evaluate_metrics_aggr_fn=totals)))
+    assert result.evaluate_metrics_clientapp[1]["epochs"] == 2 * np.count_nonzero(SIZES)
+    (line,) = warnings(caplog)
+    assert "'epochs'" in line
+    assert "sum over the nodes with examples is right" in line
+
+
 READS = {
     "item": lambda record: record["loss"],
     "dict": dict,

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import random
 import re
 from collections import defaultdict, deque
@@ -164,6 +165,21 @@ def test_a_closure_is_restored_or_named(tmp_path: Path, make: Any, caplog) -> No
         run(DIES, checkpoint=tmp_path)
     assert run(resume=tmp_path) == expected
     assert "Not in the checkpoint: closure.evaluate_fn.rows (has a range_iterator). " in caplog.text
+
+
+def test_a_dataclass_with_a_factory_is_restored_whole(tmp_path: Path, caplog) -> None:
+    @dataclasses.dataclass
+    class History:
+        rows: list[int] = dataclasses.field(default_factory=list)
+
+        def __call__(self, round: int, arrays: ArrayRecord) -> None:
+            self.rows.append(round)
+
+    with pytest.raises(Death):
+        train(Gossip(evaluate_every=1, checkpoint=tmp_path), DIES, evaluate_fn=History())
+    train(Gossip(evaluate_every=1, resume=tmp_path), None, evaluate_fn=(history := History()))
+    assert history.rows == list(range(ROUNDS + 1))
+    assert "Not in the checkpoint" not in caplog.text
 
 
 def test_an_object_with_several_names_stays_one(tmp_path: Path, caplog) -> None:
