@@ -26,7 +26,7 @@ _CONSEQUENCES = frozenset({"known", "dropped"})
 _NO_CONTACT = re.compile("has lost its connection to it|the node is offline|does not answer")
 """The words for a node of which the ServerApp hears nothing, in a folder without events."""
 _SOURCE = re.compile(
-    r"^(node \d+'s peer at (the relay \(node \d+\)|\S+) |is known to be missing: "
+    r"^(node \d+'s peer (at (the relay \(node \d+\)|\S+) )?|is (known to be )?missing: "
     r"|says about [^:]+: |round \d+: |RuntimeError: )+"
 )
 _SIMULATED = re.compile("^simulated: |(the node is offline|was lost)$")

@@ -107,7 +107,7 @@ class _Node:
     @property
     def reason(self) -> str:
         if self.line:
-            return f"the ServerApp has lost its connection to it: {self.line.problem}"
+            return f"the ServerApp has lost its connection to it ({self.line.problem})"
         return "the node is offline" if self.offline_at is not None else "its peer does not answer"
 
     def surely_heard_at(self, now: float) -> float:

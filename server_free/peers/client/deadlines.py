@@ -215,11 +215,11 @@ class FetchDeadline:
     def already_missing(self, reason: str) -> Missing:
         """Return that the holder was already known to be missing.
 
-        A reason that another node reported begins with the holder and its address already.
+        A reason that another node reported begins with the holder already.
         """
-        if reason.startswith(self._holder):
-            return Missing(self.id, "known", reason)
-        return self.missing("known", f"is known to be missing: {reason}")
+        if not reason.startswith(self._holder):
+            reason = f"{self._holder} is missing: {reason}"
+        return Missing(self.id, "known", reason)
 
     def missing(self, kind: str, what: str) -> Missing:
         """Return a :class:`Missing` whose reason names the node and its address, then ``what``."""

@@ -114,7 +114,7 @@ def test_the_reason_names_the_seconds_and_what_the_holder_does() -> None:
 @pytest.mark.parametrize(
     ("known", "said"),
     [
-        ("round 2: no room", "node 3's peer at a:1 is known to be missing: round 2: no room"),
+        ("round 2: no room", "node 3's peer is missing: round 2: no room"),
         ("node 3's peer at a:1 said nothing", "node 3's peer at a:1 said nothing"),
     ],
 )

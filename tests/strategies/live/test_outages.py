@@ -401,7 +401,7 @@ def test_the_others_go_on_without_a_site_until_it_is_back(
         strategy = serverless(FedAvg()) if is_ordered else Gossip("complete", evaluate_every=1)
         result = strategy.start(grid, X0, 500, TIMEOUT_S, should_stop=is_back)
     assert list(result.failures) == [2]
-    assert result.failures[2][0].startswith("the ServerApp has lost its connection to it: ")
+    assert result.failures[2][0].startswith("the ServerApp has lost its connection to it (")
     assert "Outage" not in caplog.text
     assert len(calls.trained) == len(set(calls.trained))
     assert all(2 not in result.plan.active(round) for round in (4, 5))
