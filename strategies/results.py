@@ -41,14 +41,17 @@ _MAX_REASON = 200
 
 @dataclass(slots=True)
 class TrafficTotal:
-    """Payload bytes of a run.
+    """Payload bytes of a run. A simulation counts those that a deployment would have.
+
+    On a simulated network, these are the transfers that its clock plays. As for a strategy with a
+    server, that leaves out those for evaluations at the nodes, and most of the orders and reports.
 
     Parameters
     ----------
     bytes_between_clients : int
         Bytes that clients fetched from other nodes.
     bytes_through_server : int
-        Bytes in the content of all Flower messages, in both directions.
+        Bytes in the content of all messages between the ServerApp and the nodes.
     bytes_relayed : int
         The part of ``bytes_between_clients`` that went through a relay or a third node's peer.
     """

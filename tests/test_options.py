@@ -303,7 +303,10 @@ def test_a_runtime_does_what_the_table_says(
 
 
 def test_flowers_simulation_looks_up_its_column() -> None:
-    assert SharedPeer("simulation", True, host=None).places == RUNTIMES["Flower's simulation"]
+    assert (
+        SharedPeer("simulation", True, host=None, options=None).places
+        == RUNTIMES["Flower's simulation"]
+    )
 
 
 class OneShard(InProcessGrid):

@@ -14,7 +14,8 @@ Whole models are still exchanged
 - by up to 16 nodes whose model is too small for two parts,
 - after the last round, unless the graph is complete,
 - with ``robust``, ``travelling``, ``max_staleness``, gradient tracking or a ``choco`` codec,
-- in simulations without a simulated network, where a transfer costs nothing,
+- in simulations without a simulated network, where a transfer costs nothing, although their
+  traffic is counted in parts,
 - in the rare rounds that :mod:`...clients.exchange.all_reduce` lists.
 
 The size of a model is that of its arrays that travel. The ServerApp learns these and the rates of

@@ -192,6 +192,13 @@ class Reading:
         return self.run.segments[-1].outliers if self.run.segments else {}
 
     @property
+    def bytes_relayed(self) -> float:
+        """The part of ``bytes_between`` that passed a relay; a simulated one passes on all."""
+        if (self.run.config.network or {}).get("relay_bytes_per_s"):
+            return self.bytes_between
+        return sum(size for row in self.run.segments for _, _, size in row.relayed)
+
+    @property
     def relay_note(self) -> str:
         """A sentence on the pairs of nodes that used a relay, or "" if there are none."""
         relayed: Counter[tuple[int, int]] = Counter()

@@ -45,11 +45,11 @@ class Accounting:
 
     def outcome(self, spec: RunSpec, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return what the answers change in a run with this ``state``."""
-        traffic = self.runtime.add_answers(answers, state.result.traffic)
+        moved = self.runtime.add_answers(state, order, answers)
         failures = self.roster.take_failures()
         events = absences(self.roster, failures, answers.missing, state.last + 1)
         if answers.shapes:  # the segment begins again
-            return Outcome(traffic=traffic, failures=failures, events=events)
+            return replace(moved, failures=failures, events=events)
         num_rounds = order.last - order.first + 1 if isinstance(order, SegmentOrder) else 0
         trains = num_rounds > 0
         reports = {node: one.report for node, one in answers.reports.items()}
@@ -66,9 +66,9 @@ class Accounting:
         missing = [self.causes.explained(one) for one in answers.missing]
         if spec.orders_models:
             missing += self.causes.unread(state.plan, summed.secure_sums)
-        return Outcome(
+        return replace(
+            moved,
             last=answers.last if trains else None,
-            traffic=traffic,
             failures=failures,
             events=events + summed.events,
             secure_sums=summed.secure_sums,
@@ -95,8 +95,8 @@ class Accounting:
         num_rounds = order.last - order.first + 1 if isinstance(order, SegmentOrder) else 0
         asked = set(answers.asked if num_rounds else ())
         failures = self.roster.take_failures()
-        return Outcome(
-            traffic=self.runtime.add_answers(answers, state.result.traffic),
+        return replace(
+            self.runtime.add_answers(state, order, answers),
             privacy=self.ledger.add(asked, num_rounds, answers.reports),
             failures=tuple((node, why) for node, why in failures if node not in self.roster.live),
         )

@@ -318,10 +318,9 @@ class SegmentLoop:
         run, last = self.run, answers.last
         reports = [one.report for one in answers.reports.values()]
         run.codecs.update_sizes(last, reports)
-        if run.runtime.deployed:
-            line_rate = run.runtime.line_rate()
-            changed = next_cutting(run.spec, run.state.cuttings, last, reports, line_rate)
-            run.apply(Outcome(cuttings=changed))
+        line_rate = run.runtime.line_rate()
+        if changed := next_cutting(run.spec, run.state.cuttings, last, reports, line_rate):
+            run.apply(Outcome(cuttings=changed))  # a simulation only counts its traffic by them
         run.apply(run.runtime.time.end_segment(run.state.plan, answers, run.codecs))
         if not run.state.is_over:
             measured = run.runtime.time.measured(answers, run.codecs)

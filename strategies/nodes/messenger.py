@@ -85,6 +85,8 @@ class Answers:
     missing: tuple[MissingModel, ...] = ()
     """The missing models that nobody had reported before."""
     bytes_through_server: int = 0
+    order_bytes: int = 0
+    """The part of these that went to the nodes."""
     shapes: Signature = ()
     """Those of the first training, if they are not the initial ones. No report counts then."""
     working: StillWorking = field(default_factory=StillWorking)
@@ -169,6 +171,7 @@ class Messenger:
             reasons=tuple(inbox.reasons),
             missing=tuple(roster.missing),
             bytes_through_server=sent_bytes + inbox.num_bytes,
+            order_bytes=sent_bytes,
             shapes=shapes,
             working=working,
         )

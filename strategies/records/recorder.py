@@ -299,11 +299,12 @@ def _segment_row(
         missing.setdefault(node, reason)
     for one in outcome.missing_models:
         missing.setdefault(one.holder, one.reason)
-    node_bytes: dict[int, tuple[int, int]] = {}
+    fetched, published = Counter[int](), Counter[int]()
+    for node, num_bytes in outcome.fetched:
+        fetched[node] += num_bytes
     node_seconds: dict[int, float] = {}
     for node, report in outcome.reports:
-        fetched, published = node_bytes.get(node, (0, 0))
-        node_bytes[node] = fetched + report.bytes_fetched, published + report.bytes_published
+        published[node] += report.bytes_published
         if report.seconds:
             node_seconds[node] = node_seconds.get(node, 0.0) + report.seconds
     return SegmentRow(
@@ -316,7 +317,9 @@ def _segment_row(
         bytes_between_clients=totals.result.traffic.bytes_between_clients,
         bytes_through_server=totals.result.traffic.bytes_through_server,
         consensus_distances=outcome.consensus_distance,
-        node_bytes=dict(sorted(node_bytes.items())),
+        node_bytes={
+            node: (fetched[node], published[node]) for node in sorted({*fetched, *published})
+        },
         node_seconds={node: round(s, 4) for node, s in sorted(node_seconds.items())},
         epsilon=epsilon_by_mechanism(totals.result.privacy),
         outliers=mostly_clipped(totals.result.clipped, totals.plan, totals.last),

@@ -163,8 +163,12 @@ class RunLog:
             log(INFO, "%s", self._advice)
         traffic = result.traffic
         between, through = traffic.bytes_between_clients, traffic.bytes_through_server
-        text = "%s went between clients, %s through the server."
-        log(INFO, text, size_text(between), size_text(through))
+        text = f"{size_text(between)} went between clients, {size_text(through)} through the server"
+        if traffic.bytes_relayed:
+            text += f" and {size_text(traffic.bytes_relayed)} of the former through a relay"
+        log(INFO, "%s.", text)
+        if result.simulated_seconds and result.evaluate_metrics_clientapp:
+            log(INFO, "On a simulated network, the bytes for the nodes' evaluations are left out.")
         if result.relayed:
             log(INFO, "%s", relayed_text(result.relayed))
         if result.late_updates:

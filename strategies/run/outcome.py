@@ -196,6 +196,7 @@ class Outcome:
 
     # Costs
     traffic: TrafficTotal | None = None
+    fetched: tuple[tuple[int, int], ...] = ()
     relayed: tuple[tuple[int, int, int], ...] = ()
     """Reader, holder and the further bytes."""
     reports: tuple[tuple[int, Report], ...] = ()

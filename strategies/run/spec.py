@@ -124,6 +124,11 @@ class RunSpec:
             return False
         return not self.whole_models
 
+    @cached_property
+    def bytes_in_parts(self) -> int:
+        """The size of a model if a deployment averages in parts where it can, else 0."""
+        return self.model_bytes if self.allows_parts and not self.settings.secure else 0
+
     def secure(self, in_turn: bool) -> Secure | None:
         """Return the options of its secure sums, if it has any."""
         settings = self.settings

@@ -23,10 +23,10 @@ from ..nodes.line_speeds import LineSpeeds
 from ..nodes.messenger import Answers
 from ..nodes.relays import Relays, open_relays
 from ..nodes.roster import Roster
-from ..results import TrafficTotal
 from ..run.order import Order, SegmentOrder
 from ..run.outcome import Outcome
 from ..run.spec import RunSpec
+from ..run.state import RunState
 from .runtime import START_S, PeerSetup, Runtime
 
 _LOOK_AHEAD = 1000
@@ -154,13 +154,13 @@ class Deployment(Runtime):
             found[node] = fields | {"probe": probe}
         return found
 
-    def add_answers(self, answers: Answers, before: TrafficTotal) -> TrafficTotal:
+    def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return the run's traffic, and note how fast the lines are and which need a relay."""
         reports = {node: one.report for node, one in answers.reports.items()}
         self._lines.add(reports)
         if self._relays:
             self._relays.add_reports(reports)
-        return super().add_answers(answers, before)
+        return super().add_answers(state, order, answers)
 
     def line_rate(self) -> float | None:
         """Return the rate of the slowest live node."""

@@ -233,9 +233,9 @@ class TrafficCounter:
         """Count messages between nodes that are not played one by one."""
         self._between += num_bytes
 
-    def totals(self) -> TrafficTotal:
+    def totals(self, is_relayed: bool) -> TrafficTotal:
         """Return the traffic so far."""
-        return TrafficTotal(self._between, self._through)
+        return TrafficTotal(self._between, self._through, self._between * is_relayed)
 
     def close_round(self, seconds: float) -> SimulatedRound:
         """Return the totals so far, with the nodes' bytes since the last call."""
@@ -357,7 +357,7 @@ class OrderClock(Timekeeper):
         return Outcome(
             simulated_rounds=rows,
             simulated_seconds=self.clock.now,
-            traffic=self._traffic.totals(),
+            traffic=self._traffic.totals(bool(self._network.relay_bytes_per_s)),
             missing_models=missing,
         )
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...server_free.messages import Sharing, WorkRequest
 from ...server_free.options import Place
@@ -17,6 +17,7 @@ from ..results import TrafficTotal
 from ..run.order import Order, SegmentOrder, UserRecords
 from ..run.outcome import Outcome
 from ..run.spec import RunSpec
+from ..run.state import RunState
 from .timekeeper import Timekeeper
 
 if TYPE_CHECKING:
@@ -27,6 +28,13 @@ START_S = 120.0
 
 Send = Callable[[Order, UserRecords], Answers]
 """Gives an order to its nodes, and returns their answers."""
+
+
+class Moved(NamedTuple):
+    """The bytes of an order: node -> those from other nodes, and those through the server."""
+
+    fetched: Mapping[int, float]
+    through: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,14 +166,18 @@ class Runtime(ABC):
         """Return what is known of a segment before it is trained."""
         return Outcome()
 
-    def add_answers(self, answers: Answers, before: TrafficTotal) -> TrafficTotal:
-        """Return the run's traffic after an order."""
+    def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
+        """Return the run's traffic after an order, and each node's part of that order's."""
+        fetched, through = self._moved(state, order, answers)
+        by_node = {node: round(size) for node, size in fetched.items()}
         reports = [one.report for one in answers.reports.values()]
-        return before + TrafficTotal(
-            sum(report.bytes_fetched for report in reports),
-            answers.bytes_through_server,
-            sum(report.bytes_relayed for report in reports),
-        )
+        relayed = sum(min(report.bytes_relayed, report.bytes_fetched) for report in reports)
+        added = TrafficTotal(sum(by_node.values()), through, relayed)
+        return Outcome(traffic=state.result.traffic + added, fetched=tuple(by_node.items()))
+
+    def _moved(self, state: RunState, order: Order, answers: Answers) -> Moved:
+        fetched = {node: one.report.bytes_fetched for node, one in answers.reports.items()}
+        return Moved(fetched, answers.bytes_through_server)
 
     def has_stored_models(self, timeout_s: float) -> bool:
         """Return whether a resumed run would find the models since the last call."""

@@ -59,7 +59,7 @@ def open_runtime(
             yield SimulatedNetwork(kind, host, network, clock)
         else:
             concurrent = kind == "in-process" and getattr(grid, "max_workers", 1) >= plan.num_nodes
-            yield SharedPeer(kind, not concurrent, host)
+            yield SharedPeer(kind, not concurrent, host, clock)
 
 
 def _warn_of_order(roster: Roster, network: Network) -> None:

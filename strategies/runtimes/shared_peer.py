@@ -13,12 +13,14 @@ from ...server_free.simulation.network.networks import Network
 from ...server_free.support.logs import log
 from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
-from ..results import TrafficTotal
+from ..planning.scheduler import SegmentScheduler
 from ..run.order import EvaluationOrder, Order, SegmentOrder, UserRecords
 from ..run.outcome import Outcome
 from ..run.spec import RunSpec
+from ..run.state import RunState
+from .deployed_traffic import DeployedTraffic
 from .ordered_time import OrderClock
-from .runtime import START_S, PeerSetup, Runtime, Send
+from .runtime import START_S, Moved, PeerSetup, Runtime, Send
 from .simulated_time import ClockOptions, RunClock
 from .unmasked_sums import UnmaskedSums
 
@@ -40,18 +42,23 @@ _WITHOUT_MASKS = (
 
 
 class SharedPeer(Runtime):
-    """A simulation in real time."""
+    """A simulation in real time, with the traffic of a deployment."""
 
-    def __init__(self, kind: str, sequential: bool, host: InProcessPeer | PeerProcess) -> None:
+    def __init__(
+        self, kind: str, sequential: bool, host: InProcessPeer | PeerProcess, options: ClockOptions
+    ) -> None:
         self.kind = kind
         self.sequential = sequential
         self._host = host
+        self._options = options
         self._failed_writes = 0
         self._sums: UnmaskedSums | None = None
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
         """Register the run with the peer, and give it the initial model."""
         self._open(spec)
+        scheduler = SegmentScheduler(plan.num_rounds, spec.timeout_s, spec.resumed)
+        self._traffic = DeployedTraffic(spec, self._options.policy, scheduler)
         if self._sums:
             log(INFO, _WITHOUT_MASKS)
         return Outcome()
@@ -59,6 +66,7 @@ class SharedPeer(Runtime):
     def begin_again(self, spec: RunSpec) -> None:
         """Do the same for the new training."""
         self._open(spec)
+        self._traffic = DeployedTraffic(spec, self._options.policy, self._traffic.scheduler)
 
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
         """Return the answers, after the secure sum that clients have left to the ServerApp."""
@@ -85,6 +93,9 @@ class SharedPeer(Runtime):
         before = self._failed_writes
         self._failed_writes = describe(self._host.local_address, timeout_s=timeout_s).failed_writes
         return self._failed_writes <= before
+
+    def _moved(self, state: RunState, order: Order, answers: Answers) -> Moved:
+        return self._traffic.moved(state, order, answers, super()._moved(state, order, answers))
 
     def _pooled(self, plan: Plan, order: Order, answers: Answers) -> Answers:
         if self._sums is None or answers.shapes:
@@ -114,10 +125,9 @@ class SimulatedNetwork(SharedPeer):
     time: RunClock
 
     def __init__(self, kind: str, host: Any, network: Network, options: ClockOptions) -> None:
-        super().__init__(kind, True, host)
+        super().__init__(kind, True, host, options)
         self.network: Network = network
         self._pin = host.pin
-        self._options = options
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
         """Also start the clock."""
@@ -150,9 +160,9 @@ class SimulatedNetwork(SharedPeer):
         """Return the models that the nodes of this round do without."""
         return self.time.start_round(order.first)
 
-    def add_answers(self, answers: Answers, before: TrafficTotal) -> TrafficTotal:
-        """Return the traffic as it was: only what the clock has moved counts."""
-        return before
+    def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
+        """Return no change: only what the clock has moved counts."""
+        return Outcome()
 
     def _start_s(self, spec: RunSpec) -> float:
         return _CLOCK_START_S
@@ -166,9 +176,8 @@ class OrderedNetwork(SharedPeer):
     def __init__(
         self, kind: str, host: Any, network: Network, options: ClockOptions, roster: Roster
     ) -> None:
-        super().__init__(kind, True, host)
+        super().__init__(kind, True, host, options)
         self.network: Network = network
-        self._options = options
         self._roster = roster
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
@@ -186,9 +195,9 @@ class OrderedNetwork(SharedPeer):
         """Return the answers that arrive on the clock."""
         return self._pooled(plan, order, self.time.carry_out(plan, order, records, send))
 
-    def add_answers(self, answers: Answers, before: TrafficTotal) -> TrafficTotal:
-        """Return the traffic as it was: only what the clock has moved counts."""
-        return before
+    def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
+        """Return no change: only what the clock has moved counts."""
+        return Outcome()
 
     def _start_s(self, spec: RunSpec) -> float:
         return _CLOCK_START_S

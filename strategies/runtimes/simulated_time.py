@@ -134,7 +134,7 @@ _GONE = (
 
 @dataclass(frozen=True, slots=True)
 class ClockOptions:
-    """The properties of a run that matter only on a simulated network."""
+    """The properties of a run that a simulation needs to count as a deployment would."""
 
     policy: Policy
     """The one under which a deployment would give its orders."""
@@ -216,6 +216,7 @@ class Totals:
     """The time and the traffic of a run until the models of each round were mixed."""
 
     by_round: list[SimulatedRound] = field(default_factory=lambda: [SimulatedRound(0.0, 0, 0)])
+    is_relayed: bool = False
     has_arrivals: bool = False
     has_mean: bool = False
     """True if the latest round has the way of its mean to the server."""
@@ -271,10 +272,11 @@ class Totals:
         for round in range(max(0, min(rounds, default=0) - 1), max(rounds, default=0)):
             self.by_round[round] = replace(self.by_round[round], received={}, sent={})
         latest = self.by_round[-1]
+        between = latest.bytes_between_clients
         return Outcome(
             simulated_rounds=rounds,
             simulated_seconds=latest.seconds,
-            traffic=TrafficTotal(latest.bytes_between_clients, latest.bytes_through_server),
+            traffic=TrafficTotal(between, latest.bytes_through_server, between * self.is_relayed),
         )
 
 
@@ -298,10 +300,10 @@ class RunClock(Timekeeper):
         options: ClockOptions,
         pin: Callable[[str, frozenset[ModelId]], None],
     ) -> None:
-        _check_density(plan, _whole_bytes(spec))
+        _check_density(plan, spec.bytes_in_parts)
         self.network = network
         self.spec = spec
-        self.totals = Totals()
+        self.totals = Totals(is_relayed=bool(network.relay_bytes_per_s))
         self.deliveries: Deliveries | None = None
         self._plan = plan
         self._places = places
@@ -606,15 +608,11 @@ def _timeline_maker(spec: RunSpec) -> Callable[..., AppTimeline]:
         AppTimeline,
         initial_bytes=spec.model_bytes,
         mean_bytes=0 if spec.whole_models else spec.model_bytes,
-        whole_bytes=_whole_bytes(spec),
+        whole_bytes=spec.bytes_in_parts,
         secure=spec.sum_sizes,
         timeout_s=spec.settings.peer_timeout,
         max_staleness=spec.settings.max_staleness,
     )
-
-
-def _whole_bytes(spec: RunSpec) -> int:
-    return spec.model_bytes if spec.allows_parts and not spec.settings.secure else 0
 
 
 def _check_density(plan: Plan, whole_bytes: int) -> None:

@@ -278,7 +278,7 @@ class Rehearsal:
             if advice := overlap_advice.compare(plan, total_s, switched_s):
                 savings[advice.option] = advice.saving
         num_computed = self._num_computed(plan)
-        traffic = TrafficForecast(run, plan, self.arguments, num_computed, self._whole_bytes)
+        traffic = TrafficForecast(run, plan, self.arguments, num_computed)
         if self.is_ordered:
             received, sent = traffic.of_orders()
         else:

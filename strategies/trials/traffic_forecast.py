@@ -1,4 +1,4 @@
-"""Counts the bytes that each node of a run will exchange with the others."""
+"""Counts the bytes that each node of a deployment will exchange with the others."""
 
 from __future__ import annotations
 
@@ -35,8 +35,6 @@ class TrafficForecast:
     arguments: StartArguments
     num_computed: int
     """The rounds that are counted one by one; the others have the same traffic on average."""
-    whole_bytes: int
-    """The size of a model if the nodes average in parts where they can, else 0."""
 
     @property
     def _share(self) -> float:
@@ -66,7 +64,9 @@ class TrafficForecast:
         if self.run.spec.sum_sizes:
             return _by_node(self._secure(self.run.spec.sum_sizes))
         rehearsed = self.run.state.plan
-        if parts.group(rehearsed, 0, 1, self.whole_bytes) or self._group(rehearsed, 0, 1):
+        if parts.group(rehearsed, 0, 1, self.run.spec.bytes_in_parts) or self._group(
+            rehearsed, 0, 1
+        ):
             half_step = self._coded_bytes
         return _by_node(self._planned(half_step))
 
@@ -78,7 +78,7 @@ class TrafficForecast:
 
     def _group(self, plan: Plan, slot: int, round: int) -> tuple[int, ...]:
         """Return the slots that average in parts with ``slot``."""
-        return parts.group(plan, slot, round, self.whole_bytes, self._cutting)
+        return parts.group(plan, slot, round, self.run.spec.bytes_in_parts, self._cutting)
 
     def _planned(self, half_step: float) -> Iterator[Transfers]:
         plan, arguments, run = self.plan, self.arguments, self.run
@@ -145,7 +145,7 @@ class TrafficForecast:
 
     def _evaluated(self, round: int, slots: Mapping[int, int], half_step: float) -> Transfers:
         """Return the transfers by which nodes get the mixed models of ``slots``, node -> slot."""
-        if self.plan.robust or not (self.run.runtime.deployed or self.run.spec.settings.secure):
+        if self.plan.robust:
             return fetches(self.plan, round, slots), half_step
         active = self.plan.active(round)
         return Counter((n, active[s]) for n, s in slots.items() if n != active[s]), self._mean_bytes
@@ -224,12 +224,6 @@ class TrafficForecast:
             yield self._summed(secure, round)
             yield _all_to_all(evaluators, secure.of_evaluation)
             size = 0  # the trainers have the mean
-        if not run.runtime.deployed:  # one node computes the mean, and each order fetches it anew
-            first, *others = trainers
-            yield Counter((first, other) for other in others), size
-            for nodes in (evaluators, followers):
-                yield Counter((node, first) for node in nodes - {first}), self._mean_bytes
-            return
         if group := self._group(plan, 0, round):
             # The slots of an order are in the order of its nodes.
             yield from self._in_trees(range(len(group)), trainers, dict(enumerate(trainers)), False)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import shutil
 import socket
 import threading
@@ -386,7 +387,10 @@ def test_pairs_are_named_and_secrets_are_not(
     assert f"Through a relay ({relay.address}): node 1 to 0." in caplog.text
     named = "went through a relay: node 1 to 0 ("
     assert named in caplog.text and named in repr(result)
-    assert named in page(read_all([out / "run"]))
+    (reading,) = readings = read_all([out / "run"])
+    assert named in page(readings) and "through relay" in page(readings)
+    assert reading.bytes_relayed == result.traffic.bytes_relayed
+    assert re.search(r"through the server and \S+ \w+ of the former through a relay", caplog.text)
     tickets = [(one.node, Ticket.decode(*one.relays.tickets)) for one in contexts]
     assert tickets and all(node == ticket.node for node, ticket in tickets)
     written = [path.read_bytes() for path in out.rglob("*") if path.is_file()]

@@ -150,7 +150,8 @@ def test_the_final_model_is_the_mean_of_all_slots_and_reaches_the_server_once():
     assert result.served_slots == tuple(range(20))
     expected = np.mean([local_update(np.zeros(LARGE), node, 1) for node in range(20)], axis=0)
     np.testing.assert_allclose(final(result), expected, atol=1e-14)
-    assert result.traffic.bytes_through_server < 3 * 8 * LARGE  # with 20 sketches of 4 kB
+    # Beside the initial model for each node, and 20 sketches of 4 kB.
+    assert 1 < result.traffic.bytes_through_server / (8 * LARGE) - 20 < 3
 
 
 @pytest.mark.parametrize(

@@ -157,7 +157,8 @@ class SimulationResult:
         - ``epoch``: samples that all nodes have used so far, divided by the samples that they have;
         - ``train_loss``: mean over the active nodes and their local steps, each before its update;
         - ``transfers`` and ``bytes``: models sent between nodes after the round, and their size,
-          with what only a slot's next holder gets, such as momentum.
+          with what only a slot's next holder gets, such as momentum. These are whole models, also
+          where a deployment would average in parts; with a network, the parts count.
 
         With a network, ``transfers`` is left out and there are instead:
 

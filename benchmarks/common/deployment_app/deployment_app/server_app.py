@@ -12,7 +12,7 @@ from flwr.app import Array, ArrayRecord, Context
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg, Strategy
 
-from flwr_gossip.strategies import Gossip, Teleportation
+from flwr_gossip.strategies import Gossip, Teleportation, serverless
 
 app = ServerApp()
 
@@ -34,6 +34,7 @@ def main(grid: Grid, context: Context) -> None:
     measured = {
         "seconds": time.monotonic() - began,
         "between_clients": getattr(getattr(result, "traffic", None), "bytes_between_clients", 0),
+        "through_server": getattr(getattr(result, "traffic", None), "bytes_through_server", 0),
         "missing_models": len(getattr(result, "missing_models", [])),
     }
     if options["rehearsal"]:
@@ -48,6 +49,8 @@ def choose(name: str, evaluate: bool, options: dict[str, Any]) -> Strategy:
     fraction = 1.0 if evaluate else 0.0
     if name == "fedavg":
         return FedAvg(fraction_evaluate=fraction, min_available_nodes=4)
+    if name == "serverless":
+        return serverless(FedAvg(fraction_evaluate=fraction, min_available_nodes=4), **options)
     if name == "teleportation":
         return Teleportation(num_active=2, fraction_evaluate=fraction, **options)
     return Gossip("ring", fraction_evaluate=fraction, **options)

@@ -1,0 +1,154 @@
+"""Counts the bytes that a deployment would move for the orders of a simulation without a network.
+
+Simulated nodes share one peer, and often run in turn. So they fetch other models than real ones,
+and get other orders. The sizes are those of the simulation's own transfers and messages, after the
+codec and without missing models. Only their number is that of a deployment:
+
+- A group averages in parts wherever :func:`.parts.group` says so for fast lines. Its g members
+  then fetch 2 (g - 1) models (:mod:`.trees`), which count in equal shares.
+- The nodes mix a round at most once more, for the mean and all evaluations. If the ServerApp does
+  not wait for an evaluation, that takes the model of the next training and has no order.
+- The trainers compute the mean that a project's strategy has ordered, and a node keeps it.
+- Each node gets the initial model with its first order, and then one order for each segment. The
+  segments are those of quick rounds.
+- A sketch from within a segment arrives twice: in an interim report, and in the reply.
+
+Not counted are what depends on the sites: the certificates and addresses of their peers, which go
+with each order, and the final model for a site that only saves it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from ...server_free.arrays import parts
+from ...server_free.arrays.sketches import NUM_BUCKETS
+from ...server_free.forecast import holders
+from ...server_free.ordered_models import COPIES, ModelAtNodes
+from ...server_free.plans import has_repeats
+from ..nodes.messenger import Answers
+from ..planning.mean_model import is_common
+from ..planning.scheduler import SegmentScheduler
+from ..run.order import EvaluationOrder, Order, Policy, SegmentOrder
+from ..run.spec import RunSpec
+from ..run.state import RunState
+from .runtime import Moved
+
+
+@dataclass(slots=True)
+class DeployedTraffic:
+    """The count of one training; ``policy`` is that of a deployment."""
+
+    spec: RunSpec
+    policy: Policy
+    scheduler: SegmentScheduler
+    _started: set[int] = field(default_factory=set)  # the nodes that have the initial model
+    _briefed: set[int] = field(default_factory=set)  # those that have the deployment's latest order
+    _segment_end: int = 0
+    _mixed_again: int = 0  # the latest round that its own holders have mixed
+    _having: tuple[int, set[int]] = (-1, set())  # the latest ordered model, and who has it
+
+    def moved(self, state: RunState, order: Order, answers: Answers, simulated: Moved) -> Moved:
+        """Return the bytes of a deployment in the place of the ``simulated`` ones."""
+        fetched = simulated.fetched
+        if self.spec.settings.secure:  # its sums are the same, or are counted as if they were
+            pass
+        elif order.model:
+            fetched = self._ordered(state, order.model.model, fetched)
+        else:
+            fetched = self._planned(state, order, answers.last, fetched)
+        return Moved(fetched, simulated.through + self._more_at_server(state, order, answers))
+
+    def _more_at_server(self, state: RunState, order: Order, answers: Answers) -> int:
+        """Return the further bytes of models, orders and sketches; there may also be fewer."""
+        spec, policy, asked = self.spec, self.policy, answers.asked
+        if isinstance(order, EvaluationOrder):
+            is_given = policy.waits_for_metrics or state.is_over
+        elif is_given := order.has_rounds and order.first > self._segment_end:
+            self._segment_end = self.scheduler.last_round(order.first, policy)
+            self.scheduler.record_duration(1, 0.0, 0.0)
+        if is_given or policy.by_round or order.model:
+            self._briefed.clear()
+        num_orders = len(set(asked) - self._briefed)
+        num_models = len(set(asked) - self._started)
+        self._briefed.update(asked)
+        self._started.update(asked)
+        if order.model and order.model.upload:
+            num_models += COPIES - 1
+        each = answers.order_bytes // max(1, len(asked)) + len(spec.identity[1])
+        more = num_orders * each - answers.order_bytes + num_models * spec.model_bytes
+        if isinstance(order, SegmentOrder) and not (policy.pauses or policy.waits_for_metrics):
+            for round in range(max(1, order.first - 1), answers.last):
+                if policy.evaluates(round, state.plan.num_rounds):
+                    times = 1 + (round + 1 < self._segment_end) - (round in order.evaluated)
+                    more += times * len(holders(state.plan, round + 1)) * 4 * NUM_BUCKETS
+        return more
+
+    def _ordered(
+        self, state: RunState, model: ModelAtNodes, fetched: Mapping[int, float]
+    ) -> Mapping[int, float]:
+        """Return node -> its bytes for a model; a single simulated node computes a new mean."""
+        if model.number != self._having[0]:
+            self._having = model.number, set(model.holders)
+            is_new = model.weights and not model.holders
+            if is_new and self.spec.allows_parts and not has_repeats(state.plan, model.round):
+                trainers = holders(state.plan, model.round)
+                self._having[1].update(trainers)
+                share = 2 / len(trainers) if self._group(state, 0, model.round) else 1
+                return dict.fromkeys(trainers, share * sum(fetched.values()))
+        lacking = {node: size for node, size in fetched.items() if node not in self._having[1]}
+        self._having[1].update(fetched)
+        return lacking
+
+    def _planned(
+        self, state: RunState, order: Order, last: int, fetched: Mapping[int, float]
+    ) -> Mapping[int, float]:
+        """Return node -> its bytes for an order that mixes by the plan, up to round ``last``."""
+        plan = state.plan
+        whole, real = Counter[int](), Counter[int]()  # the models of each node, here and there
+        again = {node: task.slot for node, task in order.tasks.items() if task.slot >= 0}
+        if isinstance(order, EvaluationOrder):
+            pauses = self.policy.pauses_after(last, plan.num_rounds)
+            if not (pauses or self.policy.waits_for_metrics):
+                return {}
+            if not pauses or plan.robust or any(task.holders for task in order.tasks.values()):
+                return fetched
+            real.update(node for node, slot in again.items() if plan.slot(node, last) != slot)
+        else:
+            for round in range(max(1, order.first - 1), last):
+                readers = holders(plan, round + 1)
+                whole.update(self._models(state, readers, round, together=False))
+                real.update(self._models(state, readers, round, together=True))
+            for node, task in order.tasks.items():
+                if task.average:
+                    whole[node] += len(task.average) - 1
+                    if not is_common(plan, bool(self._group(state, task.average[0], last))):
+                        real[node] += len(task.average) - 1
+        if again and last:
+            whole.update(self._models(state, again, last, together=False))
+            if self._mixed_again != last:
+                self._mixed_again = last
+                real.update(self._models(state, holders(plan, last), last, plan.is_complete))
+        if whole == real or not whole.total():
+            return fetched
+        size = sum(fetched.values()) / whole.total()
+        return {node: size * number for node, number in real.items()}
+
+    def _models(
+        self, state: RunState, readers: Mapping[int, int], round: int, together: bool
+    ) -> dict[int, float]:
+        """Return node -> the models of ``round`` that it fetches; ``readers`` is node -> slot."""
+        plan, found = state.plan, {}
+        for node, slot in readers.items():
+            has_one = plan.slot(node, round) is not None
+            group = together and self._group(state, slot, round)
+            found[node] = (
+                2 - (1 + has_one) / len(group) if group else len(plan.row(slot, round)) - has_one
+            )
+        return found
+
+    def _group(self, state: RunState, slot: int, round: int) -> tuple[int, ...]:
+        cutting = parts.cutting_in(state.cuttings, round)
+        return parts.group(state.plan, slot, round, self.spec.bytes_in_parts, cutting)
