@@ -47,7 +47,8 @@ SEED = 0
 
 NOTES = """\
 The fetches were counted by the nodes' gRPC servers. With Gossip and
-Teleportation, only the first and the last model pass the server.
+Teleportation, only the first and the last model pass the server. FedAvg runs
+without a network here, so the times say nothing about which is faster.
 Fewer active nodes get more rounds out of the same updates. That helps FedAvg
 too: what Teleportation saves is traffic at the server."""
 

@@ -29,10 +29,10 @@ DEADLINE_S = 250.0
 
 BY_TESTS = {
     "make test": "conftest.py",
-    "make demo": "integration/test_examples.py",
+    "make demo": "examples/test_demo.py",
     "pip install ../flwr-gossip": "test_packaging.py",
-    "flwr-gossip convert --apply": "clients/test_convert_command.py",
-    "flwr-gossip simulate . --nodes 8": "clients/test_new_command.py",
+    "flwr-gossip convert --apply --strategy teleportation": "clients/test_convert_strategy.py",
+    "flwr-gossip simulate . --nodes 16": "clients/test_new_command.py",
 }
 """Commands that other tests run, on small apps and with few nodes -> the file of the test."""
 

@@ -58,10 +58,10 @@ def test_the_tutorial_works_as_written(tmp_path: Path) -> None:
                 assert shown.strip() in ((folder / file).read_text() if file else printed)
 
     runs = [read_run(one) for one in sorted((folder / "runs").iterdir())]
-    serverless, fedavg, gossip = (run.segments[-1].bytes_between_clients for run in runs)
-    assert serverless > 2 * gossip > fedavg == 0
-    first, second = (
-        [row.metrics["accuracy-weighted"] for row in run.evaluations] for run in runs[:2]
-    )
-    assert first == pytest.approx(second)
+    assert [run.config.strategy["name"] for run in runs] == ["Gossip", "Teleportation", "FedAvg"]
+    assert {run.config.num_slots * run.last_round for run in runs} == {80}  # local updates
+    *ours, fedavg = (run.segments[-1] for run in runs)
+    for totals in ours:
+        assert totals.bytes_between_clients > fedavg.bytes_between_clients == 0
+        assert totals.bytes_through_server < fedavg.bytes_through_server
     assert (folder / "report.html").is_file()
