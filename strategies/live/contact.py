@@ -10,8 +10,9 @@ A node that is known to have *ended* is lost at once, and is not counted.
 - It has ended if its port refuses connections, if it is offline after its client has crashed, or if
   it goes offline too soon after its last word for a timeout. Behind a relay, a machine whose
   SuperNode and peer are killed together cannot be told from one that is cut off.
-- A node that is lost for its silence counts as unheard until the next order, as it does for the
-  sites. Together with nodes that fall silent later, it may be a majority that trains on.
+- A node that was given up because it fell silent still counts among the silent ones until the next
+  order, as it does for the sites. With nodes that fall silent later, it may form a majority that
+  trains on.
 - Exactly half are an outage too while no relay answers, for ten minutes.
 - An outage is over when all nodes are back, or at most three minutes after half of them are.
 - After six hours, the run goes on with the nodes that are heard, or else ends. So it does after
