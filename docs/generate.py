@@ -15,10 +15,11 @@ import runpy
 import textwrap
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from enum import EnumType
 from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from typer.models import ArgumentInfo
@@ -251,7 +252,7 @@ def _flag(parameter: inspect.Parameter) -> Flag:
     names = [name for name in given if isinstance(name, str)]
     names = names or ["--" + parameter.name.replace("_", "-")]
     is_switch = parameter.annotation.__origin__ is bool
-    value = "" if is_switch else declared.metavar or "VALUE"
+    value = "" if is_switch else declared.metavar or _choices(parameter) or "VALUE"
     if parameter.default is parameter.empty:
         default = "required"
     elif is_switch or parameter.default in (None, ""):
@@ -261,6 +262,13 @@ def _flag(parameter: inspect.Parameter) -> Flag:
     panel = declared.rich_help_panel or ""
     text = (declared.help or "").replace("\\[", "[")  # the backslash is for Rich
     return Flag(names, value, default, text, panel, declared.hidden)
+
+
+def _choices(parameter: inspect.Parameter) -> str:
+    """Return the values of a flag that takes an enum, as in ``a|b``; "" for any other."""
+    kind = parameter.annotation.__origin__
+    enums = [one for one in get_args(kind) or [kind] if isinstance(one, EnumType)]
+    return "|".join(member.value for one in enums for member in one)
 
 
 # --- metrics, formats and names -------------------------------------------------------------------
