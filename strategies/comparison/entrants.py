@@ -76,11 +76,6 @@ class Project:
             self.plain = _stand_in(written, num_nodes, start.is_old)
             self._options = dict(written.settings.changed())
             kind = type(written).__name__
-        if self._planner and self._planner._own_search():
-            raise PlanError(
-                "the project searches for num_active, which is several runs. compare tries some "
-                "numbers itself, so give num_active one for the comparison."
-            )
         for name in filter(self._options.get, _WITHOUT_SERVER_ONLY):
             raise PlanError(
                 f"the project's option {name} has no counterpart, so its runs cannot be compared. "
@@ -102,6 +97,11 @@ class Project:
         if not entrant.is_converted:
             return self.plain
         if planner := self._planner:
+            if planner._own_search():
+                raise PlanError(
+                    "a search is several runs, which have no one time to the target. To see your "
+                    "Teleportation in the table, give num_active a number."
+                )
             planner.settings = replace(planner.settings, **_NO_RECORDS)
             return planner if self._is_stand_in else adapt(planner, self.plain)
         options = {k: value for k, value in self._options.items() if k not in _NO_RECORDS}

@@ -265,6 +265,14 @@ def test_code_pasted_into_the_old_api_gives_the_run_of_the_trial(tmp_path, style
 
 
 @pytest.mark.slow
+def test_a_search_is_left_out_with_the_reason(tmp_path):
+    code = ["from flwr_gossip import Teleportation", "strategy = Teleportation('auto')"]
+    with trials_of(write_app(tmp_path / "pull", code, is_converted=True), tmp_path) as run:
+        assert run(OWN).error == ""
+        assert "give num_active a number" in run(CONVERTED).error
+
+
+@pytest.mark.slow
 def test_a_device_that_trains_alone_does_not_arrive(tmp_path):
     rows = ["node,from_s,to_s", "0,0,inf", *(f"{node},600,inf" for node in range(1, NODES))]
     (tmp_path / "online.csv").write_text("\n".join(rows))

@@ -4,11 +4,14 @@ from itertools import pairwise
 
 import numpy as np
 import pytest
+from flwr.server.strategy import FedAvg
 from safetensors.numpy import load_file
 
 from common.reference import dense
 from flwr_gossip.clients.cli.convert.packaging import dependency
 from flwr_gossip.clients.cli.convert.planning import plan_conversion
+from flwr_gossip.clients.scripts.apps import _wrapped
+from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.topologies import from_spec
@@ -91,6 +94,11 @@ def test_the_choice_of_a_script_runs_as_it_is(
     assert f"The strategy is {call.partition('(')[0]}(...)" in convert(folder, style)
     assert_is_reference(folder, num_active)
     assert ("runs as it is, without wrap" in caplog.text) == is_converted_first
+
+
+def test_a_wrap_that_returns_nothing_does_not_train_with_a_server():
+    with pytest.raises(PlanError, match="returns nothing"):
+        _wrapped(FedAvg(), lambda strategy: None)
 
 
 @pytest.mark.parametrize("style", STYLES)

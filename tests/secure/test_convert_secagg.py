@@ -98,8 +98,8 @@ def make(folder, body=USUAL, client=CLIENT, server=SERVER, **more):
     return folder
 
 
-def converted(folder):
-    conversion = plan_conversion(folder)
+def converted(folder, strategy=None):
+    conversion = plan_conversion(folder, strategy=strategy)
     assert not conversion.obstacles
     conversion.apply()
     assert not plan_conversion(folder).changes
@@ -259,15 +259,17 @@ def test_the_command_says_what_becomes_of_the_arguments_and_what_a_run_needs(tmp
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("running_clock", "patient_probes")
-def test_the_converted_project_gives_the_unmasked_mean(tmp_path):
-    converted(make(tmp_path, f"{USUAL}\nmain.context = context"))
+@pytest.mark.parametrize(("strategy", "weights"), [(None, [1, 2, 3]), ("Teleportation", None)])
+def test_the_converted_project_gives_the_unmasked_mean(tmp_path, strategy, weights):
+    text, _ = converted(make(tmp_path, f"{USUAL}\nmain.context = context"), strategy)
+    assert ", secure=True)" in text
     server, client = (runpy.run_path(tmp_path / name) for name in ("server.py", "client.py"))
     with (
         tls_peers(3, tmp_path) as hosts,
         InProcessGrid(client["app"], 3, **over_grpc(hosts)) as grid,
     ):
         server["app"](grid, new_context())
-    context, step = server["main"].context, np.average([-50, 50, 150], weights=[1, 2, 3])
+    context, step = server["main"].context, np.average([-50, 50, 150], weights=weights)
     np.testing.assert_allclose(model_in(context), [[2 * step] * 2], rtol=1e-7)
     assert dict(context.history.losses_distributed) == pytest.approx({1: step, 2: 2 * step})
 

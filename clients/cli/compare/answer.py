@@ -171,7 +171,7 @@ def _strategy(standings: Standings) -> StrategyFacts:
 
 def _where(winner: Entrant, strategy: StrategyFacts, was_scripts: bool) -> str:
     place = "after the line that makes your strategy"
-    if was_scripts or not strategy.written:
+    if strategy.written == ("serverless" if was_scripts else ""):
         return (
             place if winner.has_server else f"{place}, and then run `flwr-gossip convert --apply`"
         )
