@@ -24,6 +24,7 @@ from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.runs.rows import EndRow, EventRow, MissingModelRow, SegmentRow
 from flwr_gossip.server_free.schedules import AllActive, Chosen, Teleport
 from flwr_gossip.server_free.simulation import Network, OnlineTrace
+from flwr_gossip.server_free.support.logs import size_text
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, serverless
 from report_pages import HOSTILE, page_of, rows_of, write_fedavg
@@ -111,6 +112,8 @@ def test_the_page_draws_these_edges_and_cells(tmp_path):
     ends = sorted((slots[*one[:2]], slots[*one[-2:]]) for one in curves)
     assert ends == [(0, 1), (1, 2)]
     assert "figures are computed" in topology.words()
+    passed_on = sum(graph.edges[slot, slot] for slot in range(3))
+    assert f"Yellow rings: the {size_text(passed_on)} that" in topology.words()
     (table,) = (one for one in tree.all("table") if one.words().startswith("edge"))
     assert dict(rows_of(table))["slot 0 and slot 1"] == f"{graph.edges[0, 1]:.3g} B"
     assert "slot 2, to its next holder" in table.words()
