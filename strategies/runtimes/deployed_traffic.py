@@ -24,6 +24,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ...server_free.arrays import parts
+from ...server_free.arrays.mean_trees import num_parts
 from ...server_free.arrays.sketches import NUM_BUCKETS
 from ...server_free.forecast import holders
 from ...server_free.ordered_models import COPIES, ModelAtNodes
@@ -113,7 +114,10 @@ class DeployedTraffic:
             pauses = self.policy.pauses_after(last, plan.num_rounds)
             if not (pauses or self.policy.waits_for_metrics):
                 return {}
-            if not pauses or plan.robust or any(task.holders for task in order.tasks.values()):
+            if plan.robust or any(task.holders for task in order.tasks.values()):
+                return fetched
+            if not pauses and self._mixed_again != last:  # no models are stored, so each node mixes
+                self._mixed_again = last
                 return fetched
             real.update(node for node, slot in again.items() if plan.slot(node, last) != slot)
         else:
@@ -125,7 +129,10 @@ class DeployedTraffic:
                 if task.average:
                     whole[node] += len(task.average) - 1
                     if not is_common(plan, bool(self._group(state, task.average[0], last))):
-                        real[node] += len(task.average) - 1
+                        # In parts, it also fetches the sums that the others own.
+                        cutting = parts.cutting_in(state.cuttings, last)
+                        count = num_parts(plan, last, self.spec.model_bytes, cutting)
+                        real.update({node: len(task.average) - 1 / max(1, count)})
         if again and last:
             whole.update(self._models(state, again, last, together=False))
             if self._mixed_again != last:

@@ -36,7 +36,11 @@ def run(strategy, size, nodes=4, reads_mean=False, **grid):
         return Message(RecordDict({"metrics": metrics}), reply_to=message)
 
     arrays = ArrayRecord([np.full(size // 4, 100, np.float32)])
-    evaluate_fn = (lambda round, arrays: MetricRecord({"seen": 1})) if reads_mean else None
+
+    def read(round, arrays):
+        return MetricRecord({"first": float(arrays["0"].numpy()[0])})
+
+    evaluate_fn = read if reads_mean else None
     with InProcessGrid(app, nodes, **grid) as opened:
         return strategy.start(opened, arrays, ROUNDS, evaluate_fn=evaluate_fn)
 
@@ -53,10 +57,11 @@ def fedavg(kind=FedAvg, nodes=4, fraction_train=1.0, **options):
         (lambda: Gossip("complete"), LARGE, True),
         (lambda: Teleportation(2), SMALL, True),
         (fedavg, LARGE, False),
+        (lambda: Gossip(strategy=Subclass(min_available_nodes=4)), LARGE, True),
         (lambda: fedavg(Subclass), SMALL, True),
         (lambda: fedavg(Subclass, fraction_train=0.75), LARGE, False),
     ],
-    ids=["gossip", "complete", "teleportation", "planned", "ordered", "sampled"],
+    ids=["gossip", "complete", "teleportation", "planned", "by round", "ordered", "sampled"],
 )
 def test_a_simulation_counts_the_bytes_of_real_peers(strategy, size, reads_mean) -> None:
     with peers(4) as hosts:
