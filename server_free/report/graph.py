@@ -21,6 +21,7 @@ from itertools import combinations
 
 import numpy as np
 
+from ..arrays.parts import MIN_PART_BYTES
 from ..arrays.trees import MOST_IN_CELL
 from ..plans import VACANT
 from ..theory.plots import Edge, Points, positions
@@ -139,5 +140,7 @@ def _count_models(reading: Reading, activity: Activity) -> tuple[Counter[Edge], 
     if plan.is_complete and plan.num_slots > 2:
         # Two nodes exchange nothing only if neither adds up a part. Both then receive far less.
         received = sorted(map(reading.received, range(plan.num_nodes)))
-        is_known = not activity.has_slots and received[1] > 0.8 * received[-1]
+        # A simulation counts equal shares even if the model has fewer parts than that.
+        has_few_parts = 2 <= reading.run.config.model_bytes // MIN_PART_BYTES < plan.num_slots - 1
+        is_known = not (activity.has_slots or has_few_parts) and received[1] > 0.8 * received[-1]
     return models, len(counted) < activity.last, is_known and not reading.lacks_missing_models

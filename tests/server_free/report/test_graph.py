@@ -184,6 +184,15 @@ def test_an_edge_that_may_have_carried_nothing_has_no_figure(plan, rows, tmp_pat
     assert "some may have carried nothing" in topology.words()
 
 
+@pytest.mark.parametrize(("size", "is_known"), [(4000, True), (50_000, False), (200_000, True)])
+def test_equal_shares_prove_nothing_if_the_model_has_few_parts(size, is_known, tmp_path):
+    equal = {"node_bytes": dict.fromkeys(range(8), (3000, 0))}
+    _, graph = drawn(
+        write(tmp_path / "run", gossip("complete", 8), segment=equal, model_bytes=size)
+    )
+    assert [math.isfinite(one) for one in graph.edges.values()] == [is_known] * 28
+
+
 def test_a_link_that_lost_all_models_is_not_drawn(tmp_path):
     rows = [missing(round, *pair) for round in (1, 2, 3) for pair in ((0, 1), (1, 0))]
     working = {"node_seconds": dict.fromkeys(range(4), 1.0)}
