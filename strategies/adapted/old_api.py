@@ -515,6 +515,15 @@ class _WatchedEvaluateRes(old.EvaluateRes):  # type: ignore[misc, name-defined]
         return super().__getattribute__(name)
 
 
+class _WatchedFitRes(old.FitRes):  # type: ignore[misc, name-defined]
+    """The same for a training, and for its number of examples."""
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "num_examples" and isinstance(self.metrics, WatchedValues):
+            self.metrics.note(name)
+        return super().__getattribute__(name)
+
+
 def _result(reply: Reply) -> Any:
     """Return the result in a reply, or what is wrong with it."""
     if reply.records is None:
@@ -524,16 +533,16 @@ def _result(reply: Reply) -> Any:
         content_of(records.get(k, ConfigRecord())) for k in (OLD_RESULT, OLD_METRICS)
     )
     fields = dict(dict.items(fields))  # this does not count as reading them
-    kind = _WatchedEvaluateRes
+    evaluated, trained = _WatchedEvaluateRes, _WatchedFitRes
     if not isinstance(metrics, WatchedValues):
-        kind = old.EvaluateRes
+        evaluated, trained = old.EvaluateRes, old.FitRes
         metrics = dict(metrics)
     count, loss = fields.get("num_examples"), fields.get("loss", 0.0 if reply.trained else None)
     if not isinstance(count, int | float) or not isinstance(loss, int | float):
         return "its reply has no number of examples or no loss: the ClientApp needs a client_fn"
     if reply.trained is None:
-        return kind(_OK, loss, count, metrics)
-    return old.FitRes(_OK, old.Parameters(reply.trained.tensors, _NUMPY), count, metrics)
+        return evaluated(_OK, loss, count, metrics)
+    return trained(_OK, old.Parameters(reply.trained.tensors, _NUMPY), count, metrics)
 
 
 def _parameters(arrays: ArrayRecord) -> Any:

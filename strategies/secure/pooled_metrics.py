@@ -4,15 +4,14 @@ All replies have the group's mean, so a total, a minimum or a filter is not what
 each site's own values. The replies therefore note which lines of code read a metric. Each such line
 must lead to one mean among the returned metrics, and no other fraction may be returned. A line of
 ``aggregate_train`` or ``aggregate_fit`` itself always gets a warning, since it may choose models;
-also for the number of examples, if it reads that from a record.
+also for the number of examples.
 
 To tell that mean from others, the replies differ slightly: two counts by a thousandth or by one,
 and all floats by under a millionth. The total of the counts and the weighted means stay the same.
 
 The check is cautious: it also warns of a mean that is only printed, rounded or scaled, or taken in
-a ``start`` of the project. It does not see a filter by the number of examples in other code or in
-the old API, or one that a function for metrics applies to values that it has read once and then
-averages.
+a ``start`` of the project. It does not see a filter by the number of examples in other code, or one
+that a function for metrics applies to values that it has read once and then averages.
 """
 
 from __future__ import annotations

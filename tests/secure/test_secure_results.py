@@ -234,6 +234,19 @@ def test_a_filter_by_the_number_of_examples_gets_a_warning(filters, caplog):
     assert named(caplog) == ({"num-examples"} if filters else set())
 
 
+@pytest.mark.parametrize("filters", [False, True])
+def test_such_a_filter_gets_a_warning_in_the_old_api(filters, caplog):
+    class Own(old.FedAvg):
+        def aggregate_fit(self, server_round, results, failures):
+            if filters:
+                results = [pair for pair in results if pair[1].num_examples > 20]
+            return super().aggregate_fit(server_round, results, failures)
+
+    found, expected = (Project(rounds=1).serve(one)[0][1] for one in (secure(Own()), Own()))
+    assert np.allclose(found, expected) != filters
+    assert named(caplog) == ({"num_examples"} if filters else set())
+
+
 @pytest.mark.parametrize("method", ["aggregate_train", "aggregate_evaluate"])
 def test_a_subclass_of_gossip_gets_that_warning_too(method, caplog):
     def own(self, server_round, replies):
