@@ -1,9 +1,9 @@
 """``make demo``: train with Gossip and Teleportation over gRPC, and compare them with FedAvg.
 
-Sixteen nodes learn handwritten digits. Each node is a thread with a real peer, a gRPC server on its
-own port of 127.0.0.1, from which the others fetch its models. Flower's FedAvg calls the same
-clients directly, and its messages are counted. All methods have the same data, initial model,
-learning rate and number of local updates.
+Twelve nodes learn handwritten digits. Each is a thread with its own ``flwr-gossip peer``, a
+process with a gRPC server on 127.0.0.1, from which the others fetch its models. Flower's FedAvg
+calls the same clients directly, and its messages are counted. All methods have the same data,
+initial model, learning rate and number of local updates.
 
 The runs and their report go to a new folder in runs/. ``make deploy-demo`` trains on a real
 SuperLink and SuperNodes instead.
@@ -14,35 +14,32 @@ from __future__ import annotations
 import argparse
 import logging
 import os
-import random
 import signal
+import subprocess
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from flwr.app import ArrayRecord, ConfigRecord, Message
-from flwr.serverapp import Grid, strategy
 from rich.box import SIMPLE_HEAD
+from rich.console import Console
 from rich.table import Table
+from safetensors.numpy import load_file
 
 from flwr_gossip import Gossip, Teleportation, gossip_mod
 from flwr_gossip.server_free.errors import GossipError
-from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.report import read_all, write_report
-from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.server_free.runs import MODEL, Run, read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.server_free.simulation.baselines.flower_loops import recorded_starts
-from harness import demo_app
-from harness.demo_peers import fetches_served, peers
+from harness import demo_app, demo_fedavg
+from harness.demo_peers import Peer, fetches_served, peers
 from harness.demo_report import console, say
+from harness.local_processes import LocalError, program_path
 
-NUM_NODES = 16
+NUM_NODES = 12
 NUM_ACTIVE = 4
-LOCAL_UPDATES = 256
+LOCAL_UPDATES = 192
 EVALUATIONS = 4
-LEARNING_RATE = 0.6
 SEED = 0
 
 NOTES = """\
@@ -53,43 +50,13 @@ Fewer active nodes get more rounds out of the same updates. That helps FedAvg
 too: what Teleportation saves is traffic at the server."""
 
 
-class FedAvg(strategy.FedAvg):
-    """Flower's FedAvg, with as few evaluations as the others, so that its traffic is comparable."""
-
-    def __init__(self, num_active: int, evaluate_every: int) -> None:
-        super().__init__(
-            fraction_train=num_active / NUM_NODES,
-            fraction_evaluate=1 / NUM_NODES,  # all have the same model and the same test set
-            min_evaluate_nodes=1,
-        )
-        self.evaluate_every = evaluate_every
-
-    def configure_evaluate(
-        self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
-    ) -> Iterable[Message]:
-        """Request an evaluation only in the rounds that are due."""
-        if server_round % self.evaluate_every:
-            return []
-        return super().configure_evaluate(server_round, arrays, config, grid)
-
-
-@dataclass(frozen=True, slots=True)
-class Method:
-    """A strategy, its label in the table, and its number of rounds."""
-
-    label: str
-    strategy: strategy.Strategy
-    rounds: int
-
-
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The folder of a method's run, its final model's accuracy, and the peers' count for it."""
+    """A method's label, its run, and the fetches that its peers served, if it has peers."""
 
-    method: Method
-    folder: Path
-    accuracy: float
-    fetches: int
+    label: str
+    run: Run
+    fetches: int | None = None
 
 
 def main() -> None:
@@ -100,64 +67,74 @@ def main() -> None:
         logging.getLogger("flwr").setLevel(logging.WARNING)
     runs = Path(os.environ.get("FLWR_GOSSIP_RUNS") or "runs").expanduser()
     folder = runs / time.strftime("demo-%Y-%m-%d-%H%M%S")
-    os.environ["FLWR_GOSSIP_RUNS"] = str(folder)
-    output, began, outcomes = console(), time.monotonic(), []
+    output = console()
     say(
         output,
         f"{NUM_NODES} nodes learn handwritten digits, of which each has only a few kinds.\n"
-        f"Each has a gRPC server on 127.0.0.1. Every method makes {LOCAL_UPDATES} local updates.",
+        f"Every method makes {LOCAL_UPDATES} local updates.",
     )
-    with peers(NUM_NODES) as hosts:
-        for method in methods():
-            say(output, f"{time.monotonic() - began:4.0f} s  {method.label}")
-            outcomes.append(train(method, hosts, folder))
+    outcomes = compare(folder, output)
     output.print(table(outcomes))
     say(output, NOTES)
     page = folder / "report.html"
-    write_report(read_all([outcome.folder for outcome in outcomes]), page)
+    command = [program_path("flwr-gossip"), "report", "--out", page]
+    command += [outcome.run.folder for outcome in outcomes]
+    if (done := subprocess.run(command, capture_output=True, text=True)).returncode:
+        raise LocalError(done.stderr)
     say(output, f"\nThe report, for your browser: {page.resolve()}")
 
 
-def methods() -> list[Method]:
-    """Return both strategies, each followed by FedAvg with as many active nodes."""
+def compare(folder: Path, output: Console) -> list[Outcome]:
+    """Return both strategies' outcomes, each followed by FedAvg's with as many active nodes."""
+    began = time.monotonic()
+
+    def step(text: str) -> None:
+        say(output, f"{time.monotonic() - began:4.0f} s  {text}")
+
     few, many = LOCAL_UPDATES // NUM_NODES, LOCAL_UPDATES // NUM_ACTIVE
-    gossip = Gossip(evaluate_every=few // EVALUATIONS, seed=SEED)
-    teleportation = Teleportation(NUM_ACTIVE, evaluate_every=many // EVALUATIONS, seed=SEED)
+    options = {"seed": SEED, "folder": folder / "gossip", "evaluate_every": few // EVALUATIONS}
+    gossip = Gossip(**options)
+    options |= {"folder": folder / "teleportation", "evaluate_every": many // EVALUATIONS}
+    teleportation = Teleportation(NUM_ACTIVE, **options)
+    config = {
+        "active": NUM_ACTIVE,
+        "updates": LOCAL_UPDATES,
+        "evaluations": EVALUATIONS,
+        "seed": SEED,
+    }
+
+    step("Starting a gRPC server for each node, and FedAvg in the background")
+    with demo_fedavg.in_background(NUM_NODES, config, folder), peers(NUM_NODES) as running:
+        step("Gossip")
+        first = over_grpc(gossip, few, running)
+        step("Teleportation")
+        second = over_grpc(teleportation, many, running)
+    fedavg = {run.last_round: run for run in map(read_run, folder.glob("*-fedavg*"))}
     return [
-        Method("Gossip", gossip, few),
-        Method("FedAvg", FedAvg(NUM_NODES, few // EVALUATIONS), few),
-        Method(f"Teleportation, {NUM_ACTIVE} active", teleportation, many),
-        Method(f"FedAvg, {NUM_ACTIVE} active", FedAvg(NUM_ACTIVE, many // EVALUATIONS), many),
+        Outcome("Gossip", read_run(folder / "gossip"), first),
+        Outcome("FedAvg", fedavg[few]),
+        Outcome(f"Teleportation, {NUM_ACTIVE} active", read_run(folder / "teleportation"), second),
+        Outcome(f"FedAvg, {NUM_ACTIVE} active", fedavg[many]),
     ]
 
 
-def train(method: Method, hosts: Sequence[PeerHost], parent: Path) -> Outcome:
-    """Train with one method, whose run gets a folder in ``parent``."""
-    has_server = isinstance(method.strategy, FedAvg)
-    earlier_runs, earlier_fetches = set(parent.glob("*")), fetches_served(hosts)
-    random.seed(SEED)  # FedAvg samples its nodes with it
-    grid = InProcessGrid(
-        demo_app.client_app([] if has_server else [gossip_mod]),
+def over_grpc(strategy: Gossip | Teleportation, rounds: int, running: Sequence[Peer]) -> int:
+    """Train as in a deployment, with threads for SuperNodes; return the peers' count of fetches."""
+    before = fetches_served(running)
+    with InProcessGrid(
+        demo_app.client_app([gossip_mod]),
         NUM_NODES,
         run_config={"seed": SEED},
-        node_config=lambda node: {"gossip-peer": hosts[node].local_address},
-        max_workers=1 if has_server else NUM_NODES,
+        node_config=lambda node: {"gossip-peer": running[node].local},
+        max_workers=NUM_NODES,
         progress=False,
-    )
-    with grid, recorded_starts(grid):
-        result = method.strategy.start(
-            grid=grid,
-            initial_arrays=ArrayRecord(demo_app.initial_weights(SEED)),
-            num_rounds=method.rounds,
-            train_config=ConfigRecord({"learning-rate": LEARNING_RATE}),
-        )
-    (folder,) = set(parent.glob("*")) - earlier_runs
-    accuracy = demo_app.accuracy(result.arrays.to_numpy_ndarrays())
-    return Outcome(method, folder, accuracy, fetches_served(hosts) - earlier_fetches)
+    ) as grid:
+        demo_app.start(strategy, grid, rounds, SEED)
+    return fetches_served(running) - before
 
 
 def table(outcomes: Sequence[Outcome]) -> Table:
-    """Return the comparison, with the traffic that the runs have recorded."""
+    """Return the comparison: the accuracy of each saved model, and the recorded traffic."""
     shown = Table("method", box=SIMPLE_HEAD, pad_edge=False, collapse_padding=True)
     for column in (
         "rounds",
@@ -168,14 +145,14 @@ def table(outcomes: Sequence[Outcome]) -> Table:
     ):
         shown.add_column(column, justify="right")
     for outcome in outcomes:
-        totals = read_run(outcome.folder).segments[-1]
+        totals, model = outcome.run.segments[-1], load_file(outcome.run.folder / MODEL)
         shown.add_row(
-            outcome.method.label,
-            str(outcome.method.rounds),
-            f"{100 * outcome.accuracy:.1f} %",
+            outcome.label,
+            str(outcome.run.last_round),
+            f"{100 * demo_app.accuracy([model[name] for name in sorted(model)]):.1f} %",
             f"{totals.bytes_through_server / 1e6:.1f} MB",
             f"{totals.bytes_between_clients / 1e6:.1f} MB",
-            str(outcome.fetches),
+            "-" if outcome.fetches is None else str(outcome.fetches),
         )
     return shown
 
@@ -183,7 +160,7 @@ def table(outcomes: Sequence[Outcome]) -> Table:
 if __name__ == "__main__":
     try:
         main()
-    except (GossipError, OSError) as error:
+    except (GossipError, LocalError, OSError) as error:
         sys.exit(f"The demo failed: {error}")
     except KeyboardInterrupt:
         sys.exit(130)

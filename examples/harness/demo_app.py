@@ -9,9 +9,11 @@ import threading
 from functools import cache
 
 import numpy as np
-from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.clientapp.typing import Mod
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import Strategy
 from numpy.typing import NDArray
 from sklearn.datasets import load_digits
 
@@ -19,6 +21,7 @@ HIDDEN = 256
 TEST_IMAGES = 400
 STEPS = 5
 BATCH_SIZE = 16
+LEARNING_RATE = 0.6
 
 Examples = tuple[NDArray[np.float32], NDArray[np.int64]]
 Weights = list[NDArray[np.float32]]
@@ -26,6 +29,16 @@ Weights = list[NDArray[np.float32]]
 # The nodes are threads here. In early releases of Python 3.11, numpy can fail to parse the headers
 # of arrays in several threads at once (python/cpython#106905).
 _reading = threading.Lock()
+
+
+def start(strategy: Strategy, grid: Grid, rounds: int, seed: int) -> None:
+    """Do the ServerApp's job, which is the same for every strategy."""
+    strategy.start(
+        grid=grid,
+        initial_arrays=ArrayRecord(initial_weights(seed)),
+        num_rounds=rounds,
+        train_config=ConfigRecord({"learning-rate": LEARNING_RATE}),
+    )
 
 
 def client_app(mods: list[Mod]) -> ClientApp:

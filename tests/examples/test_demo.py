@@ -46,19 +46,23 @@ def test_the_demo_shows_where_the_models_go(tmp_path: Path) -> None:
         timeout=500,
     )
     assert done.returncode == 0, done.stderr
-    rows = re.findall(r"(?m)^ *(\w.*?) +(\d+) +(\S+) % +(\S+) MB +(\S+) MB +(\d+) *$", done.stdout)
+    rows = re.findall(
+        r"(?m)^ *(\w.*?) +(\d+) +(\S+) % +(\S+) MB +(\S+) MB +(\d+|-) *$", done.stdout
+    )
     labels = ["Gossip", "FedAvg", f"Teleportation, {ACTIVE} active", f"FedAvg, {ACTIVE} active"]
     assert [row[0] for row in rows] == labels
-    for (label, *numbers), active in zip(rows, (NODES, NODES, ACTIVE, ACTIVE), strict=True):
-        rounds, accuracy, server, clients, fetches = map(float, numbers)
+    for (label, *numbers, fetches), active in zip(
+        rows, (NODES, NODES, ACTIVE, ACTIVE), strict=True
+    ):
+        rounds, accuracy, server, clients = map(float, numbers)
         assert rounds * active == UPDATES
         assert accuracy > 30  # a guess gets 10
         if label.startswith("FedAvg"):
             assert server == pytest.approx((2 * UPDATES + 4) * MODEL_MB, rel=0.03)
-            assert clients == fetches == 0
+            assert (clients, fetches) == (0, "-")
         else:
             assert server < UPDATES * MODEL_MB / 2
-            assert fetches >= clients / MODEL_MB - 1 > UPDATES / 2
+            assert int(fetches) >= clients / MODEL_MB - 1 > UPDATES / 2
 
     (report,) = tmp_path.glob("*/report.html")
     assert str(report) in done.stdout
@@ -69,7 +73,7 @@ def test_the_demo_shows_where_the_models_go(tmp_path: Path) -> None:
 
 def test_the_gradients_are_those_of_torch() -> None:
     weights = demo_app.initial_weights(0)
-    images, labels = demo_app.split(16, 0)[0]
+    images, labels = demo_app.split(12, 0)[0]
     tensors = [torch.tensor(array, requires_grad=True) for array in weights]
     logits = (torch.tensor(images) @ tensors[0] + tensors[1]).relu() @ tensors[2] + tensors[3]
     torch.nn.functional.cross_entropy(logits, torch.tensor(labels)).backward()
@@ -78,7 +82,7 @@ def test_the_gradients_are_those_of_torch() -> None:
 
 
 def test_each_node_has_a_few_digits_and_no_test_image() -> None:
-    parts = demo_app.split(16, 0)
+    parts = demo_app.split(12, 0)
     assert max(len(set(labels)) for _, labels in parts) <= 4
     trained = sorted(image.tobytes() for images, _ in parts for image in images)
     assert trained == sorted(one.tobytes() for one in demo_app.digits()[0][demo_app.TEST_IMAGES :])
