@@ -108,7 +108,7 @@ def activity_of(reading: Reading) -> Activity | None:
         states[list(active)] = TRAINED
         for node in active.intersection(lacking[round]):
             states[node] = lacking[round][node]
-        np.add.at(cells, (states, rows, (round - 1) * cells.shape[2] // last), 1)
+        np.add.at(cells[:, :, (round - 1) * cells.shape[2] // last], (states, rows), 1)
     return Activity(plan, last, rounds, cells, lacking)
 
 
