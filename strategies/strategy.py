@@ -88,7 +88,10 @@ class Decentralized(SegmentStrategy):
         self = super().__new__(cls)
         if kwargs.get("strategy") is None:
             return self
-        if is_replaced(cls, "__init__") and "strategy" in signature(cls.__init__).parameters:
+        if is_replaced(cls, "__init__") and (
+            "strategy" in signature(cls.__init__).parameters
+            or not hasattr(kwargs["strategy"], "aggregate_evaluate")
+        ):
             return self  # a subclass has an argument of its own with that name
         strategy = kwargs.pop("strategy")
         cls.__init__(self, *args, **kwargs)

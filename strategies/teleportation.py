@@ -85,6 +85,8 @@ class Teleportation(Decentralized):
         result = strategy.start(grid=grid, initial_arrays=arrays, num_rounds=200)
     """
 
+    _is_left_open = False  # pickles of earlier versions lack it
+
     def __init__(
         self,
         num_active: int | Literal["auto"] = _EIGHT,
@@ -110,7 +112,8 @@ class Teleportation(Decentralized):
                 f"num_active is {count}, but a secure sum needs {SMALLEST_GROUP} or more nodes to "
                 "hide an update among them: raise num_active."
             )
-        self.num_active = count if count and type(num_active) is not _DefaultCount else num_active
+        self.num_active = num_active if count is None else int(count)
+        self._is_left_open = num_active is _EIGHT
         self.topology = topology
 
     def search(self, num_nodes: int) -> Search | None:
@@ -164,7 +167,7 @@ class Teleportation(Decentralized):
     @property
     def _is_default(self) -> bool:
         # A topology object has a size of its own.
-        return isinstance(self.num_active, _DefaultCount) and isinstance(self.topology, str)
+        return self._is_left_open and self.num_active == _EIGHT and isinstance(self.topology, str)
 
     def _own_search(self) -> TeleportationSearch | None:
         return self._search
@@ -173,6 +176,7 @@ class Teleportation(Decentralized):
         if not self._is_default:
             return self
         planner = copy(self)
+        planner._is_left_open = False
         planner.num_active = max(count, SMALLEST_GROUP) if self.settings.secure else count
         return planner
 

@@ -296,7 +296,7 @@ class DrivenRun:
     def drawn(self, round: int, count: int, evaluating: bool) -> list[int] | None:
         """Return the nodes that a seed draws instead of ``count`` that Flower's code has drawn."""
         run, plan = self.run, self.run.state.plan
-        if self.strategy.imposes_nodes and not evaluating and round == run.spec.resumed + 1:
+        if self.strategy.imposes_nodes and not evaluating:
             self._warn_of_sample(count, sum(node != VACANT for node in plan.active(round)))
         if secure := self._secure.get(evaluating):
             return secure.drawn(round, self._offered or ())
@@ -314,7 +314,7 @@ class DrivenRun:
         return [run.roster.members[node].node_id for node in active if node != VACANT]
 
     def _warn_of_sample(self, count: int, active: int) -> None:
-        if count not in (active, len(self._offered or ())):
+        if count not in (active, self.run.state.plan.num_slots, len(self._offered or ())):
             text = "%s samples %s, but %s decides who trains, and activates %d."
             details = self.strategy.traits.name, counted(count, "node"), self.strategy.label, active
             warn_once(self.arguments.warned, "sample", text, *details)

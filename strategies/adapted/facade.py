@@ -28,7 +28,7 @@ class Facade:
     records_itself = True
     _strategy: Any
     _arguments: tuple[str | Topology, Options]
-    _planner: Decentralized | None
+    _planner: Decentralized | None = None  # pickles of earlier versions lack it
 
     def __init__(
         self,

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from copy import copy
 from dataclasses import fields, replace
-from logging import INFO, WARNING
+from logging import WARNING
 from typing import Any
 
 from ...server_free.arrays.weighting import EQUAL, SizeCheck
 from ...server_free.errors import PlanError
 from ...server_free.plans import Plan
-from ...server_free.support.logs import counted, log
+from ...server_free.support.logs import log
 from ...server_free.topologies import Topology
 from ..loop.contract import HOOKS, is_replaced
 from ..loop.start_arguments import StartArguments
@@ -96,12 +96,16 @@ class KeptStrategy(Serverless):
         if search is None:
             return
         name = self.traits.name
-        text = "The search runs first. Then %s trains %s with the best number of active nodes."
-        log(INFO, text, name, counted(arguments.num_rounds, "round"))
-        if self.traits.writes_configs:
-            text = "The search has the configs without what the methods of %s add to them."
-            log(WARNING, text, name)
         asks_nodes = bool(self.traits.evaluates and roster.evaluating)
+        text = (
+            f"The search runs first, and {name} then trains with the best number of active nodes. "
+            "State that the clients keep between rounds, such as a scheduler's, carries over."
+        )
+        if self.traits.selects or "configure_evaluate" in self.traits.overridden:
+            text += f" The search uses all nodes, and lacks what methods of {name} add to configs."
+        if arguments.evaluate_fn and not asks_nodes:
+            text += " evaluate_fn gets the candidates' models too."
+        log(WARNING, "%s To avoid that, run again with the num_active that it finds.", text)
         search = copy(search)
         search.settings = replace(self.settings, fraction_evaluate=float(asks_nodes))
         search._reports_as_sent, search._drops_by_default = True, self._drops_by_default

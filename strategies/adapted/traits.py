@@ -107,11 +107,6 @@ class Traits:
         return has_own or not self.extends_fedavg
 
     @property
-    def writes_configs(self) -> bool:
-        """True if a method of the project writes the messages of a training or an evaluation."""
-        return bool(self.overridden & (_SAMPLING - {"num_fit_clients"} | {"configure_evaluate"}))
-
-    @property
     def samples(self) -> bool:
         """True if Flower's code lets only a part of the nodes train."""
         name = "fraction_fit" if self.is_old else "fraction_train"

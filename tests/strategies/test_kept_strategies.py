@@ -252,6 +252,12 @@ def test_another_sample_of_the_project_is_named(make, active, caplog):
     assert [line.endswith(f"activates {active}.") for line in said] == [True, True]
 
 
+def test_a_sample_that_shrinks_later_is_named(caplog):
+    sizes = iter([6, 6, 2, 2, 2])
+    Project(6).serve(Gossip(strategy=choosing(lambda manager: manager.sample(next(sizes)))))
+    assert sum("samples 2 nodes" in line for line in warnings_of(caplog)) == 1
+
+
 def choosing(choose):
     """Return an old strategy that gives each client that it chooses a config of its own."""
 
@@ -376,6 +382,14 @@ def test_the_search_runs_by_itself_under_the_old_server():
     assert_close(arrays, reference(Teleportation(best), project))
 
 
+def test_a_search_names_what_it_does_to_the_run_after_it(caplog):
+    theirs = choosing(lambda manager: manager.all().values())
+    theirs.fraction_evaluate, theirs.evaluate_fn = 0.0, lambda *_: (1.0, {})
+    Project(2, rounds=1).serve(Teleportation("auto", strategy=theirs))
+    (line,) = [line for line in warnings_of(caplog) if "The search runs first" in line]
+    assert all(part in line for part in ("carries over", "uses all nodes", "evaluate_fn gets"))
+
+
 def test_no_epsilon_leaves_out_the_trainings_of_the_search():
     def epsilon(strategy):
         app = quadratic_app(train_mods=[LocalDpMod(1.0, 2.0, 0.5, 1e-5)])
@@ -477,7 +491,21 @@ def test_a_subclass_keeps_an_argument_of_that_name():
         def __init__(self, strategy):
             super().__init__(strategy)
 
-    assert Named(strategy="ring").topology == "ring"
+    class Popping(Gossip):
+        def __init__(self, **options):
+            super().__init__(options.pop("strategy"), **options)
+
+    assert Named(strategy="ring").topology == Popping(strategy="ring").topology == "ring"
+
+
+def test_the_default_is_a_plain_integer():
+    assert type(Teleportation().num_active) is int
+
+
+def test_a_facade_from_a_pickle_without_a_planner_trains():
+    strategy = serverless(new.FedAvg())
+    del vars(strategy)["_planner"]
+    assert_close(Project().start(strategy).arrays, Project().start(new.FedAvg()).arrays)
 
 
 def test_a_copy_has_the_same_plan():
