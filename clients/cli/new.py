@@ -18,8 +18,8 @@ from .strategy_flag import Choice, choice_line
 _NAME = re.compile(r"[A-Za-z]([A-Za-z0-9_-]{0,30}[A-Za-z0-9])?")  # Flower allows 32 characters
 
 _CALLS = {
-    Choice.Gossip: "Gossip()  # each node averages with its neighbours",
-    Choice.Teleportation: "Teleportation(num_active=4)  # four nodes train in each round",
+    Choice.Gossip: "Gossip()",
+    Choice.Teleportation: "Teleportation(num_active=4)",
     Choice.serverless: "serverless(strategy)  # the nodes average among themselves",
 }
 

@@ -21,12 +21,12 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
 from ...server_free.errors import PlanError
-from ...server_free.flower_internals import ClientAppCallable, Mod, is_simulation, start_grid
+from ...server_free.flower_internals import ClientAppCallable, Mod, is_simulation, old, start_grid
 from ...server_free.runs.writer import RUNS_VARIABLE
 from ...server_free.simulation.in_process import InProcessGrid
-from ...server_free.support.logs import WaitLog, log
+from ...server_free.support.logs import WaitLog, listed, log
 from ..noise import as_script
-from .calls import StartCall, accept_weights, needs_no_server
+from .calls import StartCall, accept_weights, needs_no_server, options_of
 from .children import SEVERAL_RUNS, Children, Targets
 from .client_script import ClientScript, secret_of
 from .folders import Folders
@@ -187,11 +187,13 @@ def _wrapped(strategy: Any, wrap: Callable[[Any], Any]) -> Any:
     except PlanError:
         if not needs_no_server(strategy):
             raise
-        text = (
-            "The script's strategy needs no server, and runs as it is, without wrap in "
-            "serverless_app.py and its options. To end this warning, write `return strategy` there."
-        )
-        log(WARNING, text)
+        # One of the options may be secure=True, which must not get lost.
+        if options := options_of(wrap(old.FedAvg())):
+            raise PlanError(
+                f"the script's strategy needs no server, so {listed(options)} in wrap in "
+                "serverless_app.py would not apply. Set that in the script, and remove it there."
+            ) from None
+        log(INFO, "The script's strategy needs no server, and runs as it is, without wrap.")
         return strategy
     if wrapped is None:  # Flower would run its FedAvg
         raise PlanError("wrap in serverless_app.py returns nothing; end it with `return strategy`.")

@@ -215,6 +215,12 @@ def needs_no_server(strategy: Any) -> bool:
     return bool(getattr(strategy, "records_itself", False))
 
 
+def options_of(strategy: Any) -> list[str]:
+    """Return the names of the options that ``serverless`` or the like has put around a strategy."""
+    _, options = vars(strategy).get("_arguments", (None, ()))
+    return list(options)
+
+
 def _check_strategy(strategy: Any) -> None:
     """Raise ``PlanError`` if Flower could not call a method, as with those of Flower 0.x."""
     for name, (by_position, names) in _STRATEGY_CALLS.items():

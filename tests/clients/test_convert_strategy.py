@@ -8,6 +8,7 @@ from flwr.server.strategy import FedAvg
 from safetensors.numpy import load_file
 
 from common.reference import dense
+from flwr_gossip import Gossip, serverless
 from flwr_gossip.clients.cli.convert.packaging import dependency
 from flwr_gossip.clients.cli.convert.planning import plan_conversion
 from flwr_gossip.clients.scripts.apps import _wrapped
@@ -84,7 +85,7 @@ def test_a_project_without_a_strategy_gets_one(tmp_path, style):
     ],
 )
 def test_the_choice_of_a_script_runs_as_it_is(
-    tmp_path, caplog, style, call, num_active, is_converted_first
+    tmp_path, style, call, num_active, is_converted_first
 ):
     folder = styled_project(tmp_path, style)
     if is_converted_first:
@@ -93,7 +94,19 @@ def test_the_choice_of_a_script_runs_as_it_is(
     write(folder, {"server.py": f"from flwr_gossip import Gossip, Teleportation\n{text}"})
     assert f"The strategy is {call.partition('(')[0]}(...)" in convert(folder, style)
     assert_is_reference(folder, num_active)
-    assert ("runs as it is, without wrap" in caplog.text) == is_converted_first
+
+
+def test_a_choice_that_a_script_does_not_take_leaves_no_server(tmp_path):
+    folder = styled_project(tmp_path, "start_simulation")
+    unused = "from flwr_gossip import Gossip\nother = Gossip()\n"
+    write(folder, {"server.py": unused + STYLES["start_simulation"]["server.py"]})
+    plan_conversion(folder, strategy="Gossip").apply()
+    assert "return Gossip(strategy=strategy)" in (folder / "serverless_app.py").read_text()
+
+
+def test_the_options_of_wrap_do_not_get_lost():
+    with pytest.raises(PlanError, match=r"so secure in wrap in serverless_app\.py would not apply"):
+        _wrapped(Gossip(), lambda strategy: serverless(strategy, secure=True))
 
 
 def test_a_wrap_that_returns_nothing_does_not_train_with_a_server():

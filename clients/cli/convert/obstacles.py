@@ -97,7 +97,7 @@ def judge(
     if isinstance(secagg, Doubt):
         for node, advice in secagg.advice():
             conversion.obstacles[advice].append(place(node))
-    if uses(code, r"flwr_gossip\.strategies\.(\w+\.)?(Gossip|Teleportation)"):
+    if uses(code, r"flwr_gossip\.strategies\.(\w+\.)?(Gossip|Teleportation(Search)?)"):
         return code  # it was converted by hand, or by an earlier version
     for node in single_model_uses(code, _server_classes(configured, strategy_places(code))):
         conversion.notes[ADVICE].append(place(node))

@@ -20,7 +20,7 @@ from ..node_count import Count, minimum, settle_count
 from ..obstacles import judge
 from ..outside_values import note_environment
 from ..source.configured_code import ConfiguredCode
-from ..source.modules import CHOICES, Module, project_files
+from ..source.modules import Module, project_files
 from ..source.project_code import Code
 from ..source.project_settings import strategy_files
 from .commands import Command, as_flags, command_of, script_settings
@@ -54,21 +54,17 @@ _APP_TEXT = '''\
 """Runs this project's scripts as a Flower app. Their commands are in pyproject.toml."""
 
 from flwr_gossip.clients import Scripts, gossip_mod
-{imports}
+from flwr_gossip.strategies import serverless
+
 
 def wrap(strategy):
-    return {result}
+    return serverless(strategy)  # `return strategy` gives the run with a server
 
 
 scripts = Scripts(__file__)
 server_app = scripts.server_app(wrap)
 client_app = scripts.client_app(mods=[gossip_mod])
 '''
-_WRAPPING = _APP_TEXT.format(
-    imports="from flwr_gossip.strategies import serverless\n",
-    result="serverless(strategy)  # `return strategy` gives the run with a server",
-)
-_AS_IT_IS = _APP_TEXT.format(imports="", result="strategy  # the script has chosen it")
 _RESTARTS = (
     "`flwr-gossip simulate` keeps each client for the whole run. With `flwr run`, a node runs this "
     "script again in each new process (on a SuperNode, for each lease), so the client loses what "
@@ -95,8 +91,7 @@ def plan_scripts(folder: Path, server: str | None, clients: Sequence[str]) -> Co
     if file.exists() and "Scripts(" not in read_text(file):
         conversion.obstacles["The app needs this file name. Rename the file."].append(file.name)
     elif not file.exists():
-        has_chosen = conversion.code and conversion.code.calls("|".join(CHOICES))
-        conversion.write(file, _AS_IT_IS if has_chosen else _WRAPPING)
+        conversion.write(file, _APP_TEXT)
     plan_project(conversion, config, modules)
     return conversion
 
