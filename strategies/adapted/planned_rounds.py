@@ -386,8 +386,8 @@ def _evaluate(
 ) -> Evaluated:
     """Let the ``evaluators``, node -> slot, evaluate; after the last round, nodes also save."""
     offered, holder = run.collected.offered, run.collected.holder
-    spec, state = run.spec, run.state
-    order = run.planner.evaluation_order(spec, state, evaluators, offered, holder, "Serverless")
+    spec, state, name = run.spec, run.state, run.carrier.strategy
+    order = run.planner.evaluation_order(spec, state, evaluators, offered, holder, name)
     return evaluate_at_nodes(run, order, records_of({node: written[node] for node in evaluators}))
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from common.reference import dense
 from flwr_gossip import Gossip, Teleportation
+from flwr_gossip.server_free.runs.saved_models import list_models
 from harness.local_flower import run_app, superlink, supernodes
 from script_projects import write
 from simulated_apps import run_command
@@ -120,3 +121,7 @@ def test_it_saves_the_means_of_the_reference(link, files, strategy, tmp_path):
     wanted = [dense(plan, [1.0, -2.0], train, t + 1).mean(axis=0) for t in range(ROUNDS)]
     np.testing.assert_allclose(saved, wanted, rtol=1e-9)
     assert "runtime: deployment" in text
+    sites = [list_models(one).values() for one in link.home.glob("node-*/gossip/models")]
+    assert [strategy.title() in {one.strategy for one in saved} for saved in sites] == NODES * [
+        True
+    ]

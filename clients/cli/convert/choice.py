@@ -142,7 +142,7 @@ def _refused(items: dict[str, Any], wanted: str) -> dict[str, str]:
         with suppress(ValueError, TypeError):
             if value := ast.literal_eval(item.value if isinstance(item, ast.keyword) else item):
                 values[key] = value
-    found = {"num_active": "only Teleportation has it. serverless samples as your strategy does."}
+    found = {"num_active": "only Teleportation has it."}
     if values.get("topology") == "auto":
         found["topology"] = "only Gossip has this value."
     if wanted != SERVERLESS and "strategy" in items:
