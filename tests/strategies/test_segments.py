@@ -194,8 +194,9 @@ def test_short_runs_are_one_or_two_segments(num_rounds: int) -> None:
 def test_one_short_segment_follows_the_loss_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     lengths = []
 
-    def record(scheduler: SegmentScheduler, rounds: int, *_: float) -> None:
-        lengths.append(rounds)
+    def record(scheduler: SegmentScheduler, rounds: int, _: float, wall_s: float) -> None:
+        if wall_s:  # the count of a deployment's traffic has a scheduler too, without times
+            lengths.append(rounds)
         scheduler.seconds_per_round = 6.0  # ten rounds in a segment
 
     def crash(node: int, round: int) -> None:
