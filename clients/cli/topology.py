@@ -110,7 +110,7 @@ def _advise(options: TopologyOptions, console: Console) -> Callable[[], Figure]:
                 train_s=options.train_seconds,
                 latency_s=options.latency_seconds,
                 bytes_per_s=None if mbits is None else mbits * BYTES_PER_MBIT,
-                num_active=options.active or None,
+                num_active=options.active or _at_most_half(options.nodes),
             )
     except PlanError as error:
         named = re.sub(r"\w+", lambda word: _OPTIONS.get(word[0], word[0]), str(error))
@@ -123,3 +123,9 @@ def _advise(options: TopologyOptions, console: Console) -> Callable[[], Figure]:
     curves = [(f"{spec}, {k} nodes", from_spec(spec, k)) for spec, k in drawn[:MOST_CURVES]]
     title = f"{found.num_nodes} nodes: the topologies of the first candidates"
     return partial(draw_curves, curves, gamma=found.gamma, title=title)
+
+
+def _at_most_half(num_nodes: int) -> list[int]:
+    """Return the numbers of active nodes to rank. More would send more than Gossip does."""
+    half = max(1, num_nodes // 2)
+    return [*(1 << power for power in range(half.bit_length())), half]

@@ -140,8 +140,8 @@ def recommend(
         rate at which a node sends and receives (needs ``model_bytes``). If at least one is given,
         candidates are ranked by time; the others are then 0, 0 and unlimited.
     num_active : iterable of int, optional
-        The numbers of active nodes to consider for Teleportation; by default n / 2 and the powers
-        of two below it. More active nodes save few rounds, and send more models than Gossip.
+        The numbers of active nodes to consider for Teleportation; by default the powers of two up
+        to n, and n.
     target : float (default: 1e-2)
         Squared error at which the training is complete. It starts at 10.
     candidates : sequence of str, optional
@@ -164,8 +164,7 @@ def recommend(
             f"num_active is {num_active}, allowed is a list of numbers: [{num_active}]."
         )
     if num_active is None:
-        half = max(1, num_nodes // 2)
-        num_active = [*(1 << power for power in range(half.bit_length())), half]
+        num_active = [*(1 << power for power in range(num_nodes.bit_length())), num_nodes]
     advice = ", the number of nodes"
     actives = {check_int("num_active", k, most=num_nodes, advice=advice) for k in num_active}
 

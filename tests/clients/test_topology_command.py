@@ -61,7 +61,7 @@ def refused(*arguments: str) -> str:
 @pytest.mark.slow
 def test_the_advice_has_a_line_to_paste() -> None:
     short = run("--nodes", "32", "--max-degree", "2")
-    found = recommend(32, max_degree=2)
+    found = recommend(32, max_degree=2, num_active=[1, 2, 4, 8, 16])
     line, reason, *_ = short.splitlines()
     assert line == f"strategy = {found.code}"
     assert reason == f"It needs about {found.best.rounds} rounds, the fewest."
@@ -77,7 +77,7 @@ def test_the_advice_has_a_line_to_paste() -> None:
 @pytest.mark.slow
 def test_the_table_lists_the_candidates_in_order() -> None:
     printed = run("--nodes", "9", "--top", "4")
-    found = recommend(9)
+    found = recommend(9, num_active=[1, 2, 4])
     rows = re.findall(r"^(?:Gossip|Teleportation) .*$", printed, flags=re.MULTILINE)
     assert len(rows) == 4
     for row, one in zip(rows, found.candidates, strict=False):

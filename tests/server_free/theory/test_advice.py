@@ -55,8 +55,7 @@ def test_the_rounds_are_those_of_the_reference_table(
     num_nodes: int, ring: int, teleported_ring: int, one_peer: int, teleported_one_peer: int
 ) -> None:
     # The table's learning rates were tuned on a grid; ours is continuous, so never slower.
-    actives = [*(1 << power for power in range(num_nodes.bit_length())), num_nodes]
-    found = recommend(num_nodes, candidates=["ring", "one-peer-exponential"], num_active=actives)
+    found = recommend(num_nodes, candidates=["ring", "one-peer-exponential"])
     for strategy, spec, rounds in [
         ("Gossip", "ring", ring),
         ("Teleportation", "ring", teleported_ring),
@@ -315,13 +314,8 @@ def test_the_reason_names_the_best_and_its_rival() -> None:
     assert "The nodes' data differ" in found.why
 
 
-def test_teleportation_with_all_nodes_is_ranked_only_on_request() -> None:
-    assert recommend(32, max_degree=2).best.num_active == 16
-    assert recommend(32, max_degree=2, num_active=[16, 32]).best.num_active == 32
-
-
 def test_traffic_is_the_reason_where_the_rival_is_as_fast() -> None:
-    found = recommend(16, num_active=[8, 16])
+    found = recommend(16)
     rival = next(c for c in found.candidates if c.strategy != found.best.strategy)
     assert rival.rounds is not None and found.best.rounds is not None
     assert rival.rounds <= found.best.rounds
