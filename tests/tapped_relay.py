@@ -31,9 +31,10 @@ class TappedRelay:
         self._loop.run(self._running.aclose())
 
     async def _start(self) -> None:
-        self.relay = await self._running.enter_async_context(running_relay(self.folder))
+        # This port first, or the system may give it to the relay.
         port = parse_host_port(self.address, "address").port
         listener = self._running.enter_context(socket.create_server(("127.0.0.1", port)))
+        self.relay = await self._running.enter_async_context(running_relay(self.folder))
         self._running.push_async_callback(cancel, [asyncio.create_task(serve(listener, self._tap))])
 
     async def _tap(self, site: Connection, _host: str) -> None:

@@ -389,7 +389,7 @@ def test_pairs_are_named_and_secrets_are_not(
     assert named in caplog.text and named in repr(result)
     (reading,) = readings = read_all([out / "run"])
     assert named in page(readings) and "through relay" in page(readings)
-    assert reading.bytes_relayed == result.traffic.bytes_relayed
+    assert reading.bytes_relayed == first.traffic.bytes_relayed  # the resumed run has a new folder
     assert re.search(r"through the server and \S+ \w+ of the former through a relay", caplog.text)
     tickets = [(one.node, Ticket.decode(*one.relays.tickets)) for one in contexts]
     assert tickets and all(node == ticket.node for node, ticket in tickets)
