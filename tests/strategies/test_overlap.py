@@ -200,19 +200,25 @@ def test_codecs(codec: str, saving: float, in_parts: bool, monkeypatch: pytest.M
         monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
     x0, *targets = np.random.default_rng(0).normal(size=(5, 8192)).astype(np.float32)
     app = app_of(lambda given, node, _: {"x": given["x"] + 0.1 * (targets[node] - given["x"])})
-    exact, coded = (
+    exact, coded, short_exact, short_coded = (
         play(
             Gossip("complete", overlap=True, codec=one, fraction_evaluate=0.0),
             app,
             4,
-            ROUNDS,
+            rounds,
             to_record({"x": x0}),
         )
+        for rounds in (ROUNDS, 2)
         for one in ("none", codec)
     )
     assert np.std(to_vector(coded.arrays) - to_vector(exact.arrays)) < 0.06
     assert not coded.missing_models
-    assert exact.traffic.bytes_between_clients >= saving * coded.traffic.bytes_between_clients
+    # Those of the further rounds: the final mean is not compressed.
+    exact_bytes, coded_bytes = (
+        whole.traffic.bytes_between_clients - short.traffic.bytes_between_clients
+        for whole, short in ((exact, short_exact), (coded, short_coded))
+    )
+    assert exact_bytes >= saving * coded_bytes > 0
 
 
 def test_with_a_choco_codec_the_default_topology_is_stable() -> None:
