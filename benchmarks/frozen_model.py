@@ -12,7 +12,7 @@ The results for four nodes and two rounds:
 
              peak memory   through the server   CPU time
     FedAvg       5.52 GB              7.71 GB     11.0 s
-    Gossip       2.86 GB              0.48 GB     18.3 s
+    Gossip       2.86 GB              2.41 GB     18.3 s
 """
 
 from __future__ import annotations
