@@ -26,7 +26,7 @@ from ...server_free.runs.writer import RUNS_VARIABLE
 from ...server_free.simulation.in_process import InProcessGrid
 from ...server_free.support.logs import WaitLog, listed, log
 from ..noise import as_script
-from .calls import StartCall, accept_weights, needs_no_server, options_of
+from .calls import StartCall, accept_weights, choices_of, needs_no_server
 from .children import SEVERAL_RUNS, Children, Targets
 from .client_script import ClientScript, secret_of
 from .folders import Folders
@@ -188,9 +188,9 @@ def _wrapped(strategy: Any, wrap: Callable[[Any], Any]) -> Any:
         if not needs_no_server(strategy):
             raise
         # One of the options may be secure=True, which must not get lost.
-        if options := options_of(wrap(old.FedAvg())):
+        if choices := choices_of(wrap(old.FedAvg())):
             raise PlanError(
-                f"the script's strategy needs no server, so {listed(options)} in wrap in "
+                f"the script's strategy needs no server, so {listed(choices)} in wrap in "
                 "serverless_app.py would not apply. Set that in the script, and remove it there."
             ) from None
         log(INFO, "The script's strategy needs no server, and runs as it is, without wrap.")

@@ -215,10 +215,9 @@ def needs_no_server(strategy: Any) -> bool:
     return bool(getattr(strategy, "records_itself", False))
 
 
-def options_of(strategy: Any) -> list[str]:
-    """Return the names of the options that ``serverless`` or the like has put around a strategy."""
-    _, options = vars(strategy).get("_arguments", (None, ()))
-    return list(options)
+def choices_of(strategy: Any) -> list[str]:
+    """Return all that was put around a strategy beyond a plain ``serverless(...)``."""
+    return list(getattr(strategy, "_choices", ()))
 
 
 def _check_strategy(strategy: Any) -> None:

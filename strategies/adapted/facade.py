@@ -44,6 +44,14 @@ class Facade:
     def _label(self) -> str:
         return type(self._planner).__name__ if self._planner else Serverless.label
 
+    @property
+    def _choices(self) -> list[str]:
+        """The names of all that the user has chosen beyond a plain ``serverless(strategy)``."""
+        topology, options = self._arguments
+        if self._planner:
+            return [f"{self._label}(...)", *options]
+        return [*options] if topology == "complete" else ["topology", *options]
+
     def _new_run(self, setting: Setting) -> Serverless:
         topology, options = self._arguments
         if self._planner is None:

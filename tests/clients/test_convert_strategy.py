@@ -104,9 +104,17 @@ def test_a_choice_that_a_script_does_not_take_leaves_no_server(tmp_path):
     assert "return Gossip(strategy=strategy)" in (folder / "serverless_app.py").read_text()
 
 
-def test_the_options_of_wrap_do_not_get_lost():
-    with pytest.raises(PlanError, match=r"so secure in wrap in serverless_app\.py would not apply"):
-        _wrapped(Gossip(), lambda strategy: serverless(strategy, secure=True))
+@pytest.mark.parametrize(
+    ("wrap", "named"),
+    [
+        (lambda strategy: serverless(strategy, secure=True), "secure"),
+        (lambda strategy: serverless(strategy, topology="ring"), "topology"),
+        (lambda strategy: Gossip("ring", strategy=strategy), r"Gossip\(\.\.\.\)"),
+    ],
+)
+def test_the_choices_of_wrap_do_not_get_lost(wrap, named):
+    with pytest.raises(PlanError, match=rf"so {named} in wrap in serverless_app\.py would not"):
+        _wrapped(Gossip(), wrap)
 
 
 def test_a_wrap_that_returns_nothing_does_not_train_with_a_server():
