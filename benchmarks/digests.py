@@ -2,7 +2,8 @@
 
 Run it before and after the change, on the same machine, and compare the outputs with ``diff``. A
 digest covers the final model and all metrics. The runtimes in one process try every pair of
-algorithm and codec, and the others each algorithm and each codec once.
+algorithm and codec, and the others each algorithm and each codec once. ``options`` covers the
+add-ons: ``serverless``, secure sums, ``wait_for``, ``robust``, failing nodes and a resume.
 
     python benchmarks/digests.py [RUNTIME ...]
 """
@@ -13,18 +14,38 @@ import argparse
 import logging
 import re
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from itertools import product
 from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
 
 import numpy as np
+from flwr.app import Context, Message, MessageType
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAdam, FedAvg, Result
 
 from common.apps import over_grpc, peers
 from common.digest_app import fixed_runs
 from common.digest_app.fixed_runs import FEW, NODES, ROUNDS, Setting, client, play, strategy_for
+from flwr_gossip import Gossip, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free import simulation
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.peers.server.host import PeerHost
 from harness.local_flower import SuperLink, run_app, simulation_superlink, superlink, supernodes
+
+OPTIONS: dict[str, Callable[..., Any]] = {
+    "ring": partial(Gossip, "ring"),
+    "teleportation": partial(Teleportation, 2),
+    "examples": partial(Gossip, weighting="examples"),
+    "robust": partial(Gossip, robust=1),
+    "secure": partial(Gossip, secure=True),
+    "wait_for": partial(Gossip, wait_for=0.75),
+    "serverless": lambda **options: serverless(FedAvg(), **options),
+    "sampling": lambda **options: serverless(FedAvg(fraction_train=0.75), seed=1, **options),
+    "optimizer": lambda **options: serverless(FedAdam(), **options),
+}
 
 
 def all_settings() -> list[Setting]:
@@ -50,6 +71,52 @@ def threads() -> Iterator[str]:
 def grpc() -> Iterator[str]:
     with peers(NODES) as hosts, simulation.InProcessGrid(client, NODES, **over_grpc(hosts)) as grid:
         yield from play(grid, all_settings(), rounds_per_message=3)
+
+
+def options() -> Iterator[str]:
+    slow = simulation.Network.lan(compute_s=[1.0, 1.0, 1.0, 3.0])
+    with peers(NODES) as hosts, ExitStack() as stack:
+        keys = [stack.enter_context(TemporaryDirectory()) for _ in range(NODES)]
+        with_tls = (PeerHost(own_key=key, advertise="127.0.0.1:0") for key in keys)
+        secure_hosts = list(map(stack.enter_context, with_tls))
+        grids: dict[str, dict[str, Any]] = {
+            "sequential": {},
+            "clock": {"network": slow},
+            "grpc": over_grpc(hosts),
+        }
+        for (place, grid), name in product(grids.items(), OPTIONS):
+            if (place, name) == ("grpc", "wait_for"):  # its numbers depend on real times
+                continue
+            if (place, name) == ("grpc", "secure"):
+                grid = over_grpc(secure_hosts)
+            for app in (client, failing_client):
+                how = "failing" if app is failing_client else "whole"
+                result = trained(OPTIONS[name](folder=""), app, ROUNDS, grid)
+                yield fixed_runs.digest_of((place, name, how), result)
+            if place != "clock":
+                with TemporaryDirectory() as folder:
+                    trained(OPTIONS[name](folder="", checkpoint=folder), client, 3, grid)
+                    result = trained(OPTIONS[name](folder="", resume=folder), client, ROUNDS, grid)
+                yield fixed_runs.digest_of((place, name, "resumed"), result)
+
+
+def trained(strategy: Any, app: ClientApp, rounds: int, grid: dict[str, Any]) -> Result:
+    with simulation.InProcessGrid(app, NODES, progress=False, **grid) as opened:
+        return strategy.start(opened, fixed_runs.initial(), rounds)
+
+
+def fail_once(message: Message, context: Context, call_next: Any) -> Message:
+    """Let the training of node 1 fail in round 2."""
+    is_training = message.metadata.message_type == MessageType.TRAIN
+    turn = context.node_config["partition-id"], message.content["config"]["server-round"]
+    if is_training and turn == (1, 2):
+        raise RuntimeError("the site is down")
+    return call_next(message, context)
+
+
+failing_client = ClientApp(mods=[gossip_mod, fail_once])
+failing_client.train()(fixed_runs.train)
+failing_client.evaluate()(fixed_runs.evaluate)
 
 
 def vectorized() -> Iterator[str]:
@@ -94,7 +161,16 @@ def by_flower(link: SuperLink) -> list[str]:
 
 RUNTIMES: dict[str, Callable[[], Iterable[str]]] = {
     run.__name__: run
-    for run in (sequential, threads, grpc, vectorized, sharded, flower_simulation, deployment)
+    for run in (
+        sequential,
+        threads,
+        grpc,
+        options,
+        vectorized,
+        sharded,
+        flower_simulation,
+        deployment,
+    )
 }
 
 

@@ -89,11 +89,20 @@ def play(grid: Grid, settings: list[Setting], **options: Any) -> Iterator[str]:
     """Run each setting, and yield the digest of its final model and all its metrics."""
     for setting in settings:
         strategy = strategy_for(setting, folder="", evaluate_every=3, **options)
-        arrays = {"w": Array(np.zeros(SIZE, np.float32)), "steps": Array(np.zeros(1, np.int64))}
-        result = strategy.start(grid, ArrayRecord(arrays), ROUNDS)
-        histories = (result.train_metrics_clientapp, result.evaluate_metrics_clientapp)
-        metrics = [sorted(one[round].items()) for one in histories for round in sorted(one)]
-        yield line(setting, result.digest.encode(), repr(metrics).encode())
+        yield digest_of(setting, strategy.start(grid, initial(), ROUNDS))
+
+
+def initial() -> ArrayRecord:
+    """Return the first model of all runs."""
+    arrays = {"w": Array(np.zeros(SIZE, np.float32)), "steps": Array(np.zeros(1, np.int64))}
+    return ArrayRecord(arrays)
+
+
+def digest_of(setting: Setting, result: Any) -> str:
+    """Return the line for the final model and all metrics of a result."""
+    histories = (result.train_metrics_clientapp, result.evaluate_metrics_clientapp)
+    metrics = [sorted(one[round].items()) for one in histories for round in sorted(one)]
+    return line(setting, result.digest.encode(), repr(metrics).encode())
 
 
 @server.main()
