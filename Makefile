@@ -22,7 +22,7 @@ ARGS ?=
 
 # compare_choice runs the projects in benchmarks/compare_apps/.
 BENCHMARKS := codecs compare_choice deployment edge_crossover edge_scale exact_average faults \
-    fuzz_peer fuzz_relay hospitals hostile import_time in_process late_updates peer_throughput \
+    fuzz_peer fuzz_relay hospitals hostile import_time in_process late_updates own_rounds peer_throughput \
     relay robust segment_round shared_noise simulator site_memory slow_site soak stragglers \
     topology_scale typical_app typical_simulation
 

@@ -58,6 +58,7 @@ nav:
   - Guides:
       - Choose a strategy: choose.md
       - Keep your own server code: server-code.md
+      - Write your own rules: own-rules.md
       - Simulate: simulate.md
       - Results: results.md
       - Go faster: go-faster.md

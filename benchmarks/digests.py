@@ -181,7 +181,7 @@ def main() -> None:
     names = parser.parse_args().runtimes or list(RUNTIMES)
     if unknown := [name for name in names if name not in RUNTIMES]:
         parser.error(f"unknown runtime {unknown[0]!r}; allowed are {', '.join(RUNTIMES)}")
-    logging.disable(logging.WARNING)
+    logging.disable(logging.ERROR)
     for name in names:
         for text in RUNTIMES[name]():
             print(name, text, flush=True)

@@ -18,7 +18,7 @@ from ..server_free.peers.late_models import awaited_path, final_metadata
 from ..server_free.runs.saved_models import ModelInfo, save_model, scarcity_text
 from ..server_free.support.logs import log
 from .instructions import user_config
-from .outcomes import EvaluationOutcome, Metrics, Usage
+from .outcomes import EvaluationOutcome, Fault, Metrics, Usage
 from .reports import evaluation_report
 from .secure import node_group
 from .session import Session, open_session
@@ -34,6 +34,7 @@ class _Fetched:
     model: Model | None = None
     lacks_mean: bool = False  # the mean has not arrived, so it is the mixed model of a slot
     findings: Findings = frozenset()
+    fault: Fault | None = None  # that of the user's mixer
 
 
 def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> Message:
@@ -68,6 +69,7 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
     except Exception as error:
         fault = fault_of(error, "evaluate", RecordDict(), run)
     usage = session.usage(has_failed=fault is not None) if session else Usage()
+    fault = fault or fetched.fault
 
     if request.evaluate and fetched.model is not None and not (fault or group):
         evaluation = evaluate(fetched.model)
@@ -75,6 +77,8 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
         fault = fault or evaluation.fault
     metrics = evaluation.metrics if evaluation else {}
     folder = session.link.info.save_models if session else ""
+    if run.local:  # only in a simulation may the ServerApp name a folder
+        folder = request.save_in
     about_saving = ""
     if request.save_as and folder and fetched.model is not None:
         about_saving = save_final_model(Path(folder), fetched.model, metrics, request, code)
@@ -107,9 +111,9 @@ def _fetch(session: Session, request: EvaluationRequest) -> _Fetched:
         if own is not None:
             return _Fetched(own, bool(request.holders))
     if mean is None:
-        mean, _, findings, _ = session.mixed_model(request.slot, request.round)
+        mean, _, findings, _, fault = session.mixed_model(request.slot, request.round)
         if not request.run.ordered:
-            return _Fetched(mean, bool(request.holders), findings)
+            return _Fetched(mean, bool(request.holders), findings, fault)
     if request.final_signature and not request.run.local:  # local: one peer for all
         about = final_metadata(request.save_as, request.round, request.final_signature)
         exchange.offer_final(layout.arranged(mean), about)
@@ -136,6 +140,8 @@ def save_final_model(
         log(WARNING, "gossip: the final model could not be saved: %s", one_line(error))
         reason = getattr(error, "strerror", None) or one_line(error)  # without the site's paths
         return f"the final model could not be saved there: {reason}"
+    if request.run.local:  # all nodes share one terminal, and the ServerApp names the folder
+        return scarcity
     log(INFO, "gossip: saved the final model, digest %s: %s", short(digest), path)
     if scarcity:
         log(WARNING, "gossip: %s: %s", scarcity, folder)

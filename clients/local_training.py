@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -14,7 +15,7 @@ from ..server_free.algorithms.weights_only import ClientAlgorithm
 from ..server_free.arrays.layouts import ArrayLayout
 from ..server_free.arrays.models import Model
 from ..server_free.arrays.weighting import examples_in, is_examples
-from ..server_free.errors import ModelError
+from ..server_free.errors import ModelError, PlanError
 from ..server_free.flower_internals import from_record
 from ..server_free.messages import Findings
 from ..server_free.secure.metrics import Reply
@@ -22,7 +23,7 @@ from ..server_free.secure.orders import Secure
 from .exchange import HalfStep, frozen_arrays
 from .instructions import Instructions
 from .noise import NoisyTraining
-from .outcomes import Fault, TrainingOutcome, TrainReply
+from .outcomes import Fault, Metrics, TrainingOutcome, TrainReply
 from .privacy import PrivacyBudget
 from .user.adapters import views_of
 from .user.first_reply import NO_START, Calls, without_arrays
@@ -188,6 +189,7 @@ class LocalTrainer:
             records=adapter.records(content, content.keys()) if run.wants_train_records else {},
             form=form_of(content, run.options.travelling) if run.as_sent else None,
             examples=examples,
+            shared=_shared(metrics, run.plan.mixer.shares) if run.plan.mixer else {},
         )
 
     def _with_other_shapes(
@@ -202,6 +204,18 @@ class LocalTrainer:
         if not start.may_change_shapes:
             return failed
         return replace(failed, reply=reply, shapes=error.shapes)
+
+
+def _shared(metrics: Metrics, names: Sequence[str]) -> dict[str, float]:
+    """Return the metrics that travel with a model; raise ``PlanError`` if one is no number."""
+    for name in names:
+        value = metrics.get(name)
+        if not (isinstance(value, int | float) and math.isfinite(value)):
+            raise PlanError(
+                f"the mixer shares {name!r}, which is {value!r:.40} after the training: return a "
+                "finite number of that name in the MetricRecord."
+            )
+    return {name: float(metrics[name]) for name in names}
 
 
 def _within_epsilon(outcome: TrainingOutcome, secure: Secure | None) -> TrainingOutcome:

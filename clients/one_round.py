@@ -56,6 +56,7 @@ def run_round(
         clipped=mixed.clipped,
         stale=mixed.stale,
         findings=mixed.findings | step.observation.findings | step.findings,
+        mixer_metrics=mixed.metrics,
     )
     with still_reporting(step, mixed.next_round, before):
         save(outcome, slot)

@@ -70,6 +70,7 @@ class TrainingOutcome:
     records: PlainRecords = field(default_factory=dict)
     form: ReplyForm | None = None
     examples: float = 0.0  # the model's weight, in a run that weights models
+    shared: Mapping[str, float] = field(default_factory=dict)  # the metrics for the user's mixer
     names: Names | None = None  # those in the reply; None unless its model counts
     checksums: Mapping[str, int] = field(default_factory=dict)
     travelled: Sequence[str] = ()
@@ -143,6 +144,7 @@ class RoundOutcome:
     clipped: Sequence[int]
     stale: Sequence[StaleModel]
     findings: Findings
+    mixer_metrics: Mapping[str, float] = field(default_factory=dict)
 
 
 class RoundFailed(Exception):
@@ -162,6 +164,7 @@ class LastMixing:
     averaged: Sequence[int] = ()  # the slots in the mean
     findings: Findings = frozenset()
     traffic: Traffic = field(default_factory=Traffic)  # of the segment, without that for the mean
+    fault: Fault | None = None  # that of the user's mixer
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,6 +37,7 @@ def report_of(work: Work, usage: Usage, run: RunSetup) -> RecordDict:
 
     evaluations = [one.evaluation for one in rounds if one.evaluation]
     evaluation_faults = [one.fault for one in evaluations if one.fault]
+    evaluation_faults += [last.fault] if last.fault else []
     # The ServerApp shows one traceback, and takes it for that of the first of these.
     faults = [work.fault] if work.fault else [*failed.values(), *reversed(evaluation_faults)]
 
@@ -61,6 +62,7 @@ def report_of(work: Work, usage: Usage, run: RunSetup) -> RecordDict:
         bytes_published=usage.traffic.bytes_published,
         published=published[-1].sizes if published else (0, 0),
         omitted=list(published[-1].omitted) if published else [],
+        mixer_metrics={one.round: dict(one.mixer_metrics) for one in rounds if one.mixer_metrics},
         privacy=work.privacy,
         seconds=work.seconds,
         progress=work.progress,

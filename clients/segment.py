@@ -186,9 +186,11 @@ def _mix_last_round(
     collected: dict[str, np.ndarray] | None = None
     sketches: dict[int, bytes] = {}
     findings: Findings = frozenset()
-    is_common = False
+    is_common, fault = False, None
     if request.slot >= 0:
-        model, notes, findings, is_common = session.mixed_model(request.slot, last, request.closes)
+        mixed = session.mixed_model(request.slot, last, request.closes)
+        model, notes, findings, is_common, fault = mixed
+        del mixed
         if request.sketch:
             sketches[last] = session.sketch(model)
         if is_common and request.slot in request.average:  # so it is the mean of all
@@ -201,14 +203,14 @@ def _mix_last_round(
         if request.offer:
             exchange.offer(request.slot, last, model, notes)
         del model  # the mean needs the memory
-    outcome = LastMixing(sketches, findings=findings, traffic=exchange.traffic)
+    outcome = LastMixing(sketches, findings=findings, traffic=exchange.traffic, fault=fault)
     if not request.average:
         if request.team:
             exchange.add_to_mean(request.team, last, is_common)
         return outcome, collected
     if request.run.options.secure and request.slot < 0 and not request.team:
         # A mean of equal models would change their last bits.
-        model, _, _, is_common = session.mixed_model(request.average[0], last)
+        model, _, _, is_common, _ = session.mixed_model(request.average[0], last)
         if is_common:
             if request.offer:
                 exchange.offer_as_mean(None, last, model)

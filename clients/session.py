@@ -35,8 +35,9 @@ from ..server_free.support.logs import log
 from .exchange import Exchange, Mixed, Notes, Ordered
 from .exchange.model_parts import ModelParts
 from .lease.pauses import pausing
-from .outcomes import Usage
+from .outcomes import Fault, Usage
 from .user.records import record_of, split
+from .user.user_errors import mixer_fault
 
 PADDING_BYTES = 1 << 20
 """Allowance for what a serialized model has between its arrays, which are aligned to 8 bytes."""
@@ -49,6 +50,7 @@ class MixedModel(NamedTuple):
     notes: Notes
     findings: Findings
     is_common: bool
+    fault: Fault | None  # that of the user's mixer
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +110,8 @@ class Session:
         mixed = self.exchange.mix(slot, round, closes=closes)
         state, _ = self.take_state(mixed)
         model, findings = self.algorithm.model(state)
-        return MixedModel(model, mixed.notes, mixed.findings | findings, mixed.is_common)
+        fault = mixer_fault(mixed.error, self.run) if mixed.error else None
+        return MixedModel(model, mixed.notes, mixed.findings | findings, mixed.is_common, fault)
 
     def sketch(self, model: Model) -> bytes:
         """Return the count-sketch of a model, from which the ServerApp estimates distances."""
@@ -176,6 +179,7 @@ def open_session(request: WorkRequest, msg: Message, ctxt: Context) -> Iterator[
             bool(run.local),
             request.arrived,
             Ordered(run.ordered, from_record(upload) if upload else {}) if run.ordered else None,
+            ctxt,
         )
         algorithm = for_clients(plan.algorithm, run.options.roles)
         probed = _probe(link, request.probe) if request.probe else Probed()

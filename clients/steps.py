@@ -21,6 +21,7 @@ from .secure import InTurnGroup, SecureGroup
 from .session import Session
 from .user.first_reply import NO_START, awaits_shapes, is_stand_in
 from .user.user_code import UserCode
+from .user.user_errors import mixer_fault
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +112,8 @@ def train_mixed(
     with still_reporting(LocalStep(observation=observation), start.round, before):
         if pauses and others_train:
             trained, training = None, TrainingOutcome()
+        elif mixed.error:
+            trained, training = None, TrainingOutcome(fault=mixer_fault(mixed.error, session.run))
         else:
             trained, training = node.trainer.train(told, start)
         reason = _why_no_model(told, start, training)
@@ -137,7 +140,7 @@ def train_mixed(
         trained = trained or start.untrained()
         del start  # the algorithm needs the memory
         h, findings = half_step(session.algorithm, trained, kept, training)
-    return h, LocalStep(training, observation, findings)
+    return replace(h, metrics=training.shared), LocalStep(training, observation, findings)
 
 
 def _start_of(

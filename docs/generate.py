@@ -13,7 +13,7 @@ import json
 import re
 import runpy
 import textwrap
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from enum import EnumType
 from importlib import import_module
@@ -29,7 +29,7 @@ from flwr_gossip.server_free import compat
 from flwr_gossip.server_free.aggregation import aggregate
 from flwr_gossip.server_free.algorithms import ALGORITHMS
 from flwr_gossip.server_free.migrations import formats as stored
-from flwr_gossip.server_free.options import TABLE, Option, Rule
+from flwr_gossip.server_free.options import TABLE, Option, Place, Rule
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.prometheus import PeerMetrics
 from flwr_gossip.strategies import Gossip, Settings, Teleportation, serverless
@@ -43,6 +43,7 @@ USUAL_REMEDY = re.compile(
     r"[:.] [Ll]eave (it|one of them) out(, or run the app on an InProcessGrid)?\."
 )
 """The end of many messages about options, which their page states only once."""
+(NO_CLIENTS,) = TABLE["configrecord_key"]
 
 
 # --- docstrings -----------------------------------------------------------------------------------
@@ -109,14 +110,35 @@ class Entry:
 
 def options() -> dict[str, list[Entry]]:
     """Return heading -> its options."""
-    shared = [_entry(Settings, name) for name in parameters(Settings)]
+    shared = [_entry(Settings, name) for name in parameters(Settings) if name != "mixer"]
     own = [_topology(), _entry(Teleportation, "num_active")]
-    return {"Common options": own + shared[:NUM_COMMON], "Other options": shared[NUM_COMMON:]}
+    return {
+        "Common options": own + shared[:NUM_COMMON],
+        "Other options": shared[NUM_COMMON:],
+        "Your own rules": [
+            _entry(Settings, "mixer"),
+            _hook("configure_round", "A method that you override.", like="mixer"),
+            _hook("schedule", "Your own `Schedule`, in a `plan`.", like="configure_round"),
+        ],
+    }
+
+
+def without_clients() -> str:
+    """Return the options that need Flower's clients, which their page lists only once."""
+    return ", ".join(f"`{name}`" for name, row in TABLE.items() if NO_CLIENTS in row)
+
+
+def _hook(name: str, text: str, like: str) -> Entry:
+    """Return the entry of a hook, without the rules that it shares with the option ``like``."""
+    but = [_where(rule) for rule in TABLE[like] if rule not in TABLE[name]]
+    text += f" The exceptions of [`{like}`](#{like}) apply, but not {', or '.join(but)}."
+    own = [rule for rule in TABLE[name] if rule not in TABLE[like]]
+    return Entry(name, "", "", text, _exceptions(own), [])
 
 
 def _entry(owner: Callable[..., Any], name: str) -> Entry:
     kind, text = parameters(owner)[name]
-    return Entry(name, kind, _default(owner, name), text, _exceptions(name), _named_by(name))
+    return Entry(name, kind, _default(owner, name), text, _exceptions(TABLE[name]), _named_by(name))
 
 
 def _topology() -> Entry:
@@ -139,36 +161,48 @@ def _named_by(name: str) -> list[str]:
     links = []
     for other, row in TABLE.items():
         named = [rule.where.name for rule in row if isinstance(rule.where, Option)]
-        if other != name and {name, f"Teleportation's {name}"} & set(named):
+        if other not in (name, "configure_round", "schedule") and {
+            name,
+            f"Teleportation's {name}",
+        } & set(named):
             links.append(f"[`{other}`](#{other})")
     return links
 
 
-def _exceptions(name: str) -> list[str]:
+def _exceptions(rules: Iterable[Rule]) -> list[str]:
     """Return an option's rules, each as its result, where it holds, and why.
 
     Rules that differ only in where they hold are joined.
     """
     places: dict[tuple[str, str], list[str]] = {}
-    for rule in TABLE[name]:
-        places.setdefault((_result(rule), _why(rule)), []).append(_where(rule))
+    for rule in rules:
+        if rule is not NO_CLIENTS:
+            places.setdefault((_result(rule), _why(rule)), []).append(_where(rule))
     return [f"{result} {', or '.join(where)}. {why}" for (result, why), where in places.items()]
 
 
 def _result(rule: Rule) -> str:
     result = type(rule).__name__
     if rule.only:
-        return f"`{rule.only.name}` {_values(rule.only)} is **{result.lower()}**"
+        return f"`{rule.only.name}` {rule.only.values} is **{result.lower()}**"
     return f"**{result}**"
 
 
 def _where(rule: Rule) -> str:
     if isinstance(rule.where, Option):
         owner, _, name = rule.where.name.rpartition(" ")
-        return " ".join(f"with {owner} `{name}` {_values(rule.where)}".split())
-    *others, last = [place.value for place in rule.where]
+        return " ".join(f"with {owner} `{name}` {rule.where.values}".split())
+    *others, last = _places(rule.where)
     where = f"in {', '.join(others)} or {last}" if others else f"in {last}"
     return where + (f", but not in {rule.unless.value}" if rule.unless else "")
+
+
+def _places(places: tuple[Place, ...]) -> list[str]:
+    """Return the names of places, with one for the three simulations of an app."""
+    three = (Place.SIMULATION, Place.SHARDED, Place.IN_PROCESS)
+    if not set(three) <= set(places):
+        return [place.value for place in places]
+    return ["any simulation of your app", *(one.value for one in places if one not in three)]
 
 
 def _why(rule: Rule) -> str:
@@ -176,14 +210,11 @@ def _why(rule: Rule) -> str:
     return why[0].upper() + why[1:] if isinstance(rule.where, Option) else f"It {why}"
 
 
-def _values(option: Option) -> str:
-    """Describe the values; for algorithms, name the built-in ones among them."""
-    if option.name == "algorithm" and option.values:
-        chosen = [name for name in ALGORITHMS if name != Settings().algorithm]
-        names = [f'"{name}"' for name in chosen if option.is_in({"algorithm": name})]
-        if names:
-            return f"{', '.join(names)} or one of your own {option.values}"
-    return option.values
+def corrections() -> str:
+    """Return the built-in algorithms that the rules mean by "with corrections"."""
+    rules = [rule.where for rule in TABLE["robust"] if isinstance(rule.where, Option)]
+    (option,) = [one for one in rules if one.name == "algorithm"]
+    return ", ".join(f'"{name}"' for name in ALGORITHMS if option.is_in({"algorithm": name}))
 
 
 # --- commands -------------------------------------------------------------------------------------
@@ -342,8 +373,8 @@ def pages() -> dict[Path, str]:
         keep_trailing_newline=True,
     )
     templates.filters.update(cell=cell, size=size, count="{:,}".format)
-    facts = [aggregated, commands, comment, constant, formats, old_names, options]
-    facts += [prometheus_metrics, public_names, releases]
+    facts = [aggregated, commands, comment, constant, corrections, formats, old_names, options]
+    facts += [prometheus_metrics, public_names, releases, without_clients]
     templates.globals.update({fact.__name__: fact for fact in facts})
     return {
         DOCS / "reference" / Path(name).stem: FIRST_LINE + templates.get_template(name).render()

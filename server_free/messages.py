@@ -72,7 +72,7 @@ EVALUATION_RECORD = "flwr-gossip.evaluation"
 OLD_RESULT, OLD_METRICS = "result", "result.metrics"
 """Keys of the fields and of all metrics that a ``client_fn`` has returned, among its records."""
 
-PROTOCOL = 22
+PROTOCOL = 23
 """Protocol version; increase it when a message, the plan or the sampling changes."""
 
 SERVER = "the ServerApp"
@@ -83,6 +83,12 @@ MAX_SECONDS = 1e11
 """As a Unix time, this is the year 5138."""
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=MAX_SECONDS)]
 NonNegative = Annotated[float, msgspec.Meta(ge=0)]
+
+MOST_MIXER_METRICS, MAX_METRIC_NAME = 1000, 200
+MixerMetrics = Annotated[
+    dict[Annotated[str, msgspec.Meta(max_length=MAX_METRIC_NAME)], float],
+    msgspec.Meta(max_length=MOST_MIXER_METRICS),
+]
 
 OddMetrics = dict[str, dict[int, int | float | list[int | float]]]
 """Metric -> round -> value, for metrics that are lists or absent in some rounds."""
@@ -441,8 +447,8 @@ class EvaluationRequest(Request, frozen=True, kw_only=True):
     computes that one, unless it ``is_offered`` by the slot's holder.
 
     After the last round, ``save_as`` is the name of the strategy. If its peer names a folder, the
-    client then saves the model there. Without ``evaluate`` it does nothing else. With ``collect``,
-    the reply has the model.
+    client then saves the model there; a simulated one does so in ``save_in``. Without ``evaluate``
+    it does nothing else. With ``collect``, the reply has the model.
     """
 
     KIND: ClassVar[str] = "evaluation"
@@ -456,6 +462,7 @@ class EvaluationRequest(Request, frozen=True, kw_only=True):
     evaluate: bool = True
     collect: bool = False
     save_as: str = ""
+    save_in: str = ""
 
     @property
     def last(self) -> int:
@@ -574,6 +581,8 @@ SITS_OUT = "configure_train has left it out"
 """The end of ``MissingModel.reason`` if nothing has failed: the node was not to train."""
 OTHER_SHAPES = "the first training returns other shapes than the initial ones"
 """The end of ``MissingModel.reason`` if the ServerApp is likely to begin the segment again."""
+MIXER_FAILED = "the mixer has failed"
+"""The start of the reason for a training that has failed before it began."""
 FOR_ALL_NODES = ", as all nodes did"
 """The end of ``MissingModel.used`` if one simulated node reports for all readers."""
 MOST_READERS = 256
@@ -872,6 +881,8 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
         The answer to a survey.
     state_warning : str
         The reason why ``Context.state`` was not saved or not given back, or "".
+    mixer_metrics : dict of int to dict
+        Round -> those of the user's mixer before its training.
     secure_sums : dict of int to SumReport
         Round -> the secure sum of its training, or in the report on an evaluation, of that.
     reached : int
@@ -925,6 +936,7 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     about_saving: str = ""
     progress: SiteProgress | None = None
     state_warning: str = ""
+    mixer_metrics: dict[Count, MixerMetrics] = {}
     secure_sums: dict[Count, SumReport] = {}
     reached: Count = 0
 

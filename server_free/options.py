@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from .algorithms import Algorithm, get_algorithm
+from .algorithms.push_sum import PushSum
 from .algorithms.registry import keeps_noise
 from .compression.codec import AUTO, CHOICE, Codec
 from .errors import PlanError
@@ -147,6 +148,14 @@ def _is_directed(chosen: Chosen) -> bool:
     return isinstance(chosen["topology"], Topology) and not chosen["topology"].symmetric
 
 
+def _is_lopsided(chosen: Chosen) -> bool:
+    return isinstance(chosen["topology"], Topology) and chosen["topology"]._sums != "both"
+
+
+def _needs_equal_shares(chosen: Chosen) -> bool:
+    return _corrects(chosen) and not isinstance(_algorithm(chosen), PushSum)
+
+
 def _is_sparse(chosen: Chosen, name: str = "Teleportation's topology") -> bool:
     topology = chosen[name]
     return getattr(topology, "spec", topology) != "complete"
@@ -184,6 +193,30 @@ _USE_FIXED = (
     "codec='bf16' or codec='block-int8:lossy'."
 )
 
+_LOPSIDED = Option("topology", "of which only the rows or the columns sum to 1", _is_lopsided)
+_PLANNED = f"its state relies on the planned nodes and weights: {_ONE_OUT}"
+
+_OWN_RULE = (
+    Refused(Option("secure"), f"a secure sum has fixed groups, and hides each model: {_ONE_OUT}"),
+    Refused(Option("wait_for"), f"a late node's update needs one exact average: {_ONE_OUT}"),
+    Refused(Option("overlap"), f"its rule is stable only with known weights: {_ONE_OUT}"),
+    Refused(Option("robust"), f"clipping needs the planned neighbours and weights: {_ONE_OUT}"),
+    Refused(Option("max_staleness"), f"nodes would skip the rule's rounds: {_ONE_OUT}"),
+    Refused(Option("max_epsilon"), f"the budgets are counted for the built-in rules: {_ONE_OUT}"),
+    Refused(_CORRECTING, f"{_PLANNED} momentum=0.9 works."),
+    Refused(_SERVER_STEP, f"{_EXACT}: {_ONE_OUT}"),
+    Refused(_CHOCO, f"{_PLANNED} codec='bf16' works."),
+    Refused(_UPDATE, f"{_SAME_BASE}: use codec='bf16'."),
+    Refused(_SEARCH, "trains its candidates by the built-in rules: set num_active."),
+)
+"""The rules for all of a user's own code in a round."""
+_OWN_NODES = (
+    *_OWN_RULE,
+    Refused(Option("admit_new_nodes"), f"the rule is for a fixed number of nodes: {_ONE_OUT}"),
+    Refused(Option("rehearsal"), f"a rehearsal lets all nodes train: {_ONE_OUT}"),
+)
+_NO_HOOKS = Refused(_SIMULATE, "calls no code of yours in a round. Use an InProcessGrid.")
+
 _NO_CLIENTS = Ignored(_SIMULATE, f"runs no Flower clients. {_USE_GRID}")
 _NO_SITES = Refused(_SIMULATE, f"has no sites whose updates it could hide. {_USE_GRID}")
 _ONE_RUN = Refused(_SEARCH, "has a run for each candidate: use it with a fixed num_active.")
@@ -201,6 +234,8 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             Option("num_active", '"auto"', lambda chosen: chosen["num_active"] == "auto"),
         ),
     ),
+    "configure_round": (*_OWN_NODES, _NO_HOOKS),
+    "schedule": _OWN_NODES,
     "seed": (),
     "evaluate_every": (
         Ignored(Option("simulate's evaluate_every"), _BY_ARGUMENT),
@@ -235,6 +270,11 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     "join_timeout": (_NO_CLIENTS,),
     "weighting": (
         Refused(Option("robust"), f"a liar could claim any number of examples: {_ONE_OUT}"),
+        Refused(
+            Option("mixer"),
+            "the mixer decides on the weights: leave weighting out, and give the mixer shares = "
+            "('num-examples',).",
+        ),
         Refused(_CORRECTING, f"its corrections need equal weights: {_ONE_OUT}"),
         Refused(
             Option("topology", "that is directed", _is_directed),
@@ -252,6 +292,11 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             "moves a slot to another node each round, and the algorithm corrects for the data of "
             "a slot's node; use momentum=0.9, or Gossip.",
             Option("algorithm", "for fixed nodes", lambda c: _algorithm(c).needs_same_node),
+        ),
+        Refused(
+            _LOPSIDED,
+            "its corrections need nodes that count alike: use 'push-sum' or momentum=0.9.",
+            Option("algorithm", "with corrections, except push-sum", _needs_equal_shares),
         ),
         Refused(
             Option("topology", 'other than "complete"', lambda c: _is_sparse(c, "topology")),
@@ -278,6 +323,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
         Refused(Option("robust"), f"its rule is not known to be stable with clipping: {_ONE_OUT}"),
         Refused(Option("max_staleness"), f"its rule is made for a delay of one round: {_ONE_OUT}"),
+        Refused(_LOPSIDED, f"its rule needs nodes that count alike: {_ONE_OUT}"),
         Refused(
             Option("travelling"),
             f"those records would arrive after the training that needs them: {_ONE_OUT} A node "
@@ -397,6 +443,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             f"a node has other neighbours each round. {_USE_FIXED}",
             _CHOCO,
         ),
+        Refused(_LOPSIDED, "error feedback needs nodes that count alike: use 'bf16'.", _CHOCO),
         Refused(_SIMULATE, "has no error feedback. Use another codec or an InProcessGrid.", _CHOCO),
         Refused(
             Option("topology", 'other than "complete"', lambda c: _is_sparse(c, "topology")),
@@ -505,6 +552,11 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     "configrecord_key": (_NO_CLIENTS,),
     "train_metrics_aggr_fn": (_NO_CLIENTS,),
     "evaluate_metrics_aggr_fn": (_NO_CLIENTS,),
+    "mixer": (
+        *_OWN_RULE,
+        Refused(Option("travelling"), f"a mixer gets only the models: {_ONE_OUT}"),
+        _NO_HOOKS,
+    ),
 }
 
 

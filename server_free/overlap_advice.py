@@ -55,7 +55,7 @@ def switched(plan: Plan, chosen: Chosen, *places: Place) -> Plan | None:
     if plan.algorithm.overlaps:
         return replace(plan, algorithm=Momentum(beta) if beta else DSGD())
     # Further rounds would not fit into a privacy budget.
-    if not isinstance(plan.schedule, AllActive) or "max_epsilon" in chosen:
+    if not isinstance(plan.schedule, AllActive) or plan.has_idle_nodes or "max_epsilon" in chosen:
         return None
     try:
         refuse({**chosen, "overlap": True, "topology": plan.topology}, *places)

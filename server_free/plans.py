@@ -21,10 +21,14 @@ from numpy.typing import NDArray
 
 from . import topologies
 from .algorithms import DSGD, Algorithm, get_algorithm, name_of, options_of
+from .compat.members import with_later_fields
+from .decisions import Decision
 from .errors import PlanError
 from .files import to_json
 from .migrations.formats import PLAN
-from .schedules import AllActive, Batches, Chosen, Schedule, Teleport, Turns
+from .rules import MixerSpec
+from .schedules import VACANT as VACANT
+from .schedules import AllActive, Batches, Chosen, Listed, Schedule, Teleport, Turns, checked_active
 from .support.validation import check_int
 from .topologies import Topology
 from .topologies.live import extended
@@ -34,6 +38,9 @@ MAX_ELEMENTS = 1 << 16
 
 _WITH_NEWCOMERS = 2
 """The first format that has ``joined``."""
+
+_WITH_TURNS = 3
+"""The first format that has ``turns`` and ``batch_size``."""
 
 V = TypeVar("V", bound=Sized)
 
@@ -54,10 +61,6 @@ class BoundedCache(dict[Hashable, V]):
             self.num_elements = 1 + len(value)
         self[key] = value
         return value
-
-
-VACANT = -1
-"""The node of a slot that has no holder in a round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,8 +112,8 @@ class _PlanCache:
 
     active: BoundedCache[tuple[int, ...]] = field(default_factory=BoundedCache)
     slots: BoundedCache[dict[int, int]] = field(default_factory=BoundedCache)
-    # live list -> its topology, and the round in which that one starts
-    topologies: dict[int, tuple[Topology, int]] = field(default_factory=dict)
+    # live list, with the held slots if these vary -> its topology, and the round in which it starts
+    topologies: dict[Hashable, tuple[Topology, int]] = field(default_factory=dict)
     rows: BoundedCache[tuple[Source, ...]] = field(default_factory=BoundedCache)
     groups: BoundedCache[tuple[int, ...]] = field(default_factory=BoundedCache)
     readers: BoundedCache[tuple[int, ...]] = field(default_factory=BoundedCache)
@@ -118,6 +121,7 @@ class _PlanCache:
     is_complete: bool | None = None
 
 
+@with_later_fields
 @dataclass(frozen=True, slots=True)
 class Plan:
     """A topology over slots, a schedule of nodes, and the nodes that are live from each round on.
@@ -127,7 +131,7 @@ class Plan:
     topology : Topology
         Topology over the slots: ``topology.num_nodes == schedule.num_slots``.
     schedule : Schedule
-        ``AllActive``, ``Teleport``, ``Batches`` or ``Chosen``.
+        ``AllActive``, ``Teleport``, ``Batches``, ``Chosen``, or one of your own.
     num_rounds : int
         Rounds of the whole run, 0 or more.
     live : tuple of (first round, tuple of nodes)
@@ -140,6 +144,12 @@ class Plan:
     joined : tuple of int
         The round before which each of the last nodes was admitted to the run; see
         :meth:`with_newcomers`. Empty if all nodes were there at the start.
+    mixer : MixerSpec, optional
+        The user's rule that replaces the weighted sum.
+    is_known_ahead : bool (default: True)
+        False if ``configure_round`` may change each round just before it begins.
+    decided : tuple of Decision
+        The rounds that it has changed, sorted. They take the place of schedule and topology.
     """
 
     topology: Topology
@@ -150,6 +160,9 @@ class Plan:
     robust: int = 0
     joined: tuple[int, ...] = ()
     _cache: _PlanCache = field(default_factory=_PlanCache, init=False, repr=False, compare=False)
+    mixer: MixerSpec | None = field(default=None, kw_only=True)
+    is_known_ahead: bool = field(default=True, kw_only=True)
+    decided: tuple[Decision, ...] = field(default=(), kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         if self.topology.num_nodes != self.schedule.num_slots:
@@ -181,12 +194,45 @@ class Plan:
 
     @property
     def is_complete(self) -> bool:
-        """True if all slots mix all models alike, so that one row serves them all."""
-        cache, topology = self._cache, self.topology
+        """True if all slots give all models the same weight, so that one row serves them all."""
+        cache = self._cache
         if cache.is_complete is None:
-            is_named = topology.spec == "complete"
-            cache.is_complete = is_named and self.algorithm.reweighted(topology) is topology
+            cache.is_complete = self._has_complete_graph and not self.has_decided_rows
         return cache.is_complete
+
+    @property
+    def _has_complete_graph(self) -> bool:
+        topology = self.topology
+        return topology.spec == "complete" and self.algorithm.reweighted(topology) is topology
+
+    def _is_complete_in(self, round: int) -> bool:
+        """Return :attr:`is_complete` for one round; an order has only the latest decisions."""
+        if self.is_complete or not self.decided:
+            return self.is_complete
+        decision = self.decision(round)
+        return not (decision and decision.rows) and self._has_complete_graph
+
+    @property
+    def is_linear(self) -> bool:
+        """True if a mixed model is the weighted sum. Only then can nodes share the work on it."""
+        return not (self.robust or self.mixer)
+
+    @property
+    def has_own_schedule(self) -> bool:
+        """True if the schedule is a user's, which only the ServerApp can compute."""
+        return type(self.schedule) not in (AllActive, Teleport, Batches, Chosen)
+
+    @property
+    def has_decided_rows(self) -> bool:
+        """True if ``configure_round`` has changed W in any round."""
+        return any(one.rows for one in self.decided)
+
+    def decision(self, round: int) -> Decision | None:
+        """Return the change that ``configure_round`` has made to a round, if any."""
+        if not self.decided:
+            return None
+        place = bisect_right(self.decided, round, key=attrgetter("round"))
+        return self.decided[place - 1] if self.decided[place - 1].round == round else None
 
     @property
     def num_nodes(self) -> int:
@@ -200,8 +246,8 @@ class Plan:
 
     @property
     def has_idle_nodes(self) -> bool:
-        """True if only some nodes are active in a round, as in Teleportation."""
-        return self.num_slots < self.num_nodes
+        """True if only some nodes may be active in a round, as in Teleportation."""
+        return self.num_slots < self.num_nodes or self.has_own_schedule or not self.is_known_ahead
 
     def live_in(self, round: int) -> tuple[int, ...] | None:
         """Return the live nodes of a round, sorted; None means all nodes."""
@@ -243,11 +289,13 @@ class Plan:
         )
 
     def recent(self, round: int) -> Plan:
-        """Return this plan without the live lists and the turns that ended before ``round``.
+        """Return this plan without the live lists, turns and decisions that end before ``round``.
 
         The result is valid from ``round`` on only: it no longer knows the earlier live nodes.
         """
         plan, schedule = self, self.schedule
+        if older := bisect_left(self.decided, round, key=attrgetter("round")):
+            plan = replace(plan, decided=self.decided[older:])
         if isinstance(schedule, Chosen) and (ended := schedule.place(round) - 1) > 0:
             plan = replace(plan, schedule=replace(schedule, turns=schedule.turns[ended:]))
         place = bisect_right(self.live, round, key=itemgetter(0))
@@ -258,21 +306,31 @@ class Plan:
 
     def active(self, round: int) -> tuple[int, ...]:
         """Return the active set A_t, slot -> node; ``VACANT`` marks a slot without a holder."""
-        key = self._active_key(round)
+        decision = self.decision(round)
+        return decision.active if decision else self._scheduled(round)
+
+    def _scheduled(self, round: int) -> tuple[int, ...]:
+        key = self._schedule_key(round)
         if (nodes := self._cache.active.get(key)) is not None:
             return nodes
+        if self.has_own_schedule:
+            return self._cache.active.keep(key, _by_own_schedule(self, round))
         always = isinstance(self.schedule, AllActive)
         nodes = self.schedule.active(1 if always else round, self.live_in(round))
         return self._cache.active.keep(key, nodes)
 
     def _active_key(self, round: int) -> int:
-        """Return the cache key of an active set: the round, or the live list if all are active.
+        """Return the cache key of a round's active set."""
+        return -round if self.decision(round) else self._schedule_key(round)
+
+    def _schedule_key(self, round: int) -> int:
+        """Return the cache key of a scheduled set: the round, or the live list if all are active.
 
         The live list is represented by its index, because hashing it takes O(n).
         """
-        if isinstance(self.schedule, AllActive):
+        if type(self.schedule) is AllActive:
             return bisect_right(self.live, round, key=itemgetter(0))
-        return self.schedule.place(round) if isinstance(self.schedule, Chosen) else round
+        return self.schedule.place(round) if type(self.schedule) is Chosen else round
 
     def topology_in(self, round: int) -> tuple[Topology, int]:
         """Return the topology over the slots that have a holder in ``round``, and its own round.
@@ -281,10 +339,15 @@ class Plan:
         ``round``. Otherwise the topology is :func:`.topologies.restricted` to the others, and
         starts with the live list. The slots of nodes that join later do not count.
         """
-        varies = isinstance(self.schedule, Chosen | Batches)  # each round has other vacant slots
+        if (decision := self.decision(round)) and decision.rows:
+            return decision.topology, 1
+        varies = type(self.schedule) in (Chosen, Batches)  # each round has other vacant slots
         place = 0 if varies else bisect_right(self.live, round, key=itemgetter(0))
-        if (found := self._cache.topologies.get(place)) is None:
-            active = self.active(round) if place else ()
+        key: Hashable = place
+        if self.has_own_schedule:
+            key = place, tuple(node == VACANT for node in self._scheduled(round))
+        if (found := self._cache.topologies.get(key)) is None:
+            active = self._scheduled(round) if key else ()
             held = [slot for slot, node in enumerate(active) if node != VACANT]
             begins = self.live[place - 1][0] if place else 1
             later = [t for t in self.joined if t > begins and isinstance(self.schedule, AllActive)]
@@ -296,7 +359,7 @@ class Plan:
             if later:
                 entered = [_topology_for(self, _num_admitted(self, t)) for t in later]
                 found = extended(found[0], held, entered), found[1]
-            self._cache.topologies[place] = found
+            self._cache.topologies[key] = found
         topology, first = found
         return topology, round - first + 1
 
@@ -349,7 +412,7 @@ class Plan:
         """
         topology, own_round = self.topology_in(round)
         # With AllActive and a periodic topology, keys recur.
-        kind = self.active(round)[slot] == VACANT if self.is_complete else slot
+        kind = self.active(round)[slot] == VACANT if self._is_complete_in(round) else slot
         key = (kind, self._active_key(round), topology.phase(own_round))
         if (row := self._cache.rows.get(key)) is not None:
             return row
@@ -366,7 +429,7 @@ class Plan:
         All of them mix the same models with equal weights. Without such a group, or if it has fewer
         than ``least`` slots, the result is empty.
         """
-        if self.is_complete:
+        if self._is_complete_in(round):
             held = _members(self, round).slots
             return held if len(held) >= least and self.active(round)[slot] != VACANT else ()
         slots = self._equal_sources(slot, round)
@@ -400,7 +463,7 @@ class Plan:
             return ()
         topology, own_round = self.topology_in(round)
         now, later = self._active_key(round), self._active_key(round + 1)
-        if self.is_complete:
+        if self._is_complete_in(round):
             nodes = _members(self, round + 1).nodes
             return nodes[: bisect_left(nodes, node)] + nodes[bisect_right(nodes, node) :]
         key = (node, now, topology.phase(own_round), later)
@@ -437,7 +500,8 @@ class Plan:
             slot = self.slot(node, round)
             if slot is None:
                 continue
-            if self.is_complete:  # the active sets determine all sources, weights and readers
+            # The active sets then determine all sources, weights and readers.
+            if self._is_complete_in(round) and self._is_complete_in(round - 1):
                 near = range(max(1, round - 1), min(self.num_rounds, round + 1) + 1)
                 digests = [_members(self, one).digest for one in near]
                 hasher.update(repr((round, slot, digests)).encode())
@@ -450,8 +514,10 @@ class Plan:
         """Return the plan as JSON; see :class:`PlanContent`."""
         text = to_json(PlanContent.of(self)).decode()
         # Earlier releases can read all other plans. These they would recompute wrongly.
-        if isinstance(self.schedule, Chosen | Batches):
+        if self.mixer or self.has_own_schedule or not self.is_known_ahead:
             return f'{{"format":{PLAN.number},{text[1:]}'
+        if isinstance(self.schedule, Chosen | Batches):
+            return f'{{"format":{_WITH_TURNS},{text[1:]}'
         return f'{{"format":{_WITH_NEWCOMERS},{text[1:]}' if self.joined else text
 
     @staticmethod
@@ -463,7 +529,7 @@ class Plan:
         try:
             fields = msgspec.json.decode(text, type=dict)
             fields = PLAN.upgrade(fields, fields.get("format"), "this plan")
-            return msgspec.convert(fields, PlanContent).to_plan(algorithm)
+            return msgspec.convert(fields, PlanContent, str_keys=True).to_plan(algorithm)
         except PlanError:
             raise
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -502,6 +568,27 @@ def has_repeats(plan: Plan, round: int) -> bool:
     return not all(map(lt, nodes, nodes[1:]))
 
 
+def _by_own_schedule(plan: Plan, round: int) -> tuple[int, ...]:
+    """Return the live nodes that a user's schedule names; raises ``PlanError`` for a mistake."""
+    where, live = f"the schedule in round {round}", plan.live_in(round)
+    given = plan.schedule.active(round, live)
+    nodes = checked_active(given, plan.num_nodes, plan.num_slots, where)
+    if live is None:
+        return nodes
+    present = set(nodes).intersection(live)
+    return tuple(node if node in present else VACANT for node in nodes)
+
+
+def _listed(plan: Plan, rounds: range) -> Turns:
+    """Return the active sets of a user's schedule in these rounds."""
+    turns: list[tuple[int, tuple[int, ...]]] = []
+    for round in rounds:
+        nodes = plan._scheduled(round)
+        if not turns or nodes != turns[-1][1]:
+            turns.append((round, nodes))
+    return tuple(turns)
+
+
 def _num_admitted(plan: Plan, round: int) -> int:
     """Return the number of nodes without those that join after ``round``."""
     return plan.num_nodes - len(plan.joined) + bisect_right(plan.joined, round)
@@ -534,7 +621,7 @@ class PlanContent(msgspec.Struct):
     A topology given by a formula is written as its spec, any other one as its ``rows``. ``lost``
     lists the nodes that are not live from a round on, which are usually few. Only a plan of chosen
     nodes has ``turns``. Only one of batches has a ``batch_size``; its ``num_active`` is the number
-    of slots, as in the others.
+    of slots, as in the others. A user's schedule is ``listed``.
     """
 
     topology: str
@@ -550,16 +637,21 @@ class PlanContent(msgspec.Struct):
     joined: tuple[int, ...] = ()
     turns: Turns | msgspec.UnsetType = msgspec.UNSET
     batch_size: int | msgspec.UnsetType = msgspec.UNSET
+    listed: Turns | msgspec.UnsetType = msgspec.UNSET
+    mixer: MixerSpec | msgspec.UnsetType = msgspec.UNSET
+    decided: tuple[Decision, ...] | msgspec.UnsetType = msgspec.UNSET
 
     @staticmethod
-    def of(plan: Plan) -> PlanContent:
-        """Return the content of ``plan``."""
+    def of(plan: Plan, rounds: range | None = None) -> PlanContent:
+        """Return the content of ``plan``; of a user's schedule, only these ``rounds`` or all."""
         schedule = plan.schedule
+        is_own = plan.has_own_schedule
+        rounds = range(1, plan.num_rounds + 1) if rounds is None else rounds
         return PlanContent(
             topology=plan.topology.spec,
             rows=plan.topology.payload.decode(),
             num_nodes=plan.num_nodes,
-            num_active=None if isinstance(schedule, AllActive) else schedule.num_slots,
+            num_active=None if type(schedule) is AllActive else schedule.num_slots,
             seed=schedule.seed if isinstance(schedule, Teleport | Batches) else 0,
             num_rounds=plan.num_rounds,
             lost=[(first, _complement(nodes, plan.num_nodes)) for first, nodes in plan.live],
@@ -569,14 +661,18 @@ class PlanContent(msgspec.Struct):
             joined=plan.joined,
             turns=schedule.turns if isinstance(schedule, Chosen) else msgspec.UNSET,
             batch_size=schedule.num_active if isinstance(schedule, Batches) else msgspec.UNSET,
+            listed=_listed(plan, rounds) if is_own else msgspec.UNSET,
+            mixer=plan.mixer or msgspec.UNSET,
+            decided=msgspec.UNSET if plan.is_known_ahead else plan.decided,
         )
 
     def to_plan(self, algorithm: Algorithm | None = None) -> Plan:
         """Return the plan, with ``algorithm`` if that is given; raises ``PlanError``."""
         schedule: Schedule = AllActive(self.num_nodes)
-        if self.turns is not msgspec.UNSET:
-            schedule = Chosen(self.num_nodes, check_int("num_active", self.num_active), self.turns)
-            schedule.check()
+        if self.listed is not msgspec.UNSET:
+            schedule = Listed(self._chosen(self.listed))
+        elif self.turns is not msgspec.UNSET:
+            schedule = self._chosen(self.turns)
         elif self.batch_size is not msgspec.UNSET:
             schedule = Batches(self.num_nodes, self.batch_size, self.seed, self.joined)
         elif self.num_active is not None:
@@ -590,9 +686,26 @@ class PlanContent(msgspec.Struct):
             topology = topologies.from_spec(self.topology, schedule.num_slots)
         algorithm = algorithm or get_algorithm(self.algorithm, self.options)
         live = [(first, tuple(_complement(nodes, self.num_nodes))) for first, nodes in self.lost]
+        decided = () if self.decided is msgspec.UNSET else self.decided
+        for decision in decided:
+            decision.check(self.num_nodes, schedule.num_slots)
         return Plan(
-            topology, schedule, self.num_rounds, tuple(live), algorithm, self.robust, self.joined
+            topology,
+            schedule,
+            self.num_rounds,
+            tuple(live),
+            algorithm,
+            self.robust,
+            self.joined,
+            mixer=None if self.mixer is msgspec.UNSET else self.mixer,
+            is_known_ahead=self.decided is msgspec.UNSET,
+            decided=tuple(sorted(decided, key=attrgetter("round"))),
         )
+
+    def _chosen(self, turns: Turns) -> Chosen:
+        schedule = Chosen(self.num_nodes, check_int("num_active", self.num_active), turns)
+        schedule.check()
+        return schedule
 
 
 def _complement(nodes: Collection[int], num_nodes: int) -> list[int]:

@@ -156,8 +156,9 @@ def targets(plan: Plan, node: int, everyone: bool = False) -> tuple[int, ...]:
     will mix. Otherwise, or with ``everyone``, they are all other nodes. A random sample is taken if
     there are more than ``MAX_TARGETS``.
     """
-    schedule, period = plan.schedule, plan.topology.period
-    if everyone or not isinstance(schedule, AllActive) or period is None or period > _MAX_PHASES:
+    period = plan.topology.period
+    stays = isinstance(plan.schedule, AllActive) and not plan.has_idle_nodes
+    if everyone or not stays or period is None or period > _MAX_PHASES:
         holders = set(range(plan.num_nodes))
     else:
         rows = (plan.topology.weights(node, round) for round in range(1, period + 1))

@@ -13,18 +13,25 @@ from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from operator import itemgetter
-from typing import Protocol
+from typing import Any, Protocol
 
 from .errors import PlanError
 from .secure.protocol import SMALLEST_GROUP
 from .support.rng import check_seed, sample
-from .support.validation import check_int
+from .support.validation import as_int, check_int
 
 __all__ = ["AllActive", "Batches", "Chosen", "Schedule", "Teleport", "check_seed", "sample"]
 
+VACANT = -1
+"""The node of a slot that has no holder in a round."""
+
 
 class Schedule(Hashable, Protocol):
-    """The active nodes of each round, as a pure function of the round and the live nodes."""
+    """The active nodes of each round, as a pure function of the round and the live nodes.
+
+    The ``plan`` of a strategy may have one of your own. Only the ServerApp calls it. A node that is
+    not live counts as -1, and the topology then connects the other slots.
+    """
 
     @property
     def num_nodes(self) -> int:
@@ -191,10 +198,10 @@ Turns = tuple[tuple[int, tuple[int, ...]], ...]
 
 @dataclass(frozen=True, slots=True)
 class Chosen:
-    """The nodes that a project's strategy has chosen, as far as the run has come.
+    """A list of active sets: each of the ``turns`` holds from its round until the next one.
 
-    A node that was chosen twice holds two slots. The latest active set also stands for the rounds
-    that nobody has chosen for yet.
+    The result of ``serverless`` has the nodes that a project's strategy has chosen in this form.
+    Only there, a node that was chosen twice holds two slots.
     """
 
     num_nodes: int
@@ -235,6 +242,52 @@ class Chosen:
                     f"{self.num_slots} of 0..{self.num_nodes - 1}, after round {before}."
                 )
             before = first
+
+
+@dataclass(frozen=True, slots=True)
+class Listed:
+    """A user's schedule as a list. It is no :class:`Chosen`, since a run does not add to it."""
+
+    turns: Chosen
+
+    @property
+    def num_nodes(self) -> int:
+        """Number of nodes n."""
+        return self.turns.num_nodes
+
+    @property
+    def num_slots(self) -> int:
+        """Number of slots k."""
+        return self.turns.num_slots
+
+    def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
+        """Return slot -> node; -1 marks a slot without a holder."""
+        return self.turns.active(round)
+
+
+def checked_active(active: Any, num_nodes: int, num_slots: int, where: str) -> tuple[int, ...]:
+    """Return a user's active nodes, one for each slot; raise ``PlanError`` if they are wrong."""
+    if not hasattr(active, "__getitem__") or hasattr(active, "keys"):
+        raise PlanError(f"{where}: active is {active!r:.80}, allowed is a list of nodes.")
+    nodes: list[int] = []
+    seen = set()
+    for given in active:
+        node = as_int(given)
+        if node is None or not VACANT <= node < num_nodes:
+            raise PlanError(
+                f"{where}: active has {given!r:.80}, allowed are the nodes 0..{num_nodes - 1}, and "
+                "-1 for a slot without a holder."
+            )
+        if node in seen and node != VACANT:
+            raise PlanError(f"{where}: active has node {node} twice; give it only one slot.")
+        seen.add(node)
+        nodes.append(node)
+    if len(nodes) > num_slots:
+        raise PlanError(
+            f"{where}: active has {len(nodes)} nodes, but there are {num_slots} slots. Name fewer "
+            "nodes, or raise num_active."
+        )
+    return (*nodes, *[VACANT] * (num_slots - len(nodes)))
 
 
 def _check_round(round: int) -> None:

@@ -72,6 +72,10 @@ class Gossip(Decentralized):
         spec = self.topology if isinstance(self.topology, str) else self.topology.spec
         refuse({**self.settings.changed(), "topology": spec})
 
+    @property
+    def _chooses_nodes(self) -> bool:
+        return self._is_ordered
+
     def _default(self) -> str:
         if self.settings.wait_for < 1 or self.settings.secure:
             return "complete"
@@ -91,7 +95,7 @@ class Gossip(Decentralized):
                 "it: leave wait_for out, or start a new run."
             )
         # The default may have been another one when the checkpoint was written.
-        if self._is_auto and (self._is_ordered or not earlier.has_idle_nodes):
+        if self._is_auto and (self._is_ordered or earlier.num_slots == earlier.num_nodes):
             topology = earlier.topology
             self.topology = topology if topology.payload else topology.spec
 
@@ -107,7 +111,8 @@ class Gossip(Decentralized):
         if robust:
             _check_degrees(topology, robust)
         schedule = Chosen(num_nodes, num_nodes) if self._is_ordered else AllActive(num_nodes)
-        return Plan(topology, schedule, num_rounds, algorithm=algorithm, robust=robust)
+        mixer = self.settings.mixer_spec
+        return Plan(topology, schedule, num_rounds, algorithm=algorithm, robust=robust, mixer=mixer)
 
     def describe(self) -> str:
         """Return one line about the active nodes and the topology."""

@@ -152,6 +152,8 @@ class GossipResult(Result, OldResult):
     secure_sums, secure_evaluations : dict of int to SecureSum
         With the option ``secure``: round -> the sum of its training, and of its evaluation. A round
         whose sum was skipped has no metrics, and leaves the model as it was.
+    mixer_metrics : dict of int to dict
+        With the option ``mixer``: round -> node -> the metrics of its call before that training.
     codecs : dict of int to str
         With ``codec="auto"``: round -> the codec of the models from this round on, for each change.
         The first models are not compressed.
@@ -175,7 +177,8 @@ class GossipResult(Result, OldResult):
         Node -> the privacy that it has used up in all its rounds, for nodes that train with noise.
     plan : Plan, optional
         Schedule, topology and live nodes. Together with the data they reproduce the run. If a
-        project's strategy has left nodes out of a round, the schedule is ``Chosen``.
+        project's strategy has left nodes out of a round, the schedule is ``Chosen``. The changes of
+        ``configure_round`` are in ``plan.active(round)`` and ``plan.row(slot, round)``.
     forecast : Forecast, optional
         With the option ``rehearsal``: the duration, traffic and memory of the whole run.
     verdict : Verdict
@@ -208,6 +211,7 @@ class GossipResult(Result, OldResult):
     late_updates: list[LateUpdate] = field(default_factory=list, kw_only=True)
     secure_sums: dict[int, SecureSum] = field(default_factory=dict, kw_only=True)
     secure_evaluations: dict[int, SecureSum] = field(default_factory=dict, kw_only=True)
+    mixer_metrics: dict[int, dict[int, Metrics]] = field(default_factory=dict, kw_only=True)
 
     @property
     def epsilon(self) -> dict[str, dict[int, float]]:
@@ -225,7 +229,8 @@ class GossipResult(Result, OldResult):
         return vars(self) | {"plan": plan}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"late_updates": [], "secure_sums": {}, "secure_evaluations": {}} | state)
+        later = ("secure_sums", "secure_evaluations", "mixer_metrics")
+        vars(self).update({"late_updates": [], **{name: {} for name in later}} | state)
         # What cloudpickle stored with an earlier release has the plan itself.
         if isinstance(state["plan"], tuple):
             self.plan = Plan.from_json(*state["plan"])

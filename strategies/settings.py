@@ -19,11 +19,13 @@ from ..server_free.arrays.models import check_dtypes
 from ..server_free.arrays.roles import check_option
 from ..server_free.arrays.weighting import EQUAL, EXAMPLES, WEIGHTINGS
 from ..server_free.compat.arguments import current_value
+from ..server_free.compat.members import with_later_fields
 from ..server_free.compression import Codec
 from ..server_free.errors import GossipError, ModelError, PlanError
 from ..server_free.flower_internals import from_record
 from ..server_free.messages import INITIAL_RECORD, RECORD
 from ..server_free.options import Chosen, Place, refuse
+from ..server_free.rules import Mixer, MixerSpec
 from ..server_free.schedules import check_seed
 from ..server_free.support.validation import check_int, check_number
 from ..server_free.topologies import SPECS, Topology, from_spec
@@ -147,8 +149,10 @@ class Options(TypedDict, total=False):
     configrecord_key: str
     train_metrics_aggr_fn: MetricsFn | None
     evaluate_metrics_aggr_fn: MetricsFn | None
+    mixer: Mixer | None
 
 
+@with_later_fields
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
     """Options of a decentralized strategy.
@@ -266,7 +270,8 @@ class Settings:
         count alike.
     final_average : bool (default: True)
         After the last round, all nodes get this mean and evaluate it. If False, each node evaluates
-        the model of its slot, as it does during the run. So it does with ``robust`` and "alone".
+        the model of its slot, as it does during the run, and a simulation saves these in ``models``
+        in the run folder. Nodes also keep their own with ``robust``, a ``mixer`` and "alone".
     peer_timeout : float (default: 10.0)
         Seconds without a heartbeat after which a node's model counts as missing.
     join_timeout : float (default: 300.0)
@@ -313,11 +318,6 @@ class Settings:
         - A node does wait while a model is being sent. On a slow link, use ``codec``.
         - ``result.stale_models`` lists which models were used, so that the run can be recomputed.
           If a node fails, its part of the list is lost.
-
-        :class:`Teleportation` must wait for each slot's newest model. Nor can it prefer nodes that
-        are ready: every node computes the active nodes from the seed, without asking anybody, and
-        the data of fast nodes would count more. A slow node delays only the rounds in which it is
-        active.
     site_metrics : bool (default: False)
         With ``secure``, each node reports its own metrics and number of examples, and not the
         means of its group.
@@ -359,46 +359,13 @@ class Settings:
 
         The train function returns the records under these names and finds them in its next
         message. In a slot's first round they are absent. If no train function returns one of them
-        in the first rounds, the log warns. Here the velocity of SGD with momentum travels::
-
-            import numpy as np
-            from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
-            from flwr.clientapp import ClientApp
-
-            from flwr_gossip.clients import gossip_mod
-            from flwr_gossip.server_free.simulation import InProcessGrid
-
-            app = ClientApp(mods=[gossip_mod])
-
-            @app.train()
-            def train(msg, context):
-                (weights,) = msg.content["arrays"].to_numpy_ndarrays()
-                velocity = weights - 1.0  # the gradient of a loss whose minimum is at 1
-                if "velocity" in msg.content:  # absent in the first round
-                    velocity += 0.5 * msg.content["velocity"].to_numpy_ndarrays()[0]
-                records = {
-                    "arrays": ArrayRecord([weights - 0.5 * velocity]),
-                    "velocity": ArrayRecord([velocity]),
-                    "metrics": MetricRecord({"num-examples": 1}),
-                }
-                return Message(RecordDict(records), reply_to=msg)
-
-            strategy = Teleportation(2, travelling=["velocity"], fraction_evaluate=0.0)
-            with InProcessGrid(app, num_nodes=8) as nodes:
-                result = strategy.start(nodes, ArrayRecord([np.zeros(1)]), num_rounds=2)
-            assert result.arrays.to_numpy_ndarrays()[0] == 1.0  # 0.75 if the velocity were lost
+        in the first rounds, the log warns.
     private : sequence of str (default: ())
         Arrays that stay at their node, by name or pattern. They are neither sent nor averaged, so
         each node trains and evaluates with its own. The train function still gets and returns the
         whole model. In ``result.arrays`` they have their initial values; a node's own are in the
-        final model that its site saves, see docs/site.md. Here the nodes share the body of a
-        network, and each has its own head::
-
-            import numpy as np
-            from flwr.app import Array, ArrayRecord
-
-            model = ArrayRecord({name: Array(np.zeros(3)) for name in ("body.w", "head.w")})
-            result = Gossip(private=["head.*"]).start(grid, model, num_rounds=2)
+        final model that its site saves, see docs/site.md. With ``["head.*"]``, each node has its
+        own head.
     unreturned : str, optional
         What becomes of arrays that the train function does not return. With ``"drop"`` they leave
         the model, as with FedAvg, so that a node's own layers are not overwritten. That is the
@@ -424,6 +391,11 @@ class Settings:
         ``FedAvg``. Default: the means that docs/reference/metrics.md lists.
     evaluate_metrics_aggr_fn : callable, optional
         The same for the nodes' evaluations.
+    mixer : Mixer, optional
+        Your own rule in place of the weighted mean at each node; see docs/own-rules.md. In the end,
+        each node keeps its slot's model. ``result.arrays`` is the plain mean of these, which one
+        lying node can spoil. A node holds all its neighbours' models at once. With differential
+        privacy, epsilon is infinite, since the noise covers neither the mixer nor its ``shares``.
     """
 
     seed: int = 0
@@ -464,6 +436,7 @@ class Settings:
     configrecord_key: str = "config"
     train_metrics_aggr_fn: MetricsFn | None = None
     evaluate_metrics_aggr_fn: MetricsFn | None = None
+    mixer: Mixer | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "seed", check_seed(self.seed))
@@ -497,7 +470,18 @@ class Settings:
         object.__setattr__(self, "relay", _check_relay(self.relay) or None)
         self._check_folders()
         self._check_keys()
+        _ = self.mixer_spec  # raises an error if the nodes could not make the mixer
         refuse(self.changed())
+
+    @property
+    def mixer_spec(self) -> MixerSpec | None:
+        """The option ``mixer`` as a plan has it."""
+        return None if self.mixer is None else MixerSpec.of(self.mixer)
+
+    @property
+    def is_linear(self) -> bool:
+        """As in a :class:`.Plan`."""
+        return not self.robust and self.mixer is None
 
     @property
     def method(self) -> Algorithm:
@@ -588,6 +572,7 @@ def without_exchange(settings: Settings) -> Settings:
         settings,
         codec="none",
         robust=0,
+        mixer=None,
         compare="none",
         admit_new_nodes=False,
         overlap=False,

@@ -26,6 +26,7 @@ from ..server_free.compression import Codec
 from ..server_free.errors import GossipError, PlanError
 from ..server_free.flower_internals import from_record
 from ..server_free.options import Place, check_run, refuse
+from ..server_free.own_plans import as_data, check_graph
 from ..server_free.plans import Plan
 from ..server_free.schedules import Chosen
 from ..server_free.simulation.baselines.timing import paused_timing
@@ -103,12 +104,26 @@ class Decentralized(SegmentStrategy):
             name = type(self).__name__
             raise PlanError(f"{name}.__init__ passes on a strategy: write {name}(strategy=...).")
         super().__init__(Settings.of(options))
-        self._sizes = SizeCheck(is_due="weighting" not in options)
+        self._sizes = SizeCheck(is_due="weighting" not in options and not options.get("mixer"))
 
     @property
     def codec(self) -> Codec:
         """The compression of the models that clients exchange."""
         return Codec(self.settings.codec)
+
+    @property
+    def _chooses_nodes(self) -> bool:
+        """True if the run fills the turns of a ``Chosen`` schedule as it goes."""
+        return self.settings.wait_for < 1
+
+    def _chosen(self, plan: Plan | None = None) -> dict[str, Any]:
+        """Return the options that are not at their defaults, and the user's own rules."""
+        chosen = dict(self.settings.changed())
+        if self._own_rounds:
+            chosen["configure_round"] = self._own_rounds
+        if plan and plan.has_own_schedule:
+            chosen["schedule"] = type(plan.schedule)
+        return chosen
 
     def initialize_parameters(self, client_manager: Any) -> Any:
         """Begin a run under Flower's old server, which calls this method first."""
@@ -201,6 +216,7 @@ class Decentralized(SegmentStrategy):
             evaluate_config=evaluate_config,
         )
         # Mistakes are reported at once.
+        refuse(self._chosen(), *([Place.SEARCH] if self._own_search() else []))
         if getattr(grid, "network", None):
             refuse(self.settings.changed(), Place.CLOCK)
         initial = InitialModel.of(initial_arrays, self.settings, self._replaces_server)
@@ -321,7 +337,7 @@ class Decentralized(SegmentStrategy):
         saved, rounds = arguments.saved, arguments.num_rounds
         if saved is None:
             return None
-        plan = self.plan(len(saved.head.roster), rounds)
+        plan = self._whole_plan(len(saved.head.roster), rounds)
         saved.check(type(self).__name__, self.settings, plan, arguments.initial.whole, self._noise)
         state = saved.state
         # The plan of a run that should_stop ended was cut to the rounds that it completed.
@@ -360,7 +376,7 @@ class Decentralized(SegmentStrategy):
         if self.settings.rehearsal:
             return rehearse(self, roster, plan, arguments)
         policy = default_policy(self, arguments)
-        is_ordered = isinstance(plan.schedule, Chosen)
+        is_ordered = self._chooses_nodes and isinstance(plan.schedule, Chosen)
         policy = policy.round_by_round() if is_ordered else policy
         kind = RunKind(counts_idle=not is_ordered, orders_models=is_ordered)
         with open_run(self, roster, plan, arguments, policy, kind) as run:
@@ -376,13 +392,22 @@ class Decentralized(SegmentStrategy):
             self._compare(run, arguments)
         return run.state.result
 
+    def _whole_plan(self, num_nodes: int, num_rounds: int) -> Plan:
+        """Return the result of :meth:`plan` with all rules of the user, ready to be sent."""
+        plan = as_data(self.plan(num_nodes, num_rounds), self._chooses_nodes)
+        plan = replace(plan, mixer=self.settings.mixer_spec, is_known_ahead=not self._own_rounds)
+        if plan.has_own_schedule:
+            refuse({**self._chosen(plan), "Teleportation's topology": plan.topology})
+        return plan
+
     def _plan_of(self, roster: Roster, arguments: StartArguments) -> Plan:
         """Return the plan for these nodes, with the absences of the run to resume."""
         joined = arguments.saved.state.plan.joined if arguments.saved else ()
-        plan = self.plan(len(roster.members) - len(joined), arguments.num_rounds)
+        plan = self._whole_plan(len(roster.members) - len(joined), arguments.num_rounds)
         sites = [member.join_reply.name for member in roster.members]
         plan = by_name(plan.with_newcomers(joined), sites)
         warn_of_names(plan, sites)
+        check_graph(plan, self.settings.changed())
         self._log_plan(plan)
         if self.settings.compare != "none" and plan.num_rounds == 0 and not self.settings.rehearsal:
             raise PlanError("compare needs a run with 1 or more rounds; num_rounds is 0.")
@@ -397,7 +422,7 @@ class Decentralized(SegmentStrategy):
                 "neighbours. From now on they get them by name; start a new run to redo its rounds."
             )
             log(WARNING, text, plan.topology.spec)
-        return replace(plan, live=earlier.live)
+        return replace(plan, live=earlier.live, decided=earlier.decided)
 
     def _compare(self, run: TrainingRun, arguments: StartArguments) -> None:
         """Let each node train alone after the run, if the option ``compare`` asks for it."""

@@ -38,6 +38,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.strategies import serverless
+from own_rules_kit import Bent, at_random
 
 STORED = Path(__file__).parent / "compatibility" / "stored"
 NODES = 4
@@ -99,6 +100,7 @@ SCENARIOS = {
     "unreturned-optional": lambda **k: serverless(FedAvg(), **k),  # up to 0.8, it was handed out
     "serverless-state": lambda **k: serverless(Remembering(), **k),
     "deployed-state": lambda **k: serverless(Remembering(), **k),
+    "own-rules": lambda **k: at_random(Teleportation, seed=3)(3, mixer=Bent(0.5), **k),
 }
 
 

@@ -37,6 +37,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Settings, Teleportation, TeleportationSearch, serverless
 from flwr_gossip.strategies.runtimes.shared_peer import SharedPeer
 from flwr_gossip.strategies.settings import Options
+from own_rules_kit import Bent
 
 NODES, ROUNDS = 4, 3
 NETWORK = Network(upload_bytes_per_s=100, latency_s=0.1, message_s=1.0)
@@ -89,6 +90,7 @@ CASES: list[tuple[str, Any]] = [
     ("configrecord_key", "told"),
     ("train_metrics_aggr_fn", counted),
     ("evaluate_metrics_aggr_fn", counted),
+    ("mixer", Bent(0.5)),
 ]
 """A value of each option that is not its default."""
 
@@ -216,7 +218,7 @@ def warnings_of(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 def test_every_option_has_a_row_and_a_case() -> None:
-    assert list(TABLE) == ["num_active", *OPTIONS]
+    assert list(TABLE) == ["num_active", "configure_round", "schedule", *OPTIONS]
     assert list(Options.__annotations__) == OPTIONS
     assert {name for name, _ in CASES} == set(OPTIONS)
 

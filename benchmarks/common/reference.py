@@ -370,7 +370,8 @@ def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
     model goes to the reader's own slot. If the own model is missing too, the other weights are
     divided by their sum. Nodes that join later are no part of the topology. Each starts from its
     neighbours in round 1 of the topology that it joins, or else from the last two live nodes.
-    A vacant slot without live neighbours starts from the nearest live one.
+    A vacant slot without live neighbours starts from the nearest live one. The rows that
+    ``configure_round`` has changed take the place of all this.
     """
     live = np.array(plan.active(round)) != VACANT
     begins = max([1, *(first for first, _ in plan.live if first <= round)])
@@ -379,6 +380,8 @@ def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
     topology = from_spec(spec, size) if later else plan.topology
     w = np.zeros((plan.num_slots, plan.num_slots))
     w[:size, :size] = _over_live(topology, live[:size], round, begins)
+    if (decision := plan.decision(round)) and decision.rows:
+        w = decision.topology.matrix(1)
     for slot in np.flatnonzero(~w[:size, live].any(axis=1)):
         w[slot, _nearest(topology, live[:size], slot)] = 1.0
     for slot, joins in enumerate(later, size):

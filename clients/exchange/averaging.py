@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple, Protocol
@@ -11,10 +11,37 @@ import numpy as np
 
 from ...server_free.arrays.layouts import Names
 from ...server_free.arrays.models import Model
-from ...server_free.messages import Findings, MissingModel, StaleModel
+from ...server_free.messages import ExchangeOptions, Findings, MissingModel, StaleModel
 from ...server_free.peers.types import Traffic
+from ...server_free.plans import Plan
 from .fetcher import Latest
 from .notes import NO_NOTES, NOTHING_HEARD, Heard, Notes
+
+
+class Way(Enum):
+    """The ways of averaging; each has its own :class:`Averaging`."""
+
+    WHOLE_MODELS = auto()
+    USERS_MIXER = auto()
+    IN_PARTS = auto()
+    ONCE_FOR_ALL = auto()
+    SECURE_SUM = auto()
+    UNMASKED_SUM = auto()
+
+
+def way_of(plan: Plan, options: ExchangeOptions, is_simulated: bool, is_ordered: bool) -> Way:
+    """Return how the nodes of a run average.
+
+    All ways but the first two compute a weighted sum, whatever the plan says. So the rule comes
+    first: they would silently turn a median into a mean.
+    """
+    if not plan.is_linear:
+        return Way.USERS_MIXER if plan.mixer else Way.WHOLE_MODELS
+    if options.secure:
+        return Way.UNMASKED_SUM if options.secure.in_turn else Way.SECURE_SUM
+    if options.in_parts:
+        return Way.IN_PARTS
+    return Way.ONCE_FOR_ALL if is_simulated and not is_ordered else Way.WHOLE_MODELS
 
 
 class Company(Enum):
@@ -53,6 +80,10 @@ class Mixed:
     """The notes of ``model`` itself, for the next publication of the slot."""
     is_common: bool = False
     """True if it is the average of a team, with nothing that only this slot has."""
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    """Those of the user's mixer."""
+    error: Exception | None = None
+    """That of the user's mixer. ``model`` is then one of those that have arrived."""
 
     @property
     def trained_by(self) -> frozenset[int]:
@@ -85,6 +116,8 @@ class HalfStep:
     """If ``model`` is the mean of a secure sum: the slots whose models are not in it."""
     failed: tuple[int, ...] = ()
     """Those of them whose training has failed."""
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    """As in :class:`.Notes`."""
 
 
 @dataclass(frozen=True, slots=True)

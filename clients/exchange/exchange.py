@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import cast
 
+from flwr.app import Context
 from msgspec import structs
 
 from ...server_free.algorithms.server_optimizers import ServerOptimizer
@@ -19,7 +20,7 @@ from ...server_free.peers.types import FetchTimeouts, Traffic
 from ...server_free.plans import Plan
 from ...server_free.support.logs import RateLimitedLog, brief
 from .all_reduce import AllReduce
-from .averaging import Averaging, Company, HalfStep, Mixed, Published
+from .averaging import Averaging, Company, HalfStep, Mixed, Published, Way, way_of
 from .bases import Bases
 from .fallback import Fallback
 from .fetcher import Fetcher, free_memory, initial_arrays
@@ -36,6 +37,7 @@ from .simulated_link import WITHHELD, SimulatedLink
 from .stand_in_link import StandInLink
 from .stored_updates import UpdatePublisher
 from .unmasked_mean import UnmaskedMean
+from .users_mixer import UsersMixer
 from .validator import ModelValidator
 from .whole_models import WholeModels
 
@@ -60,6 +62,8 @@ class Exchange:
         The models that a simulated network withholds, or replaces by older ones.
     ordered : Ordered, optional
         The model that takes the place of each mixed one.
+    context : Context, optional
+        The node's, for the user's mixer.
     """
 
     def __init__(
@@ -72,6 +76,7 @@ class Exchange:
         is_simulated: bool = False,
         arrived: Arrived | None = None,
         ordered: Ordered | None = None,
+        context: Context | None = None,
     ) -> None:
         given = options
         if ordered and not options.weighted_by:  # the order has the weights, so no metric is read
@@ -126,18 +131,21 @@ class Exchange:
             plan, link, signature, options, compressor, fetcher, publisher, fallback, bool(ordered)
         )
         self._averaging: Averaging = whole
-        if options.secure and options.secure.in_turn:
+        way = way_of(plan, options, is_simulated, bool(ordered))
+        if way is Way.USERS_MIXER and plan.mixer:
+            self._averaging = UsersMixer(plan.mixer, context, whole, validator)
+        elif way is Way.UNMASKED_SUM and options.secure:
             self._averaging = UnmaskedMean(
                 plan, link, timeouts, signature, given, options.secure, fetcher, publisher, arrived
             )
-        elif options.secure:
+        elif way is Way.SECURE_SUM:
             self._averaging = GroupMean(plan, link, fetcher, publisher, fallback)
-        elif options.in_parts:
+        elif way is Way.IN_PARTS:
             has_late_nodes = self._stand_ins is not None
             self._averaging = AllReduce(
                 plan, link, parts, options, compressor, fetcher, publisher, whole, has_late_nodes
             )
-        elif is_simulated and not ordered:
+        elif way is Way.ONCE_FOR_ALL:
             self._averaging = SharedMean(
                 plan, link, timeouts, options, compressor, fetcher, fallback, whole, arrived
             )
@@ -222,6 +230,7 @@ class Exchange:
             missing=notes.missing,
             missing_slots=half.absent,
             failed_slots=half.failed,
+            metrics=half.metrics,
         )
         if self._updates:
             z, self._start = self._start, {}

@@ -29,6 +29,7 @@ FROZEN = "frozen"
 INTEGERS = "integers"
 LATE = "late"
 MEAN_ROUND = "mean-round"
+METRICS = "metrics"
 MINORITY = "minority"
 MISSING = "missing"
 NAMES = "names"
@@ -87,6 +88,8 @@ class Notes:
     """In a mean: whether it lacks at least half of the models that it was to have."""
     noise_key: bytes = b""
     """In a simulated sum without masks: the key of the holder's share of the noise."""
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    """Those of its training that the user's mixer has asked for."""
 
     def attached_to(self, message: Model, signature: Signature) -> Model:
         """Return the message with these notes; ``signature`` is that of the run's models."""
@@ -130,13 +133,15 @@ class Notes:
             texts[MINORITY] = "1"
         if self.noise_key:
             texts[NOISE] = self.noise_key.hex()
+        if self.metrics:
+            texts[METRICS] = msgspec.json.encode(self.metrics).decode()
         return with_metadata(message, **texts) if texts else message
 
     @staticmethod
     def of(message: Model, holder: int, signature: Signature) -> Notes:
         """Return the notes in a message of ``holder``.
 
-        Raises ``WireError`` if those of names or of missing models are invalid.
+        Raises ``WireError`` if those of names, of metrics or of missing models are invalid.
         """
         texts = metadata_of(message)
         if not texts:
@@ -161,6 +166,7 @@ class Notes:
             witnesses=_slots(texts.get(WITNESSES, "")) or (),
             is_minority=MINORITY in texts,
             noise_key=_key(texts.get(NOISE, "")),
+            metrics=_metrics(texts[METRICS]) if METRICS in texts else {},
         )
 
 
@@ -255,6 +261,14 @@ def _names(text: str, signature: Signature) -> Names:
     except (msgspec.MsgspecError, ValueError) as error:
         raise WireError(f"its note of names is invalid: {brief(str(error), 200)}") from None
     return names
+
+
+def _metrics(text: str) -> dict[str, float]:
+    _check_length(text, "metrics")
+    try:
+        return msgspec.json.decode(text, type=dict[str, float])  # JSON has only finite numbers
+    except msgspec.MsgspecError as error:
+        raise WireError(f"its note of metrics is invalid: {brief(str(error), 200)}") from None
 
 
 def _missing(text: str, holder: int) -> tuple[MissingModel, ...]:

@@ -134,7 +134,7 @@ class SharedMean:
         context = self.link.context
         # Within a segment, such a codec sends differences, and each reader must decode them all.
         has_state = self.compressor.feeds_back and context.first < context.last
-        if has_state or self.plan.robust or (self.arrived and self.arrived.older):
+        if has_state or (self.arrived and self.arrived.older):
             return False
         least = MIN_SLOTS if self.options.weighted_by else MOST_READERS + 1
         return self.plan.is_complete and len(self.plan.row(slot, round)) >= least

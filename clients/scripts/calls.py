@@ -19,7 +19,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from inspect import signature
 from logging import INFO, WARNING
-from pathlib import Path
 from typing import Any
 
 from flwr.app import Context
@@ -27,6 +26,7 @@ from flwr.app import Context
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import old
 from ...server_free.support.logs import log
+from ...server_free.support.tracebacks import place_of
 from ...server_free.support.validation import check_int
 
 _CLIENT = ("server_address", "client", "grpc_max_message_length", "root_certificates")
@@ -225,10 +225,8 @@ def _check_strategy(strategy: Any) -> None:
     for name, (by_position, names) in _STRATEGY_CALLS.items():
         method = getattr(strategy, name, None)
         if not _accepts(method, *names[:by_position], **dict.fromkeys(names[by_position:])):
-            code = getattr(method, "__code__", None)
-            place = f" ({Path(code.co_filename).name}, line {code.co_firstlineno})" if code else ""
             raise PlanError(
-                f"Flower 1.x cannot call {type(strategy).__name__}.{name}{place}. Write "
+                f"Flower 1.x cannot call {type(strategy).__name__}.{name}{place_of(method)}. Write "
                 f"def {name}(self, {', '.join(names)})."
             )
 

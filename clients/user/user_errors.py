@@ -6,13 +6,14 @@ ServerApp does not send. Python's own ``KeyError: 'lr'`` does not say in which r
 
 from __future__ import annotations
 
+from dataclasses import replace
 from logging import ERROR
 from traceback import walk_tb
 
 from flwr.app import ConfigRecord, RecordDict
 
 from ...server_free.errors import GossipError, ModelError
-from ...server_free.messages import RunSetup
+from ...server_free.messages import MIXER_FAILED, RunSetup
 from ...server_free.support.logs import log
 from ...server_free.support.tracebacks import last_frame, short_traceback, with_place
 from ..outcomes import Fault
@@ -36,6 +37,12 @@ def fault_of(error: Exception, function: str, content: RecordDict, run: RunSetup
         return Fault(reason, short_traceback(error))
     log(ERROR, "gossip_mod: the %s function raised", function, exc_info=error)
     return Fault(reason)
+
+
+def mixer_fault(error: Exception, run: RunSetup) -> Fault:
+    """Return an exception of the user's mixer as :func:`fault_of` does."""
+    fault = fault_of(error, "mix", RecordDict(), run)
+    return replace(fault, reason=f"{MIXER_FAILED}: {fault.reason}", is_invalid=False)
 
 
 def _advice(error: Exception, content: RecordDict, argument: str, source: str) -> str:

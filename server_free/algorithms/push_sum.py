@@ -14,7 +14,7 @@ The rows of this W sum to 1, so the usual rules for missing models, integers and
 w were sent, each missing model would reduce it for good, and the steps would grow without bound.
 
 - Push-sum uses the edges of a topology, and ignores its weights. So Base-(K+1) graphs may no longer
-  average exactly.
+  average exactly. But a matrix of which only the columns sum to 1 is taken as P.
 - On a ring and on the one-peer exponential graph, w stays 1, and push-sum is plain averaging.
 - A node with a small mass takes larger steps. On a very uneven graph they can be thousands of times
   as large, so that the training diverges.
@@ -31,6 +31,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..topologies import Topology
+from ..topologies.explicit import has_way_back, rows_of
 from .algorithm import Algorithm, State, Vector, zero_where
 
 _STRIDE = 64
@@ -45,8 +46,13 @@ class PushSum(Algorithm):
     needs_planned_weights: ClassVar[bool] = True
 
     def works_with(self, topology: Topology) -> bool:
-        """Return whether the graphs repeat; otherwise w would require drawing all earlier ones."""
-        return topology.period is not None
+        """Return whether the graphs repeat, and each node gets mass back.
+
+        Otherwise w would require drawing all earlier graphs, or would go to 0.
+        """
+        if topology.period is None:
+            return False
+        return topology._sums == "both" or has_way_back(rows_of(topology, topology.period))
 
     def reweighted(self, topology: Topology) -> Topology:
         """Return the same graph with the W and the masses of each round."""
@@ -55,8 +61,11 @@ class PushSum(Algorithm):
         given = [topology.sparse(phase + 1) for phase in range(topology.period or 0)]
         edges = [csr_array(one + identity(topology.num_nodes) > 0, dtype=float) for one in given]
         num_shares = [np.bincount(one.indices) for one in edges]
+        is_given = topology._sums == "columns"
+        if is_given:
+            edges, num_shares = given, [np.ones(topology.num_nodes, np.int64)] * len(given)
         # If the topology splits evenly already, w stays 1. Keep its period, so that caches work.
-        if all(
+        elif all(
             np.allclose(matrix.data * count[matrix.indices], 1.0, rtol=0.0, atol=1e-12)
             for matrix, count in zip(given, num_shares, strict=True)
         ):
@@ -77,8 +86,11 @@ class PushSum(Algorithm):
 
         # Without a period, the phase of a round is the number of rounds before it.
         def row(node: int, before: int) -> dict[int, float]:
-            senders = sorted({node, *topology.weights(node, before + 1)})
+            weights = topology.weights(node, before + 1)
+            senders = sorted({node, *weights})
             shares = masses(before)[senders] / num_shares[topology.phase(before + 1)][senders]
+            if is_given:
+                shares *= [weights.get(sender, 0.0) for sender in senders]
             return dict(zip(senders, (shares / masses(before + 1)[node]).tolist(), strict=True))
 
         return replace(

@@ -193,8 +193,9 @@ def difference(model: Model, expected: Signature, whose: str) -> str:
                 advice += " For fractions, give this array as floats in initial_arrays."
             if any(one.shape == (0,) and model[one.name].size for one in expected):
                 advice = (
-                    "With robust, no array may get its length in the training, as observers do: "
-                    "run one batch through the model before you take its initial arrays."
+                    "With robust or a mixer, no array may get its length in the training, as "
+                    "observers do: run one batch through the model before you take its initial "
+                    "arrays."
                 )
             return (
                 f"{whose} has {spec.name!r} of shape {array.shape} and dtype {array.dtype.name}, "

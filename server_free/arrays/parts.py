@@ -13,7 +13,8 @@ Whole models are still exchanged
   nodes do so up to 260 kB, in half the CPU time),
 - by up to 16 nodes whose model is too small for two parts,
 - after the last round, unless the graph is complete,
-- with ``robust``, ``travelling``, ``max_staleness``, gradient tracking or a ``choco`` codec,
+- with ``robust``, ``mixer``, ``travelling``, ``max_staleness``, gradient tracking or a ``choco``
+  codec,
 - in simulations without a simulated network, where a transfer costs nothing, although their
   traffic is counted in parts,
 - in the rare rounds that :mod:`...clients.exchange.all_reduce` lists.
@@ -166,7 +167,7 @@ def group(
     The result is empty if they average nothing exactly, if more than models is averaged, or if
     their :func:`count` is 0.
     """
-    if plan.robust or plan.algorithm.mixed or not model_bytes:
+    if not plan.is_linear or plan.algorithm.mixed or not model_bytes:
         return ()
     if has_repeats(plan, round):  # a part is known by its node, and not by its slot
         return ()

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import astuple, make_dataclass
+from dataclasses import MISSING, astuple, fields, make_dataclass
 from functools import cache
 from operator import attrgetter
-from typing import Any
+from typing import Any, TypeVar
 from warnings import warn
 
 import msgspec
@@ -13,6 +13,21 @@ import numpy as np
 
 from ..errors import PlanError
 from ..files import to_json
+
+T = TypeVar("T")
+
+
+def with_later_fields(kind: type[T]) -> type[T]:
+    """Let a frozen dataclass with slots open the pickles that lack its last fields."""
+
+    def restore(self: Any, state: list[Any]) -> None:
+        later = [one.default for one in fields(self)[len(state) :]]
+        for one, value in zip(fields(self), [*state, *later], strict=True):
+            if value is not MISSING:
+                object.__setattr__(self, one.name, value)
+
+    kind.__setstate__ = restore  # type: ignore[attr-defined]
+    return kind
 
 
 def _old_name_of(name: str) -> Any:

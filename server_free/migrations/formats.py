@@ -128,5 +128,7 @@ SAVED_STATE = Format("saved state", 1, PeerError)
 # These three state their number only from format 2 on. In a history it would be a new column for
 # users' own programs, and checkpoints identify a topology by the digest of its bytes.
 HISTORY = Format("history", 1, PlanError, unnumbered=_first)
-PLAN = Format("plan", 3, PlanError, {0: fields.plan_0_to_1, 1: dict, 2: dict}, fields.plan_number)
+PLAN = Format(
+    "plan", 4, PlanError, {0: fields.plan_0_to_1, 1: dict, 2: dict, 3: dict}, fields.plan_number
+)
 TOPOLOGY = Format("topology", 1, PlanError, unnumbered=_first)

@@ -52,7 +52,9 @@ class Activity:
     def has_slots(self) -> bool:
         """True if the places in the topology change hands, and that matters."""
         plan = self.plan
-        return plan.has_idle_nodes or not (plan.is_complete or isinstance(plan.schedule, AllActive))
+        return not isinstance(plan.schedule, AllActive) and (
+            plan.has_idle_nodes or not plan.is_complete
+        )
 
     def readers(self, round: int) -> tuple[int, ...]:
         """Return slot -> the node that mixed a round's models; after the last one, its own do."""
@@ -117,7 +119,7 @@ def _last_known(reading: Reading, plan: Plan) -> int:
     run = reading.run
     if run.config.status != "running":
         return min(run.last_round, plan.num_rounds)
-    if isinstance(plan.schedule, Chosen):
+    if isinstance(plan.schedule, Chosen) or not plan.is_known_ahead:
         return 0
     changes = [one.round for one in run.events if one.kind in ("absence", "return", "removal")]
     end = min((round for round in changes if round > run.config.resumed_after), default=np.inf)

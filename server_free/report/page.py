@@ -128,6 +128,7 @@ def page(
         max_listed=MAX_LISTED,
         metric=metrics[0] if metrics else "",
         metrics=metrics,
+        mixer_metrics=_mixer_metrics,
         nodes=_nodes,
         num_runs=num_runs,
         overall=overall,
@@ -225,6 +226,17 @@ def _shares(reading: Reading) -> list[tuple[int, float, float]]:
     if len(rows) <= MAX_NODES:
         return rows
     return sorted(rows, key=lambda row: -abs(row[1] - row[2]))[:MAX_NODES]
+
+
+def _mixer_metrics(reading: Reading) -> list[tuple[str, list[float]]]:
+    """Return each metric of the user's mixer with its first, lowest, highest and last value."""
+    values: dict[str, list[float]] = {}
+    for row in reading.run.segments:
+        for metrics in row.mixer_metrics.values():
+            for name, value in metrics.items():
+                if value is not None and value == value:
+                    values.setdefault(name, []).append(value)
+    return [(name, [one[0], min(one), max(one), one[-1]]) for name, one in values.items()]
 
 
 def _late_nodes(reading: Reading) -> list[tuple[int, Lateness]]:

@@ -115,6 +115,7 @@ class Reading:
         if self.verdict.no_exchange or self.verdict.without_final_model or self.verdict.older_round:
             return False
         own = options.get("robust") or options.get("private") or not options.get("final_average")
+        own = own or self.plan.mixer
         is_connected = num_parts(self.plan.topology, range(self.plan.num_slots)) == 1
         return is_connected and not own and self.run.config.status == "finished"
 

@@ -82,6 +82,8 @@ class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", t
         Reader, holder, and the bytes that went through a relay since the previous row.
     active : int, optional
         Number of nodes that trained in its last round.
+    mixer_metrics : dict of int to dict
+        Round -> the metrics of the user's mixer, as means over the nodes.
     """
 
     first: int
@@ -100,6 +102,7 @@ class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", t
     relayed: list[tuple[int, int, int]] = []
     simulated_seconds: float | None = None
     active: int | None = None
+    mixer_metrics: dict[int, dict[str, Number]] = {}
 
 
 class EvaluationRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="evaluation"):

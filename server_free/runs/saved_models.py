@@ -4,7 +4,8 @@ They are never deleted. If there is no room for ten more, or one cannot be writt
 and the ServerApp's say so, and the run goes on. The digest is also in the run's log and in
 ``result.digest``.
 
-- With ``final_average=False``, ``robust`` or the topology "alone", each site saves its own model.
+- With ``final_average=False``, ``robust``, a ``mixer`` or a topology with islands, such as
+  "alone", each site saves its own model.
 - If ``serverless`` orders each round, the file has no metrics.
 - If a majority of the sites finish the last segment without the ServerApp, they save the mean
   without metrics. If it returns and chooses another model, they save that too. If a resumed run

@@ -52,6 +52,12 @@ def with_place(error: BaseException) -> str:
     return f"{one_line(error)}{place}"
 
 
+def place_of(function: object) -> str:
+    """Return the file and the first line of a function in parentheses, or "" if it has none."""
+    code = getattr(function, "__code__", None)
+    return f" ({Path(code.co_filename).name}, line {code.co_firstlineno})" if code else ""
+
+
 def short_traceback(error: BaseException) -> str:
     """Return a traceback in Python's format with the innermost frames of the user's code."""
     lines = []

@@ -186,6 +186,11 @@ def matrices(topology: Topology) -> list[csr_array | Matrix]:
     They are sparse, or dense if that is faster. Raises ``PlanError`` for more than about
     ``_MOST_WEIGHTS`` weights in total.
     """
+    if topology._sums != "both":
+        raise PlanError(
+            f"only the {topology._sums} of topology {topology.spec!r} sum to 1, but the theory "
+            "needs a doubly stochastic W. Simulate the run instead."
+        )
     n, num_rounds = topology.num_nodes, topology.period or _WINDOW
     if n * topology.max_degree * num_rounds > _MOST_WEIGHTS:
         # The maximum degree says little if only a few nodes have many neighbors (as in a star), so

@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from math import prod
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ..compat.members import OldModes
+from ..compat.members import OldModes, with_later_fields
 from ..errors import PlanError
 from ..support.validation import check_int, check_size
 
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 Weights = dict[int, float]
 Shift = tuple[int, ...]
+Sums = Literal["both", "rows", "columns"]
+"""The lines of W that sum to 1."""
 
 TOLERANCE = 1e-9
 
@@ -62,12 +64,16 @@ class Modes(OldModes):
         return Modes(values, np.abs(values) ** 2, vertex_transitive)
 
 
+@with_later_fields
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """A doubly stochastic mixing matrix W over ``num_nodes`` nodes, which may change over time.
+    """A mixing matrix W over ``num_nodes`` nodes, which may change over time.
 
     ``W[s, r]`` is the weight that receiver s gives to the model of sender r. Rounds count from 1,
-    and round t uses phase (t - 1) mod ``period``.
+    and round t uses phase (t - 1) mod ``period``. The built-in ones are doubly stochastic.
+
+    If you write ``row_of`` yourself, the ServerApp calls it for all phases before round 1, or
+    without a period for all rounds. The nodes get only the rows.
 
     Parameters
     ----------
@@ -111,6 +117,7 @@ class Topology:
     )
     # The nodes' names in a user's graph. Only the ServerApp needs them, so the payload has none.
     _names: tuple[str, ...] = field(default=(), repr=False, compare=False)
+    _sums: Sums = field(default="both", repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "num_nodes", check_num_nodes(self.spec, self.num_nodes))
@@ -139,7 +146,7 @@ class Topology:
         return len(self.weights(node, round).keys() - {node})
 
     def matrix(self, round: int) -> NDArray[np.float64]:
-        """Return W of this round, (n, n) float64. Its rows and columns sum to 1."""
+        """Return W of this round, (n, n) float64."""
         name = f"{self.spec}: the number of nodes of a dense matrix"
         check_size(name, self.num_nodes, MAX_DENSE_NODES, "; use sparse() or weights()")
         dense: NDArray[np.float64] = self.sparse(round).toarray()
@@ -295,7 +302,11 @@ def check_doubly_stochastic(matrix: NDArray[np.float64], name: str) -> None:
     if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1] or matrix.shape[0] < 1:
         raise PlanError(f"{name} has shape {matrix.shape}, allowed is (n, n) with n >= 1.")
     rows, columns = matrix.sum(axis=1, dtype=float), matrix.sum(axis=0, dtype=float)
-    check_sums(matrix, rows, columns, name, tolerance_of(matrix))
+    tolerance = tolerance_of(matrix)
+    check_entries(matrix, name)
+    for sums, what in ((rows, "row"), (columns, "column")):
+        if wrong := wrong_sum(sums, what, name, tolerance):
+            raise PlanError(f"{wrong}: a mixing matrix must be doubly stochastic.")
 
 
 def tolerance_of(matrix: NDArray[np.float64]) -> float:
@@ -305,21 +316,16 @@ def tolerance_of(matrix: NDArray[np.float64]) -> float:
     return max(TOLERANCE, 8 * float(np.finfo(matrix.dtype).eps))
 
 
-def check_sums(
-    weights: NDArray[np.float64],
-    rows: NDArray[np.float64],
-    columns: NDArray[np.float64],
-    name: str,
-    tolerance: float,
-) -> None:
-    """Raise ``PlanError`` unless weights, row sums and column sums are those of a mixing matrix."""
+def check_entries(weights: NDArray[np.float64], name: str) -> None:
+    """Raise ``PlanError`` unless all weights are finite and not negative."""
     bad = weights[~(np.isfinite(weights) & (weights >= 0))]
     if bad.size:
         raise PlanError(f"{name} has an entry of {bad[0]}, allowed are finite values >= 0.")
-    for sums, what in ((rows, "row"), (columns, "column")):
-        worst = int(np.abs(sums - 1.0).argmax())
-        if abs(sums[worst] - 1.0) > tolerance:
-            raise PlanError(
-                f"{what} {worst} of {name} sums to {sums[worst]:.12g}, allowed is 1: "
-                "a mixing matrix must be doubly stochastic."
-            )
+
+
+def wrong_sum(sums: NDArray[np.float64], what: str, name: str, tolerance: float) -> str:
+    """Describe the row or column whose sum is farthest from 1; return "" if all sum to 1."""
+    worst = int(np.abs(sums - 1.0).argmax())
+    if abs(sums[worst] - 1.0) <= tolerance:
+        return ""
+    return f"{what} {worst} of {name} sums to {sums[worst]:.12g}, allowed is 1"

@@ -1,6 +1,6 @@
 """Topologies from data: a graph, a file of edges, mixing matrices, or their serialized form.
 
-Graphs that are not connected are rejected, because their parts could never agree on a model.
+Graphs may have islands, and matrices need not be doubly stochastic. A run warns of both.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import json
 import os
 from collections.abc import Collection, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, lru_cache
 from logging import WARNING
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -22,12 +22,14 @@ from ..support.logs import log
 from ..support.validation import check_size
 from .base import (
     TOLERANCE,
+    Sums,
     Topology,
     Weights,
+    check_entries,
     check_num_nodes,
-    check_sums,
     tolerance_of,
     undirected,
+    wrong_sum,
 )
 from .graph_files import in_order, names_in, read_graph
 
@@ -39,16 +41,17 @@ MOST_SCALINGS = 100_000
 
 
 def from_networkx(graph: nx.Graph[Any]) -> Topology:
-    """Return the topology of a connected networkx graph, with Metropolis-Hastings weights.
+    """Return the topology of a networkx graph, with Metropolis-Hastings weights.
 
     In a directed graph, an edge u -> v means that v receives the models of u. If some edges lead
-    one way only, the weights are those of :func:`balanced`.
+    one way only, the weights are those of :func:`balanced`. If models cannot even return by a
+    detour, each node takes the plain mean of its own and those that it receives.
 
     Node i of the topology is the i-th node of the graph in sorted order, or in insertion order if
     the names cannot be sorted. If all names are numbers as text, such as "0" to "11", they are
     sorted as numbers. In Gossip, sites whose peer-names are these names get the node of their name.
     Self loops, parallel edges and edge attributes are ignored, weights with a warning. Raises
-    ``PlanError`` if the graph is empty or not (strongly) connected.
+    ``PlanError`` if the graph is empty.
     """
     import networkx
 
@@ -72,8 +75,10 @@ def _from_graph(spec: str, graph: nx.Graph[Any], names: list[Any]) -> Topology:
         senders = [{index[other] for other in graph.pred[name]} for name in names]
         if senders != neighbors:
             rows = [dict.fromkeys(sorted({i, *row}), 1.0) for i, row in enumerate(senders)]
-            return balanced(spec, rows, names)
-    return from_neighbors(spec, neighbors, names)
+            if has_way_back([rows]):
+                return from_rows(spec, [_scaled(spec, rows)])
+            return from_rows(spec, [[dict.fromkeys(row, 1 / len(row)) for row in rows]])
+    return from_neighbors(spec, neighbors)
 
 
 def from_edge_file(path: str | os.PathLike[str], num_nodes: int) -> Topology:
@@ -88,12 +93,12 @@ def from_edge_file(path: str | os.PathLike[str], num_nodes: int) -> Topology:
     path : str or path
         Text of at most 256 MiB, which is about 20 million edges. Its content shows its format.
     num_nodes : int
-        Number of nodes n; the edges must connect them all.
+        Number of nodes n.
 
     Raises
     ------
     PlanError
-        If the file cannot be read, a line is no edge, or the graph is not connected.
+        If the file cannot be read, or a line is no edge.
     """
     if not isinstance(path, str | os.PathLike):
         raise PlanError(f"edges: path is {path!r}, allowed is the path of a text file.")
@@ -120,10 +125,8 @@ def davis_southern_women() -> Topology:
     return undirected("davis-southern-women", len(graph), lambda node: graph[node], most)
 
 
-def from_neighbors(
-    spec: str, neighbors: Sequence[Collection[int]], names: Sequence[object] | None = None
-) -> Topology:
-    """Return the Metropolis-Hastings topology of a connected undirected graph.
+def from_neighbors(spec: str, neighbors: Sequence[Collection[int]]) -> Topology:
+    """Return the Metropolis-Hastings topology of an undirected graph.
 
     Parameters
     ----------
@@ -131,27 +134,25 @@ def from_neighbors(
         Name of the topology, also in errors.
     neighbors : sequence of collections of int
         The neighbours of each node, 0..n-1, without duplicates. The relation must be symmetric.
-    names : sequence, optional
-        Names of the nodes in errors, instead of 0..n-1.
     """
     num_nodes = len(neighbors)
     # Sorted, so that the rounding of sums does not depend on the order of the neighbours.
     listed = [sorted(others) for others in neighbors]
     graph = undirected(spec, num_nodes, lambda node: listed[node], max_degree=num_nodes - 1)
     rows = [graph.weights(node, 1) for node in range(num_nodes)]
-    _check_connected(spec, [rows], names or range(num_nodes))
     return from_rows(spec, [rows])
 
 
-def balanced(spec: str, rows: list[Weights], names: Sequence[object] | None = None) -> Topology:
+def balanced(spec: str, rows: list[Weights]) -> Topology:
     """Return the topology of a strongly connected directed graph, in which all nodes count alike.
 
     The rows and columns of the given weights are divided by their sums in turn until W is doubly
     stochastic (R. Sinkhorn, P. Knopp, "Concerning nonnegative matrices and doubly stochastic
-    matrices", 1967). Each node needs a weight for itself. The parameters are otherwise as in
-    :func:`from_neighbors`. Raises ``PlanError`` if ``MOST_SCALINGS`` steps are not enough.
+    matrices", 1967). Each node needs a weight for itself. Raises ``PlanError`` if the graph is not
+    strongly connected, or if ``MOST_SCALINGS`` steps are not enough.
     """
-    _check_connected(spec, [rows], names or range(len(rows)))
+    if _parts([rows], "strong").any():
+        raise PlanError(f"{spec} has nodes whose models never reach all others.")
     return from_rows(spec, [_scaled(spec, rows)])
 
 
@@ -177,10 +178,10 @@ def _scaled(spec: str, rows: list[Weights], tolerance: float = 1e-13) -> list[We
 def from_matrix(matrix: ArrayLike) -> Topology:
     """Return the topology with the given W, (n, n), or with one W per phase, (period, n, n).
 
-    Each W must be doubly stochastic. ``W[s, r]`` is the weight that receiver s gives to sender r,
-    and round t uses matrix (t - 1) mod period. The union of the graphs of all phases must be
-    strongly connected. Raises ``PlanError`` for anything else. Rounding errors of float32 or
-    float16 are corrected, since they would add up over the rounds.
+    ``W[s, r]`` is the weight that receiver s gives to sender r, and round t uses matrix (t - 1) mod
+    period. All rows must sum to 1, or for ``algorithm="push-sum"`` all columns. Raises
+    ``PlanError`` otherwise. The nodes count alike only if both do, or with push-sum. Rounding
+    errors of float32 or float16 are corrected, since they would add up over the rounds.
     """
     try:
         given = np.asarray(matrix)
@@ -199,12 +200,13 @@ def from_matrix(matrix: ArrayLike) -> Topology:
     stack = given.reshape(-1, *given.shape[-2:]).astype(np.float64)
     phases = [_rows_of(dense) for dense in stack]
     tolerance = tolerance_of(given)
-    _check_weights("the matrix", phases, tolerance)
-    _check_connected("the matrix", phases, range(len(stack[0])))
-    try:
-        _check_weights("the matrix", phases)
-    except PlanError:
-        phases = [_without_rounding(dense, tolerance) for dense in stack]
+    sums = _sums_of("the matrix", phases, tolerance)
+    axes = {"rows": [2], "columns": [1], "both": [1, 2]}[sums]
+    if any(np.abs(stack.sum(axis=axis) - 1.0).max() > TOLERANCE for axis in axes):
+        if sums == "both":
+            phases = [_without_rounding(dense, tolerance) for dense in stack]
+        else:
+            phases = [_rows_of(dense) for dense in stack / stack.sum(axes[0], keepdims=True)]
     return from_rows("<matrix>", phases)
 
 
@@ -222,11 +224,11 @@ def _without_rounding(dense: NDArray[np.float64], tolerance: float) -> list[Weig
     return _rows_of((dense + np.diag(sums.max() - sums)) / sums.max())
 
 
+@lru_cache(maxsize=2)  # each order brings the same rows
 def from_bytes(payload: bytes) -> Topology:
     """Return the topology that is serialized in :attr:`Topology.payload`.
 
-    Raises ``PlanError`` unless the bytes have valid mixing matrices. Connectivity is not checked
-    again, since that was done when the payload was created.
+    Raises ``PlanError`` unless the bytes have valid mixing matrices.
     """
     try:
         content = dict(json.loads(payload))
@@ -242,7 +244,6 @@ def from_bytes(payload: bytes) -> Topology:
         raise
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
         raise PlanError(f"these bytes are not a valid topology: {error}") from error
-    _check_weights(f"topology {spec}", phases)
     return from_rows(spec, phases)
 
 
@@ -267,42 +268,51 @@ def connected_parts(
     return labels
 
 
-def _check_connected(name: str, phases: Sequence[list[Weights]], names: Sequence[object]) -> None:
-    """Raise ``PlanError`` unless the edges of all phases together connect every pair of nodes."""
-    receivers = np.array([r for rows in phases for r, row in enumerate(rows) for _ in row])
-    senders = np.array([s for rows in phases for row in rows for s in row])
-    labels = connected_parts(len(names), receivers, senders)
-    if labels.any():
-        # There is always a part that sends nothing to the others.
-        sending = labels[senders[labels[receivers] != labels[senders]]]
-        first = int(np.isin(labels, sending, invert=True).argmax())
-        stray = int((labels != labels[first]).argmax())
-        raise PlanError(
-            f"{name} has {labels.max() + 1} parts that never exchange a model: no path leads from "
-            f"node {names[first]!r} to node {names[stray]!r}. Add an edge between them, or "
-            "use the topology 'alone' if no node should mix with another."
-        )
+def _parts(
+    phases: Sequence[list[Weights]], connection: Literal["strong", "weak"]
+) -> NDArray[np.int32]:
+    """Return :func:`connected_parts` for the edges of all phases together."""
+    receivers = [r for rows in phases for r, row in enumerate(rows) for _ in row]
+    senders = [s for rows in phases for row in rows for s in row]
+    return connected_parts(len(phases[0]), receivers, senders, connection)
 
 
-def _check_weights(
-    name: str, phases: Sequence[list[Weights]], tolerance: float = TOLERANCE
-) -> None:
-    """Raise ``PlanError`` unless each phase is a mixing matrix; avoids an (n, n) array."""
+def has_way_back(phases: Sequence[list[Weights]]) -> bool:
+    """Return whether a model can return to its sender from each node that it reaches."""
+    return bool(_parts(phases, "strong").max() == _parts(phases, "weak").max())
+
+
+def rows_of(topology: Topology, num_phases: int) -> list[list[Weights]]:
+    """Return the rows of the first phases."""
+    nodes = range(topology.num_nodes)
+    return [[topology.weights(node, phase + 1) for node in nodes] for phase in range(num_phases)]
+
+
+def _sums_of(name: str, phases: Sequence[list[Weights]], tolerance: float = TOLERANCE) -> Sums:
+    """Return the lines that sum to 1 in all phases, or raise ``PlanError``; needs no dense W."""
+    wrong_row = wrong_column = ""
     for phase, rows in enumerate(phases):
-        row_sums, column_sums = np.zeros((2, len(rows)))
+        row_sums, column_sums = [0.0] * len(rows), [0.0] * len(rows)
         for i, row in enumerate(rows):
             for j, weight in row.items():
                 if not 0 <= j < len(rows):
                     raise PlanError(f"row {i} has sender {j}, allowed is 0..{len(rows) - 1}.")
                 row_sums[i] += weight
                 column_sums[j] += weight
-        weights = np.array([weight for row in rows for weight in row.values()])
         where = name if len(phases) == 1 else f"{name} of phase {phase}"
-        check_sums(weights, row_sums, column_sums, where, tolerance)
+        check_entries(np.array([weight for row in rows for weight in row.values()]), where)
+        wrong_row = wrong_row or wrong_sum(np.array(row_sums), "row", where, tolerance)
+        wrong_column = wrong_column or wrong_sum(np.array(column_sums), "column", where, tolerance)
+    if wrong_row and wrong_column:
+        raise PlanError(f"{wrong_row}: divide each row by its sum.")
+    if wrong_row:
+        return "columns"
+    return "rows" if wrong_column else "both"
 
 
 def from_rows(spec: str, phases: Sequence[list[Weights]], names: Sequence[str] = ()) -> Topology:
-    """Return the topology with these rows, one list for each phase."""
+    """Return the topology with these rows, one list for each phase, or raise ``PlanError``."""
+    sums = _sums_of(f"topology {spec}", phases)
 
     def readers(node: int, phase: int) -> list[int]:
         return [
@@ -323,4 +333,5 @@ def from_rows(spec: str, phases: Sequence[list[Weights]], names: Sequence[str] =
         symmetric,
         json.dumps({"spec": spec, "phases": listed}).encode(),
         _names=tuple(names),
+        _sums=sums,
     )

@@ -87,7 +87,8 @@ def restricted(topology: Topology, live: Sequence[int]) -> Topology:
 
     - A topology that exists for any number of nodes, such as a ring, is made anew for the live
       ones, in their order.
-    - Otherwise, if W is constant but not symmetric, it is balanced anew for the live nodes.
+    - Otherwise, if W is constant but not symmetric, it is balanced anew for the live nodes. That
+      does not apply if only its rows sum to 1, since the user has chosen other shares.
     - Otherwise each node adds the weights of its missing neighbours to its own. This is exact for a
       symmetric W. A directed W that changes, or whose live nodes are not strongly connected, then
       favours the nodes that more others read.
@@ -100,7 +101,8 @@ def restricted(topology: Topology, live: Sequence[int]) -> Topology:
     away = [node for node in range(topology.num_nodes) if node not in place_of]
     nearest = cache(partial(_nearest_live, topology, set(away)))  # seldom needed
     smaller = resized(topology, len(live)) or topology
-    if smaller is topology and topology.period == 1 and not topology.symmetric:
+    is_directed = not topology.symmetric and topology._sums != "rows"
+    if smaller is topology and topology.period == 1 and is_directed:
         rows = [
             {place: 1.0}
             | {place_of[s]: w for s, w in topology.weights(node, 1).items() if s in place_of}
@@ -114,6 +116,9 @@ def restricted(topology: Topology, live: Sequence[int]) -> Topology:
             weights = smaller.weights(place_of[node], phase + 1)
             return {live[place]: weight for place, weight in weights.items()}
         weights = topology.weights(node, phase + 1)
+        if topology._sums == "columns":  # push-sum pauses while a node is away
+            mass = sum(weights.values())
+            weights = {sender: weight / mass for sender, weight in weights.items()}
         held = {sender: weight for sender, weight in weights.items() if sender in place_of}
         if node in place_of:
             held[node] = 1.0 - sum(weight for sender, weight in held.items() if sender != node)

@@ -17,17 +17,29 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from .clients import gossip_mod
+    from .server_free.rules import Mixer, NodeStatus, Received, Round
     from .strategies import Gossip, Teleportation, serverless
 
     __version__: str
 
-__all__ = ["Gossip", "Teleportation", "__version__", "gossip_mod", "serverless"]
+__all__ = [
+    "Gossip",
+    "Mixer",
+    "NodeStatus",
+    "Received",
+    "Round",
+    "Teleportation",
+    "__version__",
+    "gossip_mod",
+    "serverless",
+]
 
 _MODULES = {
     "Gossip": ".strategies",
     "Teleportation": ".strategies",
     "gossip_mod": ".clients",
     "serverless": ".strategies",
+    **dict.fromkeys(("Mixer", "NodeStatus", "Received", "Round"), ".server_free.rules"),
 }
 
 

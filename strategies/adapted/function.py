@@ -73,9 +73,9 @@ def serverless(
     - A model with arrays that the first one for training did not have.
 
     These options let the nodes mix their models by a fixed rule: a sparse ``topology``, ``robust``,
-    ``max_staleness``, ``overlap``, ``algorithm``, ``momentum``, ``weighting="equal"`` and the choco
-    codecs. Your strategy then still chooses nodes and configs. The run stops if it drops or
-    reweights replies or changes the mean, and warns that a discarded round counts.
+    ``mixer``, ``max_staleness``, ``overlap``, ``algorithm``, ``momentum``, ``weighting="equal"``
+    and the choco codecs. Your strategy then still chooses nodes and configs. The run stops if it
+    drops or reweights replies or changes the mean, and warns that a discarded round counts.
 
     With ``secure``, the nodes have summed their updates before your strategy gets the replies. It
     may change the mean, but the run stops if it drops, repeats or reweights replies, discards a

@@ -13,13 +13,19 @@ from typing import Any
 
 from ...server_free.arrays.weighting import EQUAL, SizeCheck
 from ...server_free.errors import PlanError
+from ...server_free.options import Place, refuse
 from ...server_free.plans import Plan
 from ...server_free.support.logs import log
 from ...server_free.topologies import Topology
 from ..loop.contract import HOOKS, is_replaced
 from ..loop.start_arguments import StartArguments
+from ..loop.steering import ConfigureRound
 from ..nodes.roster import Roster
+from ..own_state.snapshots import OwnState
+from ..own_state.variables import PLANNER
+from ..records.checkpoint import Checkpoint
 from ..results import GossipResult, SearchResult
+from ..run.initial import InitialModel
 from ..settings import Options, Settings
 from ..strategy import Decentralized
 from ..teleportation import Teleportation
@@ -42,11 +48,22 @@ class KeptStrategy(Serverless):
     ) -> None:
         _check(project, Traits.of(unwrapped(project), setting), planner)
         self._planner = copy(planner)  # a resume or a search settles what the user has left open
+        self._written = planner  # the object whose attributes its configure_round may change
         self._found: SearchResult | None = None
-        self._names_weights = "weighting" not in options
+        self._names_weights = "weighting" not in options and "mixer" not in options
         given: Options = {"weighting": EQUAL, "admit_new_nodes": False, **options}
         super().__init__(project, setting, "auto", given)
         self._sizes = SizeCheck(is_due=planner._sizes.is_due and not self._names_weights)
+
+    @property
+    def _own_rounds(self) -> ConfigureRound | None:
+        return self._written._own_rounds
+
+    def _own_state(
+        self, checkpoint: Checkpoint, given: dict[str, object], model: InitialModel
+    ) -> OwnState:
+        planner = {PLANNER: self._written} if self._own_rounds else {}
+        return super()._own_state(checkpoint, given | planner, model)
 
     def _why_planned(self, topology: str | Topology, settings: Settings) -> str:
         return self.label
@@ -135,6 +152,7 @@ class KeptStrategy(Serverless):
 def _check(project: Any, traits: Traits, planner: Decentralized) -> None:
     """Raise ``PlanError`` for what the two cannot do together."""
     name = type(planner).__name__
+    refuse(planner._chosen(), *([Place.SEARCH] if planner._own_search() else []))
     if server_optimizer(traits):
         raise PlanError(
             f"{traits.name} has a server optimizer, which needs one exact average, so {name} "

@@ -338,7 +338,7 @@ class PlannedRounds:
 def policy_for(strategy: Serverless, plan: Plan, arguments: StartArguments) -> Policy:
     """Return the policy with the longest segments in which no code of the project runs."""
     traits, settings = strategy.traits, strategy.settings
-    if traits.steers_training or isinstance(plan.schedule, Chosen):
+    if traits.steers_training or isinstance(plan.schedule, Chosen) or not plan.is_known_ahead:
         if settings.max_staleness:
             text = "max_staleness gains nothing, since %s has a say in each round."
             log(WARNING, text, traits.name)

@@ -102,7 +102,8 @@ class Serverless(Decentralized):
                 f"leave {name} out, or use FedAvg."
             )
         # A node that may lie about its model may also lie about its examples.
-        weighting = EQUAL if options.get("robust") and not optimizer else EXAMPLES
+        has_rule = options.get("robust") or options.get("mixer")
+        weighting = EQUAL if has_rule and not optimizer else EXAMPLES
         given: Any = {"weighting": weighting, **options}
         # Flower's adaptive optimizers keep the initial arrays and their order; all others follow.
         if not options.get("unreturned") and not isinstance(optimizer, FedAdagrad):
@@ -135,6 +136,10 @@ class Serverless(Decentralized):
     def is_seeded(self) -> bool:
         """True if a seed draws the nodes instead of Flower's code."""
         return _is_seeded(self._options)
+
+    @property
+    def _chooses_nodes(self) -> bool:
+        return not self.imposes_nodes
 
     @property
     def trains_by_itself(self) -> bool:
@@ -336,6 +341,7 @@ def _why_planned(topology: str | Topology, settings: Settings) -> str:
     causes = {
         f"the topology {spec!r}": spec != _COMPLETE,
         "the option robust": settings.robust,
+        "the option mixer": settings.mixer,
         "the option max_staleness": settings.max_staleness,
         "the option overlap": settings.overlap,
         "another algorithm than D-SGD": type(settings.method) is not DSGD,

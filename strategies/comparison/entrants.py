@@ -40,7 +40,7 @@ _KEPT = (
 
 _CALLS: dict[str, Any] = {one.__name__: one for one in (serverless, Gossip, Teleportation)}
 
-_WITHOUT_SERVER_ONLY = ("private", "travelling")
+_WITHOUT_SERVER_ONLY = ("private", "travelling", "mixer", "configure_round")
 
 _NO_RECORDS: dict[str, Any] = {
     "folder": None,
@@ -76,7 +76,8 @@ class Project:
             self.plain = _stand_in(written, num_nodes, start.is_old)
             self._options = dict(written.settings.changed())
             kind = type(written).__name__
-        for name in filter(self._options.get, _WITHOUT_SERVER_ONLY):
+        chosen = self._planner._chosen() if self._planner else self._options
+        for name in filter(chosen.get, _WITHOUT_SERVER_ONLY):
             raise PlanError(
                 f"the project's option {name} has no counterpart, so its runs cannot be compared. "
                 f"Leave {name} out for the comparison, or race your own runs with simulate."

@@ -10,6 +10,7 @@ from ...server_free.arrays.layouts import Names
 from ...server_free.messages import MissingModel, Report
 from ...server_free.peers.types import FAILED
 from ...server_free.plans import Plan
+from ...server_free.runs.rows import Metrics
 from ...server_free.secure.orders import SUM_SKIPPED
 from ..nodes.disks import DiskLog
 from ..nodes.large_records import warn_of_large_records
@@ -82,6 +83,7 @@ class Accounting:
             missing_models=self._new_missing(missing),
             stale_models=tuple(one for report in reports.values() for one in report.stale_models),
             clipped=_clipped(state.plan, state.result.clipped, reports),
+            mixer_metrics=_mixer_metrics(reports),
             relayed=tuple(
                 (node, holder, num_bytes)
                 for node, report in reports.items()
@@ -132,6 +134,14 @@ class Accounting:
 def without_reason(missing: MissingModel) -> MissingModel:
     """Return the part of an entry that stays if a node mixes a round again, as to evaluate it."""
     return replace(missing, kind="", reason="")
+
+
+def _mixer_metrics(reports: dict[int, Report]) -> dict[int, dict[int, Metrics]]:
+    by_round: dict[int, dict[int, Metrics]] = {}
+    for node, report in sorted(reports.items()):
+        for round, metrics in report.mixer_metrics.items():
+            by_round.setdefault(round, {})[node] = dict(metrics)
+    return dict(sorted(by_round.items()))
 
 
 def _clipped(plan: Plan, before: Counter[int], reports: dict[int, Report]) -> dict[int, int]:

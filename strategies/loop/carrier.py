@@ -112,7 +112,7 @@ class MessageCarrier:
         further: dict[int, dict[str, Any]],
     ) -> list[WorkRequest]:
         spec = briefing.spec
-        run = self._setup(briefing, order.first, order.model, records, nodes)
+        run = self._setup(briefing, order.first, order.last, order.model, records, nodes)
         if order.sharing:
             run = replace(run, options=replace(run.options, sharing=order.sharing))
         segment = order.segment_in(spec.run_no) or secrets.token_hex(4)
@@ -152,7 +152,7 @@ class MessageCarrier:
         briefing: Briefing,
         further: dict[int, dict[str, Any]],
     ) -> list[WorkRequest]:
-        run = self._setup(briefing, order.round, order.model, records, nodes)
+        run = self._setup(briefing, order.round, order.round, order.model, records, nodes)
         if run.options.secure:
             evaluators = sorted(node for node in nodes if order.tasks[node].evaluate)
             run = replace(run, evaluators=tuple(evaluators))
@@ -169,6 +169,7 @@ class MessageCarrier:
                 digest=order.digest,
                 final_signature=signature,
                 save_as=order.save_as,
+                save_in=briefing.spec.models_folder,
                 **asdict(order.tasks[node]),
                 **further.get(node, {}),
             )
@@ -179,11 +180,12 @@ class MessageCarrier:
         self,
         briefing: Briefing,
         round: int,
+        last: int,
         ordered: ModelOrder | None,
         records: UserRecords,
         nodes: Collection[int],
     ) -> RunSetup:
-        """Return the part of the requests about ``round`` that is the same for all nodes."""
+        """Return the part of the requests from ``round`` to ``last`` that all nodes share."""
         spec, settings = briefing.spec, briefing.spec.settings
         peers = self.runtime.peer_setup(spec)
         secure = spec.secure(in_turn=self.runtime.sequential)
@@ -231,7 +233,7 @@ class MessageCarrier:
             training=spec.training,
             discarded=spec.discarded,
             key=spec.key,
-            plan_content=PlanContent.of(plan),
+            plan_content=_content(plan, round, last),
             options=options,
             addresses=peers.addresses,
             members=members,
@@ -281,6 +283,16 @@ class MessageCarrier:
         ttl_s = (1 + max(1, num_rounds)) * spec.timeout_s
         message.metadata.ttl = max(message.metadata.ttl, min(ttl_s, MAX_SECONDS))
         return message
+
+
+def _content(plan: Plan, first: int, last: int) -> PlanContent:
+    """Return as much of a user's schedule and decisions as the nodes need for these rounds."""
+    rounds = range(max(1, first - _LOOK_BACK), min(last + 1, plan.num_rounds) + 1)
+    content = PlanContent.of(plan, rounds)
+    if not plan.decided:
+        return content
+    decided = (one if one.round >= first - 2 else replace(one, rows=()) for one in plan.decided)
+    return replace(content, decided=tuple(decided))
 
 
 def _needs_initial(request: WorkRequest) -> bool:

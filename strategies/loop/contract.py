@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from logging import INFO, WARNING
 
@@ -16,6 +16,7 @@ from ...server_free.arrays.weighting import EXAMPLES, SizeCheck
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import metrics_of
 from ...server_free.plans import Plan
+from ...server_free.rules import NodeStatus, Round
 from ...server_free.schedules import Schedule
 from ...server_free.secure.orders import OwnAggregation, SharedNoise
 from ...server_free.support.logs import log, warn_once
@@ -23,6 +24,7 @@ from ..nodes.replies import ByRound
 from ..run.outcome import Outcome
 from ..secure.pooled_metrics import PooledMetrics, warn_of_pooled
 from ..settings import Settings
+from .steering import ConfigureRound
 from .training_run import TrainingRun
 
 _PACKAGE = __name__.partition(".")[0] + ".strategies."
@@ -69,6 +71,25 @@ class SegmentStrategy(Strategy):
     @abstractmethod
     def describe(self) -> str:
         """Return one line about the active nodes and the topology."""
+
+    def configure_round(
+        self, server_round: int, planned: Round, nodes: Mapping[int, NodeStatus]
+    ) -> Round:
+        """Return the nodes that train in ``server_round``, and the weights for their models.
+
+        Override this method to decide on each round. ``planned`` is the round as it would be
+        without that, and ``nodes`` has the nodes that can train now. All nodes then wait for an
+        order in each round, and only those that train evaluate during the run.
+
+        A wrong ``Round`` or an exception ends the run with the model of the round before, which is
+        saved as a final one. See docs/own-rules.md.
+        """
+        return planned
+
+    @property
+    def _own_rounds(self) -> ConfigureRound | None:
+        """The user's ``configure_round``, if there is one."""
+        return self.configure_round if overrides(self, "configure_round") else None
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid

@@ -12,7 +12,7 @@ from logging import DEBUG, INFO, WARNING
 
 from ...server_free.algorithms.registry import warn_of_bias
 from ...server_free.errors import CheckpointError, NoNodesLeft, PeerUnreachable
-from ...server_free.messages import FROM_SCRATCH
+from ...server_free.messages import FROM_SCRATCH, MIXER_FAILED
 from ...server_free.runs.verdict import Verdict
 from ...server_free.support.logs import listed, log, warn_once
 from ..nodes.interims import EndedRounds
@@ -39,6 +39,7 @@ from .minimum import Minimum
 from .preparation import connect, leave_out_unreached, readmit
 from .segment_metrics import SegmentMetrics, takes_single_rounds
 from .start_arguments import OnRound, StartArguments
+from .steering import Steering
 from .training_run import TrainingRun, ignore, never
 
 Configure = Callable[[SegmentOrder], UserRecords]
@@ -114,6 +115,8 @@ class SegmentLoop:
         elif state.plan.num_rounds:
             connect(run)
         self._minimum = Minimum(run)
+        configure = self.strategy._own_rounds
+        self._steering = Steering(run, configure) if configure else None
         # Only now, since the peer of a node that was absent in a resumed run may have models.
         absent = set(state.absent).difference(self._unfinished.live if self._unfinished else ())
         if run.roster.live - absent:
@@ -180,7 +183,21 @@ class SegmentLoop:
             leave_out_unreached(run)
             plan = run.planner.next_plan(run.spec, run.state)
         run.apply(Outcome(plan=plan))
+        if self._steering:
+            self._steer(self._steering)
         return True
+
+    def _steer(self, steering: Steering) -> None:
+        """Let the user decide on the next round. A mistake must not cost the model so far."""
+        run = self.run
+        try:
+            plan = steering.next_plan()
+        except Exception:
+            if run.state.last > run.spec.resumed:
+                self.complete(is_done=True)
+            raise
+        run.apply(Outcome(plan=plan))
+        run.apply(run.runtime.time.follow(plan, run.state.last + 1))
 
     def train(self, policy: Policy, configure: Configure) -> list[Evaluated]:
         """Train the next segment, and return the evaluations that were part of it."""
@@ -225,6 +242,8 @@ class SegmentLoop:
                 answers.last - order.first + 1, answers.rounds_s, wall_s
             )
         self._adapt(answers)
+        if self._steering:
+            run.apply(self._steering.statuses(answers))
         return answers
 
     def end_training(self) -> None:
@@ -310,6 +329,8 @@ class SegmentLoop:
             check_resumed(run, answers, held_slots(state.plan, order.first))
         if not retries.has_trained:
             _check_travelling(run, answers)
+        if state.plan.mixer and order.first <= 2 <= answers.last:
+            _check_mixer(run, answers)
         run.apply(Outcome(failing=retries.add_segment(state.plan, state.failing, answers)))
         run.apply(self._provenance.add_segment(run.spec, state, order.first, answers))
 
@@ -408,7 +429,7 @@ class SegmentLoop:
         if state.result.served_round < state.last or holder_leaves(run):
             mix_again(run, with_mean=True)
         self.check_exchange()
-        if is_shared(run.spec, state.plan) or run.roster.saving or not is_evaluated:
+        if is_shared(run.spec, state.plan) or run.planner.saving(run.spec) or not is_evaluated:
             self.evaluate(self.policy)
 
 
@@ -469,6 +490,20 @@ def check_resumed(run: TrainingRun, answers: Answers, readers: Collection[int]) 
     raise CheckpointError(
         f"no peer has a model of round {resumed} any more: {answers.missing[0].reason}. {advice}"
     )
+
+
+def _check_mixer(run: TrainingRun, answers: Answers) -> None:
+    """Raise ``NoNodesLeft`` if the mixer's first call has failed at all nodes.
+
+    Otherwise they would train alone in every other round, in which no model arrives.
+    """
+    reports = [one.report for one in answers.reports.values()]
+    reasons = [report.failed_rounds.get(2, "") for report in reports]
+    has_failed = any(reason.startswith(MIXER_FAILED) for reason in reasons)
+    if has_failed and not any(2 in report.rounds for report in reports):
+        if run.checkpoint:
+            run.checkpoint.abandon_order()
+        run.roster.give_up(by_first_failure=True)
 
 
 def _check_travelling(run: TrainingRun, answers: Answers) -> None:

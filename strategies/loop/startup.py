@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from logging import INFO
@@ -77,6 +77,7 @@ PLAIN = RunKind()
 def default_policy(strategy: SegmentStrategy, arguments: StartArguments) -> Policy:
     """Return the policy with the longest segments that the user's code allows."""
     by_round = overrides(strategy, "configure_train") or arguments.train_by_round is not None
+    by_round = by_round or strategy._own_rounds is not None
     waits = (
         arguments.should_stop is not None
         or strategy.settings.secure  # the evaluators of an order sum their metrics together
@@ -148,6 +149,9 @@ def open_run(
         )
         with recording as (recorder, folder):
             is_search = isinstance(state.result, SearchResult)
+            keeps_own = spec.has_final_model and not (spec.settings.final_average or is_search)
+            if keeps_own and folder and not (runtime.deployed or spec.orders_models):
+                spec = replace(spec, models_folder=_models_folder(folder))
             arguments.log.begin(plan, earlier, not is_search, evaluations.idle is not None)
             if checkpoint:
                 checkpoint.add(beginning)
@@ -184,6 +188,15 @@ def open_run(
                 run.apply(runtime.time.finish(state, is_complete=False))
         if not arguments.recording.lacks_model:  # else the checkpoint stays
             release_sites(run, checkpoint)
+
+
+def _models_folder(run_folder: Path) -> str:
+    """Return the folder in which simulated nodes save their final models."""
+    folder = run_folder.absolute() / "models"
+    with suppress(OSError):  # the nodes then report that they cannot save
+        folder.mkdir(exist_ok=True)
+    log(INFO, "Each node saves its final model in %s", folder)
+    return str(folder)
 
 
 def _specification(strategy: SegmentStrategy, arguments: StartArguments, kind: RunKind) -> RunSpec:
@@ -230,6 +243,8 @@ def _evaluations(
     idle = None
     # An idle node would have no group with which to sum its metrics.
     counts_idle = kind.counts_idle and not spec.settings.pools_metrics
+    # A node evaluates in its last turn before an evaluation, which takes knowing the later turns.
+    counts_idle = counts_idle and plan.is_known_ahead
     if counts_idle and plan.has_idle_nodes and policy.evaluate_every:
         idle = IdleNodes(evaluators, policy.evaluate_every, spec.wants_evaluate_records)
     return Evaluations(evaluators, idle, kind.asks_for_sketches)
@@ -265,6 +280,8 @@ def _ledger(
     ledger = PrivacyLedger(settings, bounds, is_partial, kind.is_alone, warned, noise)
     if spec.resumed:
         ledger.resume(len(roster.members), roster.live | roster.removed, spec.resumed)
+    if settings.mixer:
+        ledger.add_mixer(len(roster.members))
     return ledger
 
 

@@ -31,6 +31,10 @@ class LineSpeeds:
                 peaks[holder] = max(peaks.get(holder, 0.0), rate)
         self._rates |= speeds.of_lines({n: one.measured.rates for n, one in reports.items()})
 
+    def peak(self, node: int) -> float:
+        """Return the rate of a node's quickest transfer; 0 if none was timed."""
+        return max(self._peak_rates.get(node, 0.0), self._relayed_peak_rates.get(node, 0.0))
+
     def slowest(self, nodes: Iterable[int], on_loopback: Collection[int]) -> float | None:
         """Return ``Cutting.line_rate`` for these nodes; None if none of them was timed.
 

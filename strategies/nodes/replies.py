@@ -192,13 +192,14 @@ def asked_in(request: WorkRequest) -> Asked:
     """Return the rounds and slots on which a node may report."""
     is_secure = request.run.options.secure is not None
     if not isinstance(request, SegmentRequest):
-        names = ("rounds", "failed_rounds", "evaluated", "sketches", "averaged")
+        names = ("rounds", "failed_rounds", "evaluated", "sketches", "averaged", "mixer_metrics")
         summed = (request.round,) if is_secure and request.evaluate else ()
         return {**dict.fromkeys(names, ()), "secure_sums": summed}
     return {
         "secure_sums": _rounds(request) if is_secure else (),
         "rounds": _rounds(request),
         "failed_rounds": _rounds(request),
+        "mixer_metrics": _rounds(request) if request.run.plan_content.mixer else (),
         "evaluated": {*request.evaluate_after, *request.evaluate_idle},
         "sketches": {*request.sketch_after, *([request.last] if request.sketch else ())},
         "averaged": request.average,

@@ -25,6 +25,9 @@ from flwr.serverapp import Grid
 from ...server_free.support.tracebacks import is_of_project
 from .values import Unstorable, attributes_of, has_state_dict, is_plain
 
+PLANNER = "planner"
+"""The key of a subclass of Gossip or Teleportation that stands around the strategy."""
+
 _MAX_SCOPES = 3000
 
 _STATELESS = (type, ModuleType, logging.Logger, re.Pattern, range, property, Enum)
@@ -94,9 +97,10 @@ def find_variables(strategy: object | None, given: Mapping[str, Any]) -> Variabl
     scopes: dict[str, Scope] = {}
     owners: dict[int, object] = {}
     first = [Scope("", lambda: given, _refuse)]
-    if strategy is not None:
-        owners[id(strategy)] = strategy
-        first += _of_instance("strategy", strategy)
+    for name, root in (("strategy", strategy), (PLANNER, given.get(PLANNER))):
+        if root is not None:
+            owners[id(root)] = root
+            first += _of_instance(name, root)
     waiting = deque(first)
     while waiting and len(scopes) < _MAX_SCOPES:
         scope = waiting.popleft()

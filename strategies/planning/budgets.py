@@ -129,6 +129,10 @@ class PrivacyLedger:
         """Enter the nodes of an unfinished order, which report on it only if they train again."""
         self.interrupted = nodes
 
+    def add_mixer(self, num_nodes: int) -> None:
+        """Enter that code of the user, which can read the nodes' data, makes their models."""
+        self._add_gap(range(num_nodes), "the noise covers neither the mixer nor its shared metrics")
+
     def add_restart(self, num_nodes: int) -> None:
         """Enter that the nodes count from zero, although they may have trained for this run."""
         self._add_gap(range(num_nodes), "the trainings of an earlier attempt are not counted")

@@ -22,8 +22,9 @@ def is_shared(spec: RunSpec, plan: Plan) -> bool:
     """Return whether all nodes get the mean model after the last round.
 
     Nodes that exchange no models, as with the topology "alone", do not do so at the end either.
+    Nor is a mean forced on nodes that mix by the user's rule.
     """
-    if not spec.has_common_model or not spec.settings.final_average:
+    if not spec.has_common_model or not spec.settings.final_average or plan.mixer:
         return False
     return num_parts(plan.topology, range(plan.num_slots)) == 1
 

@@ -85,7 +85,7 @@ class OrderPlanner:
             with_mean = policy.fetches_mean or last == plan.num_rounds
             for node, task in self.mixing_tasks(spec, state, last, with_mean).items():
                 tasks[node] = _with_measurements(task, tasks[node])
-        can_be_late = self.runtime.deployed and not plan.robust and spec.has_final_model
+        can_be_late = self.runtime.deployed and plan.is_linear and spec.has_final_model
         return SegmentOrder(
             first=first,
             last=last,
@@ -131,6 +131,10 @@ class OrderPlanner:
         """Return the nodes in the order in which they are asked to compute a mean."""
         return mean_model.by_fitness(nodes, self.roster, self.arrivals.leaving())
 
+    def saving(self, spec: RunSpec) -> set[int]:
+        """Return the live nodes that save a final model."""
+        return set(self.roster.live if spec.models_folder else self.roster.saving)
+
     def mean_sources(
         self, spec: RunSpec, state: RunState, nodes: Sequence[int], holder: int
     ) -> dict[int, int]:
@@ -156,9 +160,10 @@ class OrderPlanner:
         plan, round = state.plan, state.last
         tasks = {node: EvaluationTask(slot=slot) for node, slot in evaluators.items()}
         save_as = strategy if state.is_over and spec.has_final_model else ""
-        for node in self.roster.saving if save_as else ():
+        for node in self.saving(spec) if save_as else ():
             tasks.setdefault(node, EvaluationTask(slot=node % plan.num_slots, evaluate=False))
-        if offered and self.runtime.deployed:
+        # A mixer may depend on its node, so each evaluator calls it, in every runtime.
+        if offered and self.runtime.deployed and not plan.mixer:
             active = plan.active(round)
             stored = {slot for slot in offered if active[slot] in self.roster.live}
             tasks = {n: structs.replace(t, is_offered=t.slot in stored) for n, t in tasks.items()}

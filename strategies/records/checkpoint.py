@@ -232,9 +232,12 @@ class Checkpoint:
         if plan is None or plan is self._plan:
             return SavedSegment.of(last, outcome, "")
         turns = tuple(turn for turn in turns_of(plan) if turn[0] > self.round)
-        rest = with_turns(plan, ())
-        is_known = turns and self._plan is not None and rest == with_turns(self._plan, ())
-        return SavedSegment.of(last, outcome, "" if is_known else rest.to_json(), turns)
+        decided = tuple(one for one in plan.recent(self.round + 1).decided if one.round <= last)
+        rest = _fixed_part(plan)
+        has_news = turns or decided
+        is_known = has_news and self._plan is not None and rest == _fixed_part(self._plan)
+        segment = SavedSegment.of(last, outcome, "" if is_known else rest.to_json(), turns)
+        return msgspec.structs.replace(segment, decided=decided)
 
     def _delete_means_except(self, kept: int) -> None:
         for path in self.folder.glob(mean_file("*")):
@@ -272,6 +275,11 @@ class Checkpoint:
             current[0]["version"] = plugin_version()
             self._upgraded = current
         return current
+
+
+def _fixed_part(plan: Plan) -> Plan:
+    """Return the plan without what each round adds to it."""
+    return replace(with_turns(plan, ()), decided=())
 
 
 @contextmanager

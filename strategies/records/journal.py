@@ -8,6 +8,7 @@ resumes the training. In a deployment, each run also notes how it calls the peer
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -18,10 +19,12 @@ from ...server_free.algorithms import name_of, options_of
 from ...server_free.arrays.layouts import Names
 from ...server_free.arrays.parts import Cutting
 from ...server_free.backoff import Backoff
+from ...server_free.decisions import Decision
 from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, StaleModel
 from ...server_free.migrations.formats import CHECKPOINT
 from ...server_free.ordered_models import ModelAtNodes, Update
 from ...server_free.plans import Plan
+from ...server_free.rules import NodeStatus
 from ...server_free.runs.events import Event
 from ...server_free.runs.verdict import Verdict
 from ...server_free.schedules import Batches, Turns
@@ -100,7 +103,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
 
     last: int
     plan: str = ""
-    """Left out if it has not changed, since it can be large. It has no ``turns``."""
+    """Left out if it has not changed, since it can be large. It has no turns or decisions."""
     served_slots: tuple[int, ...] = ()
     served_round: int = 0
     digest: str = ""
@@ -135,6 +138,10 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     updates: dict[int, Update] = {}
     secure_sums: dict[int, SecureSum] = {}
     secure_evaluations: dict[int, SecureSum] = {}
+    decided: tuple[Decision, ...] = ()
+    """Those of the plan since the line before."""
+    statuses: dict[int, NodeStatus] = {}
+    mixer_metrics: dict[int, dict[int, Mapping[str, Any]]] = {}
 
     @staticmethod
     def of(last: int, outcome: Outcome, plan: str, turns: Turns = ()) -> SavedSegment:
@@ -182,6 +189,8 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             updates=dict(outcome.updates or {}),
             secure_sums=outcome.secure_sums,
             secure_evaluations=outcome.secure_evaluations,
+            statuses=outcome.statuses,
+            mixer_metrics=outcome.mixer_metrics,
         )
 
     def outcome(self) -> Outcome:
@@ -226,6 +235,8 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             updates=self.updates,
             secure_sums=self.secure_sums,
             secure_evaluations=self.secure_evaluations,
+            statuses=self.statuses,
+            mixer_metrics=self.mixer_metrics,
         )
 
 
@@ -263,7 +274,7 @@ Entry = SavedOrder | SavedSegment | SavedEvents | Resumption | Members | Caller 
 """A line after the first one."""
 
 
-LATER_SETTINGS = {"secure": False, "site_metrics": False}
+LATER_SETTINGS = {"secure": False, "site_metrics": False, "configure_round": False}
 """The entries of :func:`run_identity` that older checkpoints lack, as their runs had them."""
 
 
@@ -280,6 +291,8 @@ def run_identity(
         "algorithm": name_of(plan.algorithm),
         "options of the algorithm": options_of(plan.algorithm),
         "robust": plan.robust,
+        "mixer": plan.mixer and [plan.mixer.name, plan.mixer.options],
+        "configure_round": not plan.is_known_ahead,
         "weighting": settings.weighting,
         "seed": settings.seed,
         "max_epsilon": settings.max_epsilon,

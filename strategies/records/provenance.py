@@ -201,7 +201,11 @@ def _with_shares(
     """Return the verdict with the shares, unless the ServerApp cannot know them."""
     settings, intended = spec.settings, shares.intended.copy()
     # These mix by the models' values, by their times, or for several candidates at once.
-    if settings.robust or settings.max_staleness or isinstance(state.result, SearchResult):
+    plan = state.plan
+    if not plan.is_linear or settings.max_staleness or isinstance(state.result, SearchResult):
+        return verdict
+    # The user has chosen other shares than equal ones.
+    if plan.has_decided_rows or plan.has_own_schedule or plan.topology._sums == "rows":
         return verdict
     if settings.weighting == EXAMPLES and settings.pools_metrics:  # the sizes are the group's mean
         return verdict

@@ -12,6 +12,7 @@ from functools import partial
 import numpy as np
 from msgspec.structs import replace
 
+from ...server_free.aggregation import aggregate
 from ...server_free.arrays.models import Signature, signature_bytes
 from ...server_free.flower_internals import from_record
 from ...server_free.plans import VACANT, Plan
@@ -324,6 +325,10 @@ def _segment_row(
         epsilon=epsilon_by_mechanism(totals.result.privacy),
         outliers=mostly_clipped(totals.result.clipped, totals.plan, totals.last),
         relayed=outcome.relayed_by_pair(),
+        mixer_metrics={
+            round: aggregate(list(by_node.values()), "")
+            for round, by_node in outcome.mixer_metrics.items()
+        },
     )
 
 

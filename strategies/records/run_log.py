@@ -177,8 +177,9 @@ class RunLog:
             log(INFO, "The largest epsilon of a node is %s.", epsilon_text(result.epsilon))
         if result.digest:
             log(INFO, "The final model has the digest %s.", short(result.digest))
-        if result.plan and result.plan.has_idle_nodes and not isinstance(result, SearchResult):
-            _log_turns(result.plan)
+        plan = None if isinstance(result, SearchResult) else result.plan
+        if plan and plan.has_idle_nodes and plan.is_known_ahead and not plan.has_own_schedule:
+            _log_turns(plan)
         verdict = str(result.verdict)
         for line in result.problems():
             if line != verdict:
@@ -255,7 +256,6 @@ def _log_turns(plan: Plan) -> None:
     counts = Counter(node for t in range(1, plan.num_rounds + 1) for node in plan.active(t))
     turns = [counts[node] for node in range(plan.num_nodes)]
     if max(turns) > 3 * min(turns):
-        text = (
-            "The nodes had %d to %d turns to train; %d of %d had none. More rounds even this out."
-        )
-        log(INFO, text, min(turns), max(turns), turns.count(0), len(turns))
+        without = f"; {turns.count(0)} of {len(turns)} had none" if 0 in turns else ""
+        text = "The nodes had %d to %d turns to train%s. More rounds even this out."
+        log(INFO, text, min(turns), max(turns), without)

@@ -16,6 +16,7 @@ from ...server_free import outages
 from ...server_free.arrays.model_files import read_model
 from ...server_free.arrays.models import Model, check_signature, signature
 from ...server_free.arrays.serialization import decode
+from ...server_free.decisions import Decision
 from ...server_free.errors import CheckpointError, ModelError, PeerError, WireError
 from ...server_free.files import Record
 from ...server_free.flower_internals import from_record, to_record
@@ -110,6 +111,7 @@ class SavedRun:
         for name in [*LATER_SETTINGS, *given]:  # these first, since they change the default plan
             if stored.get(name) != given[name]:
                 raise self._misfit(name, given[name], f"a run with {stored.get(name)!r}")
+        self._check_schedule(plan)
         if plan.num_rounds < self.state.last:
             raise self._misfit(
                 "num_rounds", plan.num_rounds, f"a run that has completed {self.state.last}"
@@ -188,6 +190,17 @@ class SavedRun:
             roster.mark_absent(node, reason)
         return roster
 
+    def _check_schedule(self, plan: Plan) -> None:
+        """Raise ``CheckpointError`` unless a user's schedule gives the rounds so far again."""
+        earlier = self.state.plan
+        if not (plan.has_own_schedule or earlier.has_own_schedule):
+            return
+        plan = replace(plan, live=earlier.live, decided=earlier.decided)
+        for round in range(1, self.state.last + 1):
+            if plan.active(round) != earlier.active(round):
+                stored = f"a run with {earlier.active(round)}"
+                raise self._misfit(f"the schedule in round {round}", plan.active(round), stored)
+
     def _misfit(self, field: str, given: object, stored: str) -> CheckpointError:
         return CheckpointError(
             f"{field} is {given!r}, the checkpoint in {self.folder} is from {stored}. {_WHAT_TO_DO}"
@@ -204,6 +217,7 @@ def read_run(folder: Path, records: Sequence[Record], written: float) -> SavedRu
     caller = None
     outcomes = [Outcome(unreturned=head.unreturned)]
     turns: list[tuple[int, tuple[int, ...]]] = []
+    decided: list[Decision] = []
     for entry in msgspec.convert(others, list[Entry], str_keys=True):
         if isinstance(entry, Resumption):
             run_no = entry.run_no
@@ -219,6 +233,7 @@ def read_run(folder: Path, records: Sequence[Record], written: float) -> SavedRu
             outcomes.append(entry.outcome())
             plan_json = entry.plan or plan_json
             turns += entry.turns
+            decided += entry.decided
             orders = []
         elif isinstance(entry, SavedEvents):
             outcomes.append(Outcome(events=entry.events))
@@ -226,7 +241,7 @@ def read_run(folder: Path, records: Sequence[Record], written: float) -> SavedRu
             outcomes.append(Outcome(members=entry))
     outcome = merged(outcomes)
 
-    plan = with_turns(Plan.from_json(plan_json), tuple(turns))
+    plan = replace(with_turns(Plan.from_json(plan_json), tuple(turns)), decided=tuple(decided))
     # Nodes may have joined for a segment that has no outcome.
     plan = plan.with_newcomers((outcome.members or Members()).joined[len(plan.joined) :])
     initial = _read_model(folder / INITIAL)

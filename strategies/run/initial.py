@@ -91,7 +91,7 @@ class InitialModel:
         if private and len(private) == len(model):
             raise PlanError(f"private is {list(patterns)!r}, which leaves no array to exchange.")
         chosen = chosen_roles(model, settings.roles or {})
-        is_exact = settings.codec == NONE and not settings.robust
+        is_exact = settings.codec == NONE and settings.is_linear
         only_averages = type(settings.method) is DSGD
         is_flowers = only_averages or settings.method.steps_after_mixing
         as_server = replaces_server and is_exact and is_flowers
@@ -192,7 +192,7 @@ def _options_that_need_shapes(settings: Settings) -> list[str]:
         found += [f"the option {name}" for name in names if name in chosen]
     if settings.codec != NONE:
         found.append("the option codec")
-    others = ("robust", "private", "roles", "secure")
+    others = ("robust", "mixer", "private", "roles", "secure")
     found += [f"the option {name}" for name in others if getattr(settings, name)]
     if settings.unreturned == KEEP:
         found.append(f"unreturned={KEEP!r}")
@@ -209,7 +209,7 @@ def _roles(model: Model, settings: Settings, as_server: bool, private: Collectio
     """Return the roles of a run, in which those arrays are watched whose guessed role matters."""
     roles = find_roles(model, settings.roles or {}, settings.travelling)
     chosen = chosen_roles(model, settings.roles or {})
-    if settings.robust:  # the server could not tell which of the models has the right lengths
+    if not settings.is_linear:  # nobody could tell which of the models has the right lengths
         roles = replace(roles, growing={})
     if as_server and settings.method.steps_after_mixing:
         roles = as_at_a_server(model, roles, chosen)

@@ -21,6 +21,7 @@ from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, Repor
 from ...server_free.ordered_models import ModelAtNodes, Update
 from ...server_free.plans import Plan
 from ...server_free.reachability import Unreachable
+from ...server_free.rules import NodeStatus
 from ...server_free.runs.events import Event
 from ...server_free.runs.rows import DevicesRow, Metrics
 from ...server_free.runs.verdict import Verdict
@@ -174,12 +175,15 @@ class Outcome:
     """Which nodes were in the same secure sums; given if that has changed."""
     unreachable: list[Unreachable] | None = None
     privacy: dict[int, PrivacySpent] = field(default_factory=dict)
+    statuses: dict[int, NodeStatus] = field(default_factory=dict)
+    """For ``configure_round``."""
 
     # Metrics, by round
     train_metrics: dict[int, MetricRecord] = field(default_factory=dict)
     evaluate_metrics: dict[int, MetricRecord] = field(default_factory=dict)
     server_metrics: dict[int, MetricRecord] = field(default_factory=dict)
     consensus_distance: dict[int, float] = field(default_factory=dict)
+    mixer_metrics: dict[int, dict[int, Metrics]] = field(default_factory=dict)
     node_metrics: dict[int, dict[int, Metrics]] = field(default_factory=dict)
     """Round -> node -> the metrics of which ``evaluate_metrics`` are the mean."""
     idle_rounds: dict[int, dict[int, int]] = field(default_factory=dict)

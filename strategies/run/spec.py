@@ -84,6 +84,8 @@ class RunSpec:
     totals: OwnAggregation = field(default_factory=OwnAggregation)
     compares_sizes: bool = False
     """True if a warning is due when nodes of very different sizes count alike."""
+    models_folder: str = ""
+    """The folder in which all nodes of a simulation save their final models, if they do."""
 
     key: bytes = field(default_factory=new_key, repr=False)
     """The key from which clients make the tokens for models. It is new for every run."""

@@ -12,6 +12,7 @@ from ...server_free.arrays.parts import Cutting
 from ...server_free.backoff import Backoff
 from ...server_free.ordered_models import ModelAtNodes, Update
 from ...server_free.plans import Plan
+from ...server_free.rules import NodeStatus
 from ...server_free.runs.rows import DevicesRow
 from ...server_free.schedules import AllActive, Chosen
 from ..results import GossipResult, SearchResult
@@ -46,6 +47,7 @@ class RunState:
     without_final_model: frozenset[int] = frozenset()
     updates: Mapping[int, Update] = field(default_factory=dict)
     cuttings: dict[int, Cutting] = field(default_factory=dict)
+    statuses: dict[int, NodeStatus] = field(default_factory=dict)
 
     @property
     def is_over(self) -> bool:
@@ -108,6 +110,7 @@ class RunState:
             self.devices = outcome.devices
         self.cuttings = self.cuttings | outcome.cuttings
         self.first_trained.update(outcome.first_trained)
+        self.statuses.update(outcome.statuses)
         self.contributions += outcome.contributions
         _add_to_result(self.result, outcome, self.plan)
 
@@ -153,6 +156,7 @@ def _add_to_result(result: GossipResult, outcome: Outcome, plan: Plan) -> None:
     result.evaluate_metrics_clientapp.update(outcome.evaluate_metrics)
     result.evaluate_metrics_serverapp.update(outcome.server_metrics)
     result.consensus_distance.update(outcome.consensus_distance)
+    result.mixer_metrics.update(outcome.mixer_metrics)
     result.secure_sums.update(outcome.secure_sums)
     result.secure_evaluations.update(outcome.secure_evaluations)
     result.cross_site.update(outcome.cross_site)

@@ -52,6 +52,10 @@ class Deliveries:
         self._untrained = {slot: "untrained" for slot in untrained if held[slot] != VACANT}
         self._has_gaps = bool(self.step.missing.by_reader or self.step.stale or untrained)
 
+    def played_again(self, step: Step) -> Deliveries:
+        """Return the exchange of the same models with other readers."""
+        return Deliveries(self.plan, step, self.trained, self.before, self.allows_stale)
+
     def arrived(self, reader: int) -> Arrived | None:
         """Return how the models of a slot's row differ from the plan; None if they do not."""
         if not self._has_gaps:
@@ -163,7 +167,7 @@ class Deliveries:
             return Replacement(FROM_SCRATCH)
         has_own = reader not in arrived.missing and plan.active(round)[reader] != VACANT
         is_exact = is_weighted and plan.group(reader, round, least=1)
-        return replaced_by(has_own, bool(is_exact))
+        return replaced_by(has_own and not plan.mixer, bool(is_exact))
 
     def _is_trained(self, slot: int) -> bool:
         return slot in self.trained and self.trained[slot].round == self.step.round - 1

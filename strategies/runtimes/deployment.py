@@ -168,6 +168,11 @@ class Deployment(Runtime):
         on_loopback = {node for node in live if is_on_loopback(members[node].join_reply.peer)}
         return self._lines.slowest(live, on_loopback)
 
+    def timings(self, answers: Answers) -> dict[int, tuple[float | None, float | None]]:
+        """Return the times that the nodes report, and the rates that their readers do."""
+        reports = answers.reports.items()
+        return {node: (one.report.call_s, self._lines.peak(node) or None) for node, one in reports}
+
     def shorten(self, spec: RunSpec, requests: Sequence[WorkRequest]) -> int | None:
         """Ask the peers to end the segment soon; return its last round, or raise ``PeerError``."""
         request = requests[0]

@@ -118,6 +118,10 @@ class Runtime(ABC):
         """Return ``Cutting.line_rate``, if transfers between the nodes' own peers were timed."""
         return None
 
+    def timings(self, answers: Answers) -> dict[int, tuple[float | None, float | None]]:
+        """Return node -> the seconds of its last training, and the bytes per second it can send."""
+        return {node: (one.report.call_s, None) for node, one in answers.reports.items()}
+
     def take_crashed(self) -> set[int]:
         """Return the nodes whose ClientApps have died in a lease since the last call."""
         return set()

@@ -160,6 +160,10 @@ class SimulatedNetwork(SharedPeer):
         """Return the models that the nodes of this round do without."""
         return self.time.start_round(order.first)
 
+    def timings(self, answers: Answers) -> dict[int, tuple[float | None, float | None]]:
+        """Return those of the simulated devices."""
+        return self.time.timings(answers.last)
+
     def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return no change: only what the clock has moved counts."""
         return Outcome()

@@ -25,7 +25,8 @@ What is charged:
 - With ``secure``, the exchange is that of :mod:`.secure_sum`, and a node that was not in it fetches
   the mean. The sum of an evaluation delays all later rounds, but not the outages of the devices.
 - Segments are as long as in a deployment, except that the short one after a crash is not simulated.
-  If a strategy configures each round, each is a segment.
+  If a strategy configures each round, each is a segment. The choice of ``configure_round`` holds
+  also if the round is repeated.
 - With ``evaluate_fn``, ``should_stop`` or an overridden ``configure_evaluate``, each evaluation
   ends a segment, and the nodes exchange their models once more. For ``evaluate_fn``, their mean
   then goes to the server like the final one.
@@ -83,6 +84,8 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import ceil, inf
+
+import numpy as np
 
 from ...server_free import overlap_advice
 from ...server_free.arrays import parts
@@ -321,6 +324,7 @@ class RunClock(Timekeeper):
         self._ahead_s = [0.0]  # the time of each round on the timeline ahead
         self._given: set[int] | None = None
         self._trained = 0
+        self._decided = 0 if not plan.is_known_ahead else inf  # later rounds are only guesses
         self._warned: set[str] = set()
         self._is_out_of_time = False
         self._is_finished = False
@@ -336,6 +340,26 @@ class RunClock(Timekeeper):
             self._plan = plan.with_live(first, nodes)
             self._restart(first)
         return self._play(first).step.plan.live_in(first) or nodes
+
+    def follow(self, plan: Plan, round: int) -> Outcome:
+        """Play the round again, and the exchange before it, with the nodes that will train."""
+        self._decided = round
+        self._plan = plan.with_live(round, self._given or ())
+        self._restart(round)
+        played = self._play(round)
+        if self.deliveries:
+            self._ahead_s.pop()
+            self._deliver(self.deliveries.played_again(played.step), played)
+        return self.totals.take()
+
+    def timings(self, round: int) -> dict[int, tuple[float | None, float | None]]:
+        """Return :meth:`.Runtime.timings` for the round that was trained last."""
+        trainers = _trainers(self._played[round].step)
+        nodes = np.array([*trainers.values()], np.int64)
+        amounts = self._costs.of(round, self._played[round].step.active)[list(trainers), 0]
+        seconds = (self.network.compute(nodes, round) * amounts).tolist()
+        rates = [rate if rate < inf else None for rate in self.network.rates(nodes)[0].tolist()]
+        return dict(zip(trainers.values(), zip(seconds, rates, strict=True), strict=True))
 
     def working(self, first: int, active: set[int]) -> Collection[int]:
         """Return the nodes that stay online long enough to train."""
@@ -409,15 +433,22 @@ class RunClock(Timekeeper):
         self._catch_up()
         self._check_time(round, model_bytes)
         played = self._end() if self._is_out_of_time else self._play(round + 1)
-        self.deliveries = Deliveries(
-            plan, played.step, before | trained, before, self._allows_stale
-        )
-        self._ahead_s.append(max(self._ahead_s[-1], played.seconds))
+        deliveries = Deliveries(plan, played.step, before | trained, before, self._allows_stale)
+        self._deliver(deliveries, played)
         self._played.pop(round - 1, None)
-        if not self._behind:
-            self.totals.add(played)
-        self._pin(self.spec.training, self.deliveries.old_models())
         return played
+
+    def _deliver(self, deliveries: Deliveries, played: Played) -> None:
+        """Make an exchange the one that the next requests pass on."""
+        self.deliveries = deliveries
+        self._ahead_s.append(max(self._ahead_s[-1], played.seconds))
+        if not (self._behind or self._is_guess(played.step.round)):
+            self.totals.add(played)
+        self._pin(self.spec.training, deliveries.old_models())
+
+    def _is_guess(self, round: int) -> bool:
+        """Return whether ``configure_round`` has yet to decide on a round."""
+        return self._decided < round <= self._plan.num_rounds
 
     def measured(self, answers: Answers, codecs: CodecChoice) -> list[Measured]:
         """Return the times of the slowest node at the end of a segment, to choose a codec."""
@@ -442,6 +473,8 @@ class RunClock(Timekeeper):
         if self._is_finished or deliveries is None or ahead is None:
             return Outcome()
         self._is_finished = True
+        if not self._behind and self._is_guess(trained + 1):  # no decision has followed
+            self.totals.add(self._play(trained + 1))
         warn_of_waiting(ahead.waits.for_minimum)
         warn_of_absent_model(ahead.waits.for_model)
         if is_complete and trained < self._plan.num_rounds and not self._depends_on_time:
@@ -504,7 +537,7 @@ class RunClock(Timekeeper):
 
     def _play(self, round: int) -> Played:
         while round not in self._played and self._ahead:
-            played = self._ahead.next()
+            played = self._ahead.next(is_recorded=not self._is_guess(round))
             self._played[played.step.round] = played
         return self._played[round]
 

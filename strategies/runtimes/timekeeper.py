@@ -26,6 +26,10 @@ class Timekeeper:
         """Return those of ``nodes`` that the plan can count on from round ``first`` on."""
         return nodes
 
+    def follow(self, plan: Plan, round: int) -> Outcome:
+        """Take note that ``configure_round`` has decided on a round; return what that changes."""
+        return Outcome()
+
     def working(self, first: int, active: set[int]) -> Collection[int]:
         """Return those of the ``active`` nodes that get the order beginning with ``first``."""
         return active

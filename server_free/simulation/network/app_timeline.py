@@ -224,8 +224,19 @@ class AppTimeline(Timeline):
         self._plan, self._lives, self._kept = plan, list(plan.live), 1
         self._not_before_s = began_s
 
-    def next(self) -> Played:
-        """Play the next round, or the exchange after the last one."""
+    def next(self, is_recorded: bool = True) -> Played:
+        """Play the next round, or the exchange after the last one.
+
+        One that will be played again must not be recorded in ``states``.
+        """
+        states = self.states
+        self.states = states if is_recorded else None
+        try:
+            return self._next()
+        finally:
+            self.states = states
+
+    def _next(self) -> Played:
         if self._before and self._is_outdated(self._before):
             self._reset(self._before, self._before.seconds)
         sent, received = Counter[int](), Counter[int]()

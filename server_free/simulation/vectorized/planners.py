@@ -10,6 +10,7 @@ from typing import Protocol, runtime_checkable
 from ...compression.codec import NONE, Codec
 from ...errors import PlanError
 from ...options import Chosen, Place, check_run, refuse
+from ...own_plans import check_graph
 from ...plans import Plan
 from ...searches import Search
 from ...support.logs import log
@@ -68,7 +69,10 @@ class Checked:
 def changed_settings(strategy: object) -> Chosen | None:
     """Return the options chosen for a strategy of this package; None for any other planner."""
     settings = getattr(strategy, "settings", None)
-    return settings.changed() if isinstance(settings, _TracksChanges) else None
+    if not isinstance(settings, _TracksChanges):
+        return None
+    chosen: Chosen = getattr(strategy, "_chosen", settings.changed)()
+    return chosen
 
 
 def search_of(strategy: object, num_nodes: int) -> Search | None:
@@ -124,4 +128,7 @@ def plan_of(strategy: Planner | Plan, num_nodes: int, num_rounds: int) -> Plan:
         )
     if plan.num_nodes != num_nodes:
         raise PlanError(f"the plan is for {plan.num_nodes} nodes, but the data are of {num_nodes}.")
+    if plan.mixer:
+        refuse({"mixer": plan.mixer.name}, Place.SIMULATE)
+    check_graph(plan, changed_settings(strategy) or {})
     return plan

@@ -1,0 +1,157 @@
+"""Mixes whole models by the user's rule, which gets all of them at the same time."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import copy, deepcopy
+from dataclasses import dataclass
+from numbers import Real
+from types import MappingProxyType
+from typing import Any
+
+import numpy as np
+from flwr.app import Context
+
+from ...server_free import rules
+from ...server_free.arrays.models import Model
+from ...server_free.errors import ModelError
+from ...server_free.messages import MAX_METRIC_NAME, MOST_MIXER_METRICS, OTHER_MODELS, Replacement
+from ...server_free.peers.types import Missing, ModelId, Traffic
+from ...server_free.plans import Source, in_turn
+from ...server_free.support.tracebacks import place_of
+from .averaging import Company, Mixed, SentModel
+from .fallback import NotArrived, missing_models, report_dead_nodes
+from .notes import NOTHING_HEARD, Notes
+from .validator import ModelValidator, Received, heard_in
+from .whole_models import WholeModels
+
+
+@dataclass(frozen=True, slots=True)
+class UsersMixer:
+    """An :class:`.Averaging` that calls a :class:`.Mixer`, and publishes as ``whole`` does."""
+
+    spec: rules.MixerSpec
+    context: Context | None
+    whole: WholeModels
+    validator: ModelValidator
+
+    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
+        """Publish the whole model."""
+        return self.whole.publish(slot, round, h, private, notes)
+
+    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
+        """Publish a notice in its place."""
+        self.whole.publish_failure(slot, round, untrained, notes)
+
+    def counted(self, traffic: Traffic) -> Traffic:
+        """Return the traffic as it is."""
+        return traffic
+
+    def average(self, slot: int, round: int, company: Company) -> Mixed:
+        """Return what the mixer makes of the models that arrive, or a replacement if none does."""
+        whole = self.whole
+        sources = in_turn(whole.plan.row(slot, round), slot)
+        answers = whole.fetcher.fetch_each([ModelId(round, one.slot, one.node) for one in sources])
+        arrived: dict[Source, Received] = {}
+        missing: NotArrived = []
+        heard = NOTHING_HEARD
+        for source, answer in zip(sources, answers, strict=True):
+            heard |= heard_in(answer)
+            usable = self._usable(answer)
+            if isinstance(usable, Missing):
+                missing.append((source, usable))
+            else:
+                arrived[source] = usable
+        report_dead_nodes(whole.link, missing)
+        if not arrived:
+            return whole.fallback.replacement(slot, round, slot, missing, heard)
+
+        nearest = next(iter(arrived.values()))  # the own model, unless that is missing
+        error = None
+        try:
+            model, metrics = self._call(arrived, slot, trains=company == Company.NEXT_HOLDERS)
+        except Exception as raised:
+            model, metrics, error = dict(nearest.model), {}, raised
+        own = nearest if nearest.id.slot == slot else None
+        used = Replacement(OTHER_MODELS)
+        return Mixed(
+            whole.completed(model, slot, round, own),
+            next_round=round + 1,
+            missing=missing_models(missing, whole.link.context.node, slot, used),
+            heard=heard,
+            metrics=metrics,
+            error=error,
+        )
+
+    def _usable(self, answer: Received | Missing) -> Received | Missing:
+        """Refuse a model without the shared metrics, so that the mixer can rely on them."""
+        if isinstance(answer, Missing):
+            return answer
+        for name in self.spec.shares:
+            if name not in answer.notes.metrics:
+                reason = f"node {answer.id.node} has not sent the metric {name!r} with its model"
+                return Missing(answer.id, "refused", reason)
+        return answer
+
+    def _call(
+        self, arrived: Mapping[Source, Received], slot: int, trains: bool
+    ) -> tuple[dict[str, np.ndarray], dict[str, float]]:
+        by_slot = {source.slot: self._for_user(source, one) for source, one in arrived.items()}
+        like = next(iter(by_slot.values())).arrays
+        own = by_slot.pop(slot, None)
+        context = self.context
+        # How often a round is mixed again depends on the runtime, and must not change the training.
+        if context is not None and not trains:
+            context = copy(context)
+            context.state = deepcopy(context.state)
+        mixer = self.spec.make()
+        returned = mixer.mix(own, [by_slot[other] for other in sorted(by_slot)], context)
+        whose = f"{type(mixer).__name__}.mix{place_of(mixer.mix)}"
+        match returned:
+            case (Mapping() as arrays, Mapping() as metrics):
+                model = _with_dtypes(arrays, like)
+                self.validator.check(model, f"the model of {whose}")
+                return model, _numbers(metrics, whose)
+        raise ModelError(f"{whose} must return two dicts: the arrays, and metrics or {{}}.")
+
+    def _for_user(self, source: Source, received: Received) -> rules.Received:
+        # By the signature, since another node may have sent further arrays.
+        names = [spec.name for spec in self.validator.signature]
+        arrays = {name: _read_only(received.model[name]) for name in names}
+        metrics = {name: received.notes.metrics[name] for name in self.spec.shares}
+        round = received.id.round
+        return rules.Received(source.node, round, source.weight, MappingProxyType(arrays), metrics)
+
+
+def _read_only(array: np.ndarray) -> np.ndarray:
+    view = array.view()
+    view.flags.writeable = False
+    return view
+
+
+def _with_dtypes(arrays: Mapping[str, Any], like: Model) -> dict[str, np.ndarray]:
+    """Return copies of the arrays in the order and the dtypes of ``like``, as far as they fit."""
+    model = {}
+    for name in [*(one for one in like if one in arrays), *(arrays.keys() - like.keys())]:
+        array = np.asarray(arrays[name])
+        dtype = like[name].dtype if name in like else array.dtype
+        if dtype.kind in "biu" and array.dtype.kind == "f":
+            # NaN has no integer, and so fails the check as a float.
+            array, dtype = np.rint(array), dtype if np.isfinite(array).all() else array.dtype
+        with np.errstate(over="ignore"):  # the check finds the infinities
+            model[str(name)] = np.array(array, dtype)
+    return model
+
+
+def _numbers(metrics: Mapping[Any, Any], whose: str) -> dict[str, float]:
+    if len(metrics) > MOST_MIXER_METRICS:
+        raise ModelError(
+            f"{whose} returns {len(metrics)} metrics, allowed are {MOST_MIXER_METRICS}."
+        )
+    for name, value in metrics.items():
+        if not (isinstance(name, str) and len(name) <= MAX_METRIC_NAME and isinstance(value, Real)):
+            raise ModelError(
+                f"{whose} returns the metric {name!r:.80} with {value!r:.40}, allowed is a short "
+                "name with a float."
+            )
+    return {name: float(value) for name, value in metrics.items()}

@@ -1,0 +1,1 @@
+"""Five rules of your own for Gossip and Teleportation."""

@@ -1,0 +1,115 @@
+"""Prepares a plan with a user's own topology or schedule, and says what such a graph does."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from logging import WARNING
+
+import numpy as np
+
+from .algorithms.push_sum import PushSum
+from .decisions import checked_row
+from .errors import PlanError
+from .options import Chosen, refuse
+from .plans import Plan
+from .schedules import VACANT, Listed
+from .schedules import Chosen as ChosenNodes
+from .support.logs import log
+from .support.validation import check_size
+from .topologies import Topology, from_spec, num_parts
+from .topologies.base import MAX_WEIGHTS, Weights
+from .topologies.explicit import from_rows
+
+_PACKAGE = __name__.partition(".")[0] + "."
+_MOST_ROUNDS = 1000
+"""The rounds over which the nodes' shares are computed."""
+
+
+def as_data(plan: Plan, chooses_nodes: bool) -> Plan:
+    """Return the plan in a form that the nodes can follow without the user's functions.
+
+    Unless the run ``chooses_nodes`` as it goes, a :class:`.Chosen` is a user's list.
+    """
+    if isinstance(plan.schedule, ChosenNodes) and not chooses_nodes:
+        plan.schedule.check()
+        plan = replace(plan, schedule=Listed(plan.schedule))
+    if plan.has_own_schedule and plan.num_rounds:
+        if set(plan.active(1)) == {VACANT}:
+            raise PlanError("the schedule has no node in round 1; name at least one.")
+        if replace(plan).active(1) != plan.active(1):  # a copy has no cache
+            raise PlanError(
+                "the schedule gives other nodes in each call for round 1. Compute them from the "
+                "round, as with np.random.default_rng(round), or use configure_round."
+            )
+    if _is_ours(plan.topology):
+        return plan
+    return replace(plan, topology=_tabulated(plan.topology, plan.num_rounds))
+
+
+def _is_ours(topology: Topology) -> bool:
+    """Return whether the nodes get the same topology from its rows, or else from its spec."""
+    if not getattr(topology.row_of, "__module__", "").startswith(_PACKAGE):
+        return False
+    with suppress(PlanError):
+        return bool(topology.payload or from_spec(topology.spec, topology.num_nodes))
+    return False
+
+
+def _tabulated(topology: Topology, num_rounds: int) -> Topology:
+    spec, nodes = topology.spec, range(topology.num_nodes)
+    phases = range(topology.period or max(1, num_rounds))
+    size = len(phases) * len(nodes)
+    check_size(f"{spec}: nodes times phases", size, MAX_WEIGHTS // 100, "; use configure_round")
+
+    def row(node: int, phase: int) -> Weights:
+        where = f"topology {spec!r} in round {phase + 1}"
+        return checked_row(topology.row_of(node, phase), node, nodes, where)
+
+    # The brackets keep it from being taken for a built-in topology of the same name.
+    name = spec if spec.startswith("<") else f"<{spec}>"
+    return from_rows(name, [[row(node, phase) for node in nodes] for phase in phases])
+
+
+def check_graph(plan: Plan, chosen: Chosen) -> None:
+    """Warn once if a user's graph has islands or favours nodes; raise ``PlanError`` if it is unfit.
+
+    ``chosen`` are the options of the run.
+    """
+    topology = plan.topology
+    if not topology.payload:
+        return
+    refuse({**chosen, "topology": topology})
+    is_corrected = isinstance(plan.algorithm, PushSum)
+    if topology._sums == "columns" and not is_corrected:
+        raise PlanError(
+            f"only the columns of topology {topology.spec!r} sum to 1, which needs "
+            "algorithm='push-sum'. Otherwise transpose the matrix, or divide each row by its sum."
+        )
+    noun = "slot" if plan.has_idle_nodes else "node"
+    effects = []
+    if (parts := num_parts(topology, range(plan.num_slots))) > 1:
+        effects.append(
+            f"It has {parts} parts that do not all reach each other, so the {noun}s may never "
+            "agree. Each node keeps its own model, and result.arrays is the mean of these."
+        )
+    if topology._sums == "rows" and not is_corrected:
+        shares = 100 * _shares(topology, min(max(1, plan.num_rounds), _MOST_ROUNDS))
+        effects.append(
+            f"Its columns do not sum to 1, so the {noun}s do not count alike: {noun} "
+            f"{shares.argmin()} has {shares.min():.3g} % of the training, and {noun} "
+            f"{shares.argmax()} has {shares.max():.3g} %."
+        )
+    if effects:
+        log(WARNING, "Topology %s: %s", topology.spec, " ".join(effects))
+
+
+def _shares(topology: Topology, num_rounds: int) -> np.ndarray:
+    """Return the weight of each slot's trainings in the mean after these rounds, (k,)."""
+    phases = [topology.sparse(t) for t in range(1, min(topology.period or 1, num_rounds) + 1)]
+    weights = np.full(topology.num_nodes, 1 / topology.num_nodes)
+    total = np.zeros(topology.num_nodes)
+    for round in range(num_rounds, 0, -1):
+        weights = weights @ phases[topology.phase(round)]
+        total += weights
+    return total / num_rounds

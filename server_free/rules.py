@@ -1,0 +1,184 @@
+"""The types with which users write their own rules: who is active, and how models are combined.
+
+``configure_round`` of a strategy runs at the ServerApp, and returns a :class:`Round`. A
+:class:`Mixer` runs at each node. It travels by the name of its class and its fields, never as code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, is_dataclass
+from importlib import import_module
+from operator import attrgetter
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from .errors import PlanError, one_line
+from .files import to_json
+
+
+@dataclass(frozen=True)
+class Round:
+    """The nodes that train in a round, and the weights with which their models are mixed.
+
+    Attributes
+    ----------
+    active : sequence of int
+        Slot -> node. With -1, or beyond the end of the sequence, a slot has no holder. In Gossip,
+        only node i can hold slot i. In Teleportation, any node can hold any one slot.
+    weights : mapping of int to mapping
+        Slot -> {slot: weight}, for the models that this round trains. The next holder of a slot
+        starts from this sum, so the weights of each slot are at least 0, and add up to 1.
+
+        A weight for a slot without a holder goes to the own slot. Such a slot needs no weights
+        itself: it continues from its planned neighbours, or from the nearest slot that has trained.
+    """
+
+    active: Sequence[int]
+    weights: Mapping[int, Mapping[int, float]]
+
+
+@dataclass(frozen=True)
+class NodeStatus:
+    """The facts that the ServerApp has about a node; those that it lacks are None.
+
+    Attributes
+    ----------
+    name : str, optional
+        The ``peer-name`` in its node-config.
+    last_round : int, optional
+        The last round that it has trained.
+    metrics : mapping of str to number or list
+        Those of that training, and of the mixer before it. Empty until it has trained.
+    seconds : float, optional
+        The time of that training; on a simulated network, the simulated one.
+    uplink : float, optional
+        The bytes per second at which it sends. Real peers time only large models.
+    """
+
+    name: str | None = None
+    last_round: int | None = None
+    metrics: Mapping[str, Any] = field(default_factory=dict)
+    seconds: float | None = None
+    uplink: float | None = None
+
+
+@dataclass(frozen=True)
+class Received:
+    """A trained model with the names, shapes and dtypes of the run, and with valid numbers.
+
+    Attributes
+    ----------
+    node, round : int
+        The node that has trained it, and the round in which it did.
+    weight : float
+        The topology's. The weights add up to less than 1 if models are missing.
+    arrays : mapping of str to ndarray
+        Read-only, under the names of the initial arrays, and without private layers.
+    metrics : mapping of str to float
+        All that ``Mixer.shares`` names. They are finite, but a node can claim any value.
+    """
+
+    node: int
+    round: int
+    weight: float
+    arrays: Mapping[str, np.ndarray]
+    metrics: Mapping[str, float]
+
+
+class Mixer:
+    """Base class of rules that replace the weighted mean at each node: ``Gossip(mixer=Mine())``.
+
+    Define the class in a module that all nodes have. If it has parameters, make it a dataclass
+    with numbers, text, lists or dicts as its fields. Each call gets a new object.
+
+    Attributes
+    ----------
+    shares : tuple of str
+        The train metrics that travel with a model. A training without one of them has failed.
+    """
+
+    shares: tuple[str, ...] = ()
+
+    def mix(
+        self, own: Received | None, others: Sequence[Received], context: Any
+    ) -> tuple[dict[str, np.ndarray], dict[str, float]]:
+        """Return the mixed model, and metrics for ``result.mixer_metrics``.
+
+        The arrays need the names and shapes of the received ones, and get their dtypes. An error or
+        other arrays count as a failed training. If no model has arrived, there is no call.
+
+        Parameters
+        ----------
+        own : Received, optional
+            The model of the same slot, unless it is missing. In Teleportation, another node has
+            trained it.
+        others : sequence of Received
+            The neighbours' models that have arrived, in the order of their slots; perhaps none.
+        context : Context
+            That of the node, for its data and for a memory in ``context.state``. Changes count only
+            in the one call before each training. Calls for an evaluation, a mean or the final model
+            get a copy.
+        """
+        raise NotImplementedError
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}()"
+
+
+class MixerSpec(msgspec.Struct, frozen=True):
+    """A mixer as it is sent and stored. Only :meth:`make` imports the user's code."""
+
+    name: str
+    options: dict[str, Any] = {}
+    shares: tuple[str, ...] = ()
+
+    @staticmethod
+    def of(mixer: object) -> MixerSpec:
+        """Return the description of a mixer; raise ``PlanError`` unless nodes get an equal one."""
+        if not isinstance(mixer, Mixer) or type(mixer).mix is Mixer.mix:
+            raise PlanError(
+                f"mixer is {mixer!r}, allowed is an object of a subclass of flwr_gossip.Mixer with "
+                "a method mix: mixer=Mine()."
+            )
+        kind, shares = type(mixer), mixer.shares
+        if not (isinstance(shares, tuple | list) and all(isinstance(one, str) for one in shares)):
+            raise PlanError(f"{kind.__name__}.shares is {shares!r}, allowed are names: ('loss',).")
+        fields: dict[str, Any] = asdict(mixer) if is_dataclass(mixer) else {}
+        options = msgspec.json.decode(to_json(fields))
+        spec = MixerSpec(f"{kind.__module__}:{kind.__qualname__}", options, tuple(shares))
+        theirs = spec.make()
+        for name, value in vars(mixer).items():
+            if not np.all(getattr(theirs, name, None) == value):
+                raise PlanError(
+                    f"{kind.__name__}.{name} is {value!r:.80}, which the nodes would not get. "
+                    "Write @dataclass(frozen=True) above the class, with finite numbers, text, "
+                    "lists or dicts as its fields."
+                )
+        return spec
+
+    def make(self) -> Mixer:
+        """Return a new object of the user's class; raises ``PlanError`` if that is impossible."""
+        module, _, name = self.name.partition(":")
+        try:
+            kind: Any = attrgetter(name)(import_module(module))
+        except Exception as error:
+            raise PlanError(
+                f"cannot import the mixer {self.name!r} ({one_line(error)}); define it at the top "
+                "level of a module of your app, that all nodes have."
+            ) from None
+        if not (isinstance(kind, type) and issubclass(kind, Mixer)):
+            raise PlanError(f"{self.name!r} is not a subclass of flwr_gossip.Mixer.")
+        try:
+            # The annotations give tuples, and numbers that are keys of a dict, their types back.
+            made: Mixer = (
+                msgspec.convert(self.options, kind, str_keys=True) if self.options else kind()
+            )
+        except (TypeError, NameError, msgspec.ValidationError) as error:
+            raise PlanError(
+                f"cannot make the mixer {self.name!r} from its fields ({one_line(error)}); make it "
+                "a dataclass with finite numbers, text, lists or dicts."
+            ) from None
+        return made

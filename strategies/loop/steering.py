@@ -1,0 +1,180 @@
+"""Asks a strategy's ``configure_round`` before each round, and puts its answer into the plan.
+
+The plan keeps only the rounds that differ from it. A resumed run gets these and the nodes' statuses
+from the checkpoint. It asks again only for the round that had not ended, since the attributes of
+the strategy are those from before that call. If the answer is the same, the sites' work is adopted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from math import isclose
+from types import MappingProxyType
+
+from ...server_free.arrays.weighting import EXAMPLES
+from ...server_free.decisions import Decision, checked_row, over_held
+from ...server_free.errors import PlanError
+from ...server_free.flower_internals import metrics_of
+from ...server_free.plans import VACANT, Plan
+from ...server_free.rules import NodeStatus, Round
+from ...server_free.schedules import AllActive, checked_active
+from ...server_free.support.logs import warn_once
+from ...server_free.support.validation import as_int
+from ...server_free.topologies.base import Weights
+from ..nodes.messenger import Answers
+from ..run.outcome import Outcome
+from .training_run import TrainingRun
+
+ConfigureRound = Callable[[int, Round, Mapping[int, NodeStatus]], Round]
+
+_UNEQUAL = (
+    "configure_round in round %d: the weights for the model of slot %d sum to %.3g, and those for "
+    "slot %d to %.3g. With such weights, the nodes do not count alike in the final model."
+)
+
+
+class _PlannedWeights(Mapping[int, Mapping[int, float]]):
+    """The read-only rows of a round. Each is made when it is read, since W can be huge."""
+
+    def __init__(self, plan: Plan, round: int) -> None:
+        self._plan = plan
+        self._round = round
+
+    def __getitem__(self, slot: int) -> Mapping[int, float]:
+        if as_int(slot) not in range(len(self)):
+            raise KeyError(slot)
+        row = self._plan.row(slot, self._round)
+        return MappingProxyType({one.slot: one.weight for one in row if one.weight})
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(range(len(self)))
+
+    def __len__(self) -> int:
+        return self._plan.num_slots
+
+    def __repr__(self) -> str:
+        return repr({slot: dict(row) for slot, row in self.items()})
+
+
+@dataclass(slots=True)
+class Steering:
+    """The calls of ``configure`` in one run."""
+
+    run: TrainingRun
+    configure: ConfigureRound
+    _warned: set[str] = field(default_factory=set)
+
+    def next_plan(self) -> Plan:
+        """Return the plan with the next round as the user wants it, or raise ``PlanError``."""
+        plan, round = self.run.state.plan, self.run.state.last + 1
+        live = plan.live_in(round)
+        nodes = range(plan.num_nodes) if live is None else live
+        planned = Round(plan.active(round), _PlannedWeights(plan, round))
+        given = self.configure(round, planned, {node: self._status(node) for node in nodes})
+        where = f"configure_round in round {round}"
+        if not isinstance(given, Round):
+            raise PlanError(
+                f"{where} returned {given!r:.80}, allowed is a Round: planned, or "
+                "Round(active, weights)."
+            )
+        if given is planned:
+            return plan
+        active = checked_active(given.active, plan.num_nodes, plan.num_slots, where)
+        _check_nodes(active, set(nodes), isinstance(plan.schedule, AllActive), where)
+        rows = _rows(given.weights, planned, active, where)
+        if rows:
+            self._check_shares(rows, active, round, where)
+        elif active == planned.active:
+            return plan
+        return replace(plan, decided=(*plan.decided, Decision(round, active, rows)))
+
+    def statuses(self, answers: Answers) -> Outcome:
+        """Return the statuses of the nodes that have trained the round of these answers."""
+        run, round = self.run, answers.last
+        trained = run.metrics_by_round(answers.replies.values()).get(round, {})
+        timings = run.runtime.timings(answers) if trained else {}
+        statuses = {}
+        for node, records in trained.items():
+            mixed = answers.reports[node].report.mixer_metrics.get(round, {})
+            metrics = metrics_of(records)
+            for name in sorted(mixed.keys() & metrics.keys()):
+                text = "configure_round gets the training's %r, not the mixer's: rename one."
+                warn_once(self._warned, name, text, name)
+            statuses[node] = NodeStatus(self._name(node), round, mixed | metrics, *timings[node])
+        return Outcome(statuses=statuses)
+
+    def _status(self, node: int) -> NodeStatus:
+        return self.run.state.statuses.get(node) or NodeStatus(self._name(node))
+
+    def _name(self, node: int) -> str | None:
+        return self.run.roster.members[node].join_reply.name or None
+
+    def _check_shares(
+        self, rows: Sequence[Weights], active: Sequence[int], round: int, where: str
+    ) -> None:
+        """Warn if the weights favour some models, and refuse those that spoil a weighted mean."""
+        held = [slot for slot, node in enumerate(active) if node != VACANT]
+        entries = [(slot, other, weight) for slot in held for other, weight in rows[slot].items()]
+        if self.run.spec.settings.weighting == EXAMPLES:
+            is_symmetric = all(isclose(w, rows[other].get(slot, 0.0)) for slot, other, w in entries)
+            if not (is_symmetric and isinstance(self.run.state.plan.schedule, AllActive)):
+                raise PlanError(
+                    f"{where} changes the weights or empties a slot, but weighting='examples' "
+                    "allows that only in Gossip, with symmetric weights. Leave weighting out, and "
+                    "use the nodes' metric 'num-examples' in your weights."
+                )
+        sums = dict.fromkeys(held, 0.0)
+        for _, other, weight in entries:
+            sums[other] += weight
+        least, most = min(held, key=sums.__getitem__), max(held, key=sums.__getitem__)
+        if not isclose(sums[least], sums[most], abs_tol=1e-4):
+            warn_once(self._warned, "", _UNEQUAL, round, least, sums[least], most, sums[most])
+
+
+def _check_nodes(active: Sequence[int], live: set[int], is_gossip: bool, where: str) -> None:
+    if set(active) == {VACANT}:
+        raise PlanError(f"{where}: active has no node; name at least one, or use should_stop.")
+    for slot, node in enumerate(active):
+        if node != VACANT and node not in live:
+            raise PlanError(
+                f"{where}: active has node {node}, which cannot train now. Choose among the keys "
+                "of nodes."
+            )
+        if is_gossip and node not in (slot, VACANT):
+            raise PlanError(
+                f"{where}: active has node {node} in slot {slot}, but in Gossip each node keeps "
+                "its slot. Write -1 for a node that rests, or use Teleportation."
+            )
+
+
+def _rows(
+    weights: object, planned: Round, active: Sequence[int], where: str
+) -> tuple[Weights, ...]:
+    """Return the rows that the nodes apply, or none if they are the planned ones."""
+    slots = range(len(active))
+    has_same_slots = all((active[s] == VACANT) == (planned.active[s] == VACANT) for s in slots)
+    if weights is planned.weights and has_same_slots:
+        return ()
+    if not isinstance(weights, Mapping):
+        raise PlanError(f"{where}: weights is {weights!r:.80}, allowed is a dict of slot to dict.")
+    for slot in weights:
+        if as_int(slot) not in slots:
+            raise PlanError(
+                f"{where}: weights has the key {slot!r}, allowed are the slots 0..{slots[-1]}. "
+                "These are places in active, not nodes."
+            )
+    given = {
+        slot: checked_row(weights.get(slot, {}), slot, slots, where)
+        for slot in slots
+        if active[slot] != VACANT or weights.get(slot)
+    }
+    rows = over_held(given, planned.weights, active)
+    for slot in slots:
+        if not rows[slot] and planned.weights[slot]:
+            raise PlanError(
+                f"{where}: slot {slot} has no holder, and no neighbour that trains, so its model "
+                "would be lost. Give it weights for slots that have a holder."
+            )
+    is_planned = has_same_slots and all(rows[slot] == planned.weights[slot] for slot in slots)
+    return () if is_planned else rows
