@@ -34,6 +34,7 @@ LONGEST_FIRST = (
     "integration/test_machines.py",
     "integration/test_formulas.py",
     "integration/test_old_projects.py",
+    "integration/test_own_rules_deployed.py",
     "integration/test_sharded.py",
     "integration/test_dependencies.py",
     "benchmarks/test_hostile.py",
@@ -61,6 +62,7 @@ LANES = {
             "test_dependencies",
             "test_unattended",
             "test_old_projects",
+            "test_own_rules_deployed",
         ],
         "supernodes",
     ),
@@ -69,12 +71,30 @@ LANES = {
 """Files whose integration tests run one after another. The servers of Flower and Ray poll all the
 time, so if many of them slow each other down, they also use more processor time."""
 
+EVERY_CASE = (
+    "compatibility/test_old_programs.py",
+    "compatibility/test_old_results.py",
+    "compatibility/test_stored_data.py",
+    "integration/",
+    "strategies/test_own_rounds.py",
+    "strategies/test_own_rules.py",
+    "test_awkward_federations.py",
+    "test_docs.py",
+    "test_readme.py",
+)
+"""What ``--brief`` does not shorten: the promises to users, and cases that share a deployment."""
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--quick",
         action="store_true",
         help="leave out the slow tests, unless tests are selected by path, -k, -m or --lf",
+    )
+    parser.addoption(
+        "--brief",
+        action="store_true",
+        help="leave out the slow cases of a test but its first one, except in EVERY_CASE",
     )
 
 
@@ -107,22 +127,32 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.get_freeze_count = cache(gc.get_freeze_count)
 
 
+def is_in_brief(item, first_case):
+    name = item.path.relative_to(TESTS).as_posix()
+    return item is first_case or name.startswith(EVERY_CASE)
+
+
+def deselect(config, items, is_left_out):
+    """Remove the slow tests for which ``is_left_out`` is true."""
+    gone = {item for item in items if item.get_closest_marker("slow") and is_left_out(item)}
+    config.hook.pytest_deselected(items=list(gone))
+    items[:] = [item for item in items if item not in gone]
+
+
 @pytest.hookimpl(tryfirst=True)  # before -m and xdist read the marks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Apply ``--quick``, move the longest files to the front, and group tests for the workers."""
     first: dict[object, pytest.Item] = {}
     for item in items:
-        if (
-            item.get_closest_marker("slow_but_first")
-            and first.setdefault(item.function, item) is not item
-        ):
+        is_first = first.setdefault(item.function, item) is item
+        if item.get_closest_marker("slow_but_first") and not is_first:
             item.add_marker(pytest.mark.slow)
     by_path = config.args_source is config.ArgsSource.ARGS
     by_option = any(config.getoption(name, None) for name in ("keyword", "markexpr", "lf"))
     if config.getoption("quick") and not (by_path or by_option):
-        slow = [item for item in items if item.get_closest_marker("slow")]
-        config.hook.pytest_deselected(items=slow)
-        items[:] = [item for item in items if not item.get_closest_marker("slow")]
+        deselect(config, items, lambda item: True)
+    if config.getoption("brief"):
+        deselect(config, items, lambda item: not is_in_brief(item, first[item.function]))
     rank = {TESTS / name: place for place, name in enumerate(LONGEST_FIRST)}
     items.sort(key=lambda item: rank.get(item.path, len(rank)))
     for item in items:

@@ -11,7 +11,7 @@ import pytest
 
 from compatibility import surface
 from flwr_gossip.clients.cli.app import app
-from flwr_gossip.server_free.options import TABLE, Option
+from flwr_gossip.server_free.options import TABLE, Option, Place
 from flwr_gossip.strategies import Settings
 from source_tree import ROOT
 
@@ -41,17 +41,27 @@ def test_each_option_has_a_heading_and_all_its_rules() -> None:
     parts = re.split(r"(?m)^### `(\w+)`$", text_of("options.md"))
     sections = dict(zip(parts[1::2], parts[2::2], strict=True))
     assert list(sections)[:10] == COMMON.split()
-    assert set(sections) == {"topology", "num_active", *(one.name for one in fields(Settings))}
+    hooks = {"configure_round": "mixer", "schedule": "configure_round"}
+    settings = [one.name for one in fields(Settings)]
+    assert set(sections) == {"topology", "num_active", *hooks, *settings}
     stated_once = (
         r"(?i)[:.] leave (?:it|one of them) out(?:, or run the app on an InProcessGrid)?\."
     )
+    (no_clients,) = re.findall(r".*which runs no Flower clients", text_of("options.md"))
+    simulations = [place.value for place in (Place.SIMULATION, Place.SHARDED, Place.IN_PROCESS)]
     for name, rules in TABLE.items():
+        text = sections[name].replace("any simulation of your app", " ".join(simulations))
         for rule in rules:
-            assert re.sub(stated_once, ".", rule.why)[1:] in sections[name], name
-            if isinstance(rule.where, Option):
-                assert f"`{rule.where.name.split()[-1]}`" in sections[name], name
+            if name in hooks and rule in TABLE[hooks[name]]:
+                assert f"The exceptions of [`{hooks[name]}`]" in text, name
+            elif rule.why.startswith("runs no Flower clients."):
+                assert f"`{name}`" in no_clients
             else:
-                assert all(place.value in sections[name] for place in rule.where), name
+                assert re.sub(stated_once, ".", rule.why)[1:] in text, name
+                if isinstance(rule.where, Option):
+                    assert f"`{rule.where.name.split()[-1]}`" in text, name
+                else:
+                    assert all(place.value in text for place in rule.where), name
 
 
 def test_each_flag_that_typer_accepts_is_on_a_page() -> None:
@@ -66,6 +76,5 @@ def test_each_flag_that_typer_accepts_is_on_a_page() -> None:
 
 
 def test_a_rule_about_algorithms_also_names_those_of_users() -> None:
-    rules = re.findall(r'(?m)^- .*`algorithm` ".*', text_of("options.md"))
-    assert rules
-    assert [rule for rule in rules if "or one of your own" not in rule] == []
+    meaning = '"exact-diffusion", "gradient-tracking", "push-sum", and such algorithms of your own'
+    assert f"| with corrections | {meaning} |" in text_of("options.md")

@@ -207,13 +207,10 @@ def test_invalid_edges_are_refused_with_their_line(written: Any, content: Any, s
     assert len(str(caught.value)) < 200
 
 
-def test_disconnected_edge_files_are_refused(written: Any) -> None:
-    with pytest.raises(
-        PlanError, match=r"edges:edges\.txt has 2 parts .* node 0 to node 2.*Add an edge"
-    ):
-        from_edge_file(written("0 1\n3 2\n"), 4)
-    with pytest.raises(PlanError, match=r"2 parts .* from node 0 to node 3"):
-        from_edge_file(written("0 1\n1 2\n2 0\n3 3\n"), 4)
+def test_an_edge_file_may_have_islands(written: Any) -> None:
+    pairs = from_edge_file(written("0 1\n3 2\n"), 4)
+    assert [pairs.weights(node, 1) for node in (0, 3)] == [{0: 0.5, 1: 0.5}, {2: 0.5, 3: 0.5}]
+    assert from_edge_file(written("0 1\n1 2\n2 0\n3 3\n"), 4).weights(3, 1) == {3: 1.0}
 
 
 def test_unreadable_files_are_refused(written: Any, tmp_path: Path) -> None:

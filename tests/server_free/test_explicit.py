@@ -203,46 +203,41 @@ def test_large_sparse_graphs_need_no_dense_matrix() -> None:
 
 
 @pytest.mark.parametrize(
-    ("graph", "says"),
+    ("graph", "right"),
     [
-        (nx.empty_graph(3), r"3 parts .* from node 0 to node 1\."),
-        (nx.disjoint_union(nx.cycle_graph(3), nx.cycle_graph(3)), "2 parts .* node 0 to node 3"),
-        (nx.Graph([("ann", "bob"), ("cy", "di")]), "2 parts .* from node 'ann' to node 'cy'"),
-        (nx.Graph([(0, 0), (1, 1)]), "2 parts .* node 0 to node 1"),
-        (nx.DiGraph([("ann", "bob")]), "2 parts .* no path leads from node 'bob' to node 'ann'"),
-        (nx.MultiDiGraph([(1, 0), (1, 2), (2, 1)]), "2 parts .* from node 0 to node 1"),
-        (nx.DiGraph([(0, 1), (1, 0), (2, 1)]), "2 parts .* from node 0 to node 2"),
+        (nx.empty_graph(3), np.eye(3)),
+        (nx.Graph([("ann", "bob"), ("cy", "di")]), HALVES),
+        (nx.Graph([(0, 0), (1, 1)]), np.eye(2)),
+        (nx.DiGraph([("ann", "bob")]), [[1, 0], [0.5, 0.5]]),
+        (nx.MultiDiGraph([(1, 0), (1, 2), (2, 1)]), [[0.5, 0.5, 0], [0, 0.5, 0.5], [0, 0.5, 0.5]]),
+        (nx.DiGraph([(0, 1), (1, 0), (2, 1)]), [[0.5, 0.5, 0], [1 / 3] * 3, [0, 0, 1]]),
     ],
 )
-def test_disconnected_graphs_are_refused(graph: nx.Graph[Any], says: str) -> None:
-    with pytest.raises(PlanError, match=f"<networkx> has {says}") as caught:
-        topologies.from_networkx(graph)
-    assert "Add an edge between them" in str(caught.value)
-    assert "use the topology 'alone'" in str(caught.value)
+def test_a_graph_may_have_islands_and_one_way_edges(graph: Any, right: Any) -> None:
+    np.testing.assert_allclose(topologies.from_networkx(graph).matrix(1), right)
 
 
-def test_disconnected_matrices_are_refused() -> None:
-    for matrix, parted in (
-        (np.eye(3), "3 parts .* from node 0 to node 1"),
-        (HALVES, "2 parts .* from node 0 to node 2"),
-        ([HALVES, np.eye(4), HALVES], "2 parts .* from node 0 to node 2"),
-        (np.eye(10)[::-1], "5 parts .* from node 0 to node 1"),
-    ):
-        with pytest.raises(PlanError, match=f"the matrix has {parted}"):
-            topologies.from_matrix(matrix)
-
-
-def test_a_matrix_must_be_strongly_connected() -> None:
-    tiny = 1e-10  # the sums are those of a mixing matrix to ten digits
-    with pytest.raises(PlanError, match="the matrix has 2 parts"):
-        topologies.from_matrix([[1 - tiny, tiny], [0, 1]])
+@pytest.mark.parametrize(
+    ("matrix", "parts"),
+    [
+        (np.eye(3), 3),
+        (HALVES, 2),
+        (np.eye(10)[::-1], 5),
+        ([[1 - 1e-10, 1e-10], [0, 1]], 2),  # one way only
+        ([[0.5, 0.5], [0.6, 0.4]], 1),  # only the rows sum to 1
+        ([[0.5, 0.6], [0.5, 0.4]], 1),  # only the columns
+    ],
+)
+def test_a_matrix_is_sent_as_it_is_given(matrix: Any, parts: int) -> None:
+    topology = topologies.from_bytes(topologies.from_matrix(matrix).payload)
+    np.testing.assert_array_equal(topology.matrix(1), matrix)
+    assert topologies.num_parts(topology, range(len(matrix))) == parts
 
 
 @pytest.mark.parametrize(
     ("matrix", "says"),
     [
         ([[0.5, 0.5], [0.6, 0.5]], r"row 1 of the matrix sums to 1\.1, allowed is 1"),
-        ([[0.5, 0.5], [0.6, 0.4]], r"column 0 of the matrix sums to 1\.1, allowed is 1"),
         ([HALVES, np.eye(4) * 2], "row 0 of the matrix of phase 1 sums to 2, allowed is 1"),
         ([[1.5, -0.5], [-0.5, 1.5]], r"an entry of -0\.5, allowed are finite values >= 0"),
         ([[np.nan, 1], [1, 0]], "an entry of nan"),
@@ -302,7 +297,7 @@ def test_invalid_graphs_are_refused(graph: Any) -> None:
         (b'{"spec":"x","phases":[[[[-1,1.0]]]]}', r"row 0 has sender -1, allowed is 0\.\.0"),
         (b'{"spec":"x","phases":[[[[0,0.9]]]]}', r"row 0 of topology x sums to 0\.9"),
         (b'{"spec":"x","phases":[[[[0,NaN]]]]}', "entry of nan"),
-        (b'{"spec":"x","phases":[[[[0,1]],[[0,1]]]]}', "column 0 of topology x sums to 2"),
+        (b'{"spec":"x","phases":[[[[0,1]],[[0,2]]]]}', "row 1 of topology x sums to 2"),
         (b'{"spec":"x","phases":[[[[0,1]]],[[[0,2]]]]}', "row 0 of topology x of phase 1 sums"),
     ],
 )

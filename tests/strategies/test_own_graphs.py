@@ -138,7 +138,7 @@ def test_a_matrix_may_have_the_rounding_errors_of_its_dtype(graph, dtype: str) -
     assert found.symmetric == exact.symmetric
     np.testing.assert_allclose(found.matrix(1), exact.matrix(1), atol=2 * np.finfo(dtype).eps)
     topologies.check_doubly_stochastic(given, "W")
-    with pytest.raises(PlanError, match="doubly stochastic"):
+    with pytest.raises(PlanError, match=r"row \d+ of the matrix sums to 0\.9[78]"):
         topologies.from_matrix(given * 0.98)
 
 
