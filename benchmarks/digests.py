@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import random
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
@@ -101,6 +102,7 @@ def options() -> Iterator[str]:
 
 
 def trained(strategy: Any, app: ClientApp, rounds: int, grid: dict[str, Any]) -> Result:
+    random.seed(0)  # Flower's strategies draw the order of the nodes
     with simulation.InProcessGrid(app, NODES, progress=False, **grid) as opened:
         return strategy.start(opened, fixed_runs.initial(), rounds)
 

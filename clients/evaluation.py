@@ -77,7 +77,8 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
         fault = fault or evaluation.fault
     metrics = evaluation.metrics if evaluation else {}
     folder = session.link.info.save_models if session else ""
-    if run.local:  # only in a simulation may the ServerApp name a folder
+    # Only in a simulation may the ServerApp name a folder.
+    if run.local and "gossip-peer" not in code.ctxt.node_config:
         folder = request.save_in
     about_saving = ""
     if request.save_as and folder and fetched.model is not None:

@@ -137,6 +137,9 @@ def train_mixed(
         closes_gap = pauses and mixed.is_average and not session.run.options.weighted_by
         if reason and not (session.passes_on or (training.fault and closes_gap)):
             return NoModel(reason, start.unchanged), LocalStep(training, observation)
+        if trained is None and session.plan.mixer and session.plan.mixer.shares:
+            reason = reason or "it pauses after failed trainings"  # and so has no metrics to share
+            return NoModel(reason, start.unchanged), LocalStep(training, observation)
         trained = trained or start.untrained()
         del start  # the algorithm needs the memory
         h, findings = half_step(session.algorithm, trained, kept, training)

@@ -22,6 +22,7 @@ from .topologies.base import MAX_WEIGHTS, Weights
 from .topologies.explicit import from_rows
 
 _PACKAGE = __name__.partition(".")[0] + "."
+_MOST_ROWS = MAX_WEIGHTS // 100
 _MOST_ROUNDS = 1000
 """The rounds over which the nodes' shares are computed."""
 
@@ -35,8 +36,12 @@ def as_data(plan: Plan, chooses_nodes: bool) -> Plan:
         plan.schedule.check()
         plan = replace(plan, schedule=Listed(plan.schedule))
     if plan.has_own_schedule and plan.num_rounds:
-        if set(plan.active(1)) == {VACANT}:
-            raise PlanError("the schedule has no node in round 1; name at least one.")
+        for round in range(1, plan.num_rounds + 1):
+            if set(plan.active(round)) == {VACANT}:
+                raise PlanError(
+                    f"the schedule has no node in round {round}; name at least one, or go on with "
+                    "the nodes of the next round."
+                )
         if replace(plan).active(1) != plan.active(1):  # a copy has no cache
             raise PlanError(
                 "the schedule gives other nodes in each call for round 1. Compute them from the "
@@ -44,23 +49,28 @@ def as_data(plan: Plan, chooses_nodes: bool) -> Plan:
             )
     if _is_ours(plan.topology):
         return plan
-    return replace(plan, topology=_tabulated(plan.topology, plan.num_rounds))
+    topology = plan.topology
+    phases = topology.period or max(1, plan.num_rounds)
+    what = f"{topology.spec}: nodes times phases"
+    check_size(what, phases * topology.num_nodes, _MOST_ROWS, "; use configure_round")
+    return replace(plan, topology=_tabulated(topology, phases))
+
+
+def _has_users_rows(topology: Topology) -> bool:
+    return not getattr(topology.row_of, "__module__", "").startswith(_PACKAGE)
 
 
 def _is_ours(topology: Topology) -> bool:
     """Return whether the nodes get the same topology from its rows, or else from its spec."""
-    if not getattr(topology.row_of, "__module__", "").startswith(_PACKAGE):
+    if _has_users_rows(topology):
         return False
     with suppress(PlanError):
         return bool(topology.payload or from_spec(topology.spec, topology.num_nodes))
     return False
 
 
-def _tabulated(topology: Topology, num_rounds: int) -> Topology:
-    spec, nodes = topology.spec, range(topology.num_nodes)
-    phases = range(topology.period or max(1, num_rounds))
-    size = len(phases) * len(nodes)
-    check_size(f"{spec}: nodes times phases", size, MAX_WEIGHTS // 100, "; use configure_round")
+def _tabulated(topology: Topology, num_phases: int) -> Topology:
+    spec, nodes, phases = topology.spec, range(topology.num_nodes), range(num_phases)
 
     def row(node: int, phase: int) -> Weights:
         where = f"topology {spec!r} in round {phase + 1}"
@@ -76,11 +86,13 @@ def check_graph(plan: Plan, chosen: Chosen) -> None:
 
     ``chosen`` are the options of the run.
     """
-    topology = plan.topology
+    topology, is_corrected = plan.topology, isinstance(plan.algorithm, PushSum)
+    if _has_users_rows(topology) and not is_corrected:  # the vectorized simulation calls them
+        phases = min(topology.period or plan.num_rounds, _MOST_ROWS // topology.num_nodes)
+        topology = _tabulated(topology, max(1, phases))
     if not topology.payload:
         return
     refuse({**chosen, "topology": topology})
-    is_corrected = isinstance(plan.algorithm, PushSum)
     if topology._sums == "columns" and not is_corrected:
         raise PlanError(
             f"only the columns of topology {topology.spec!r} sum to 1, which needs "

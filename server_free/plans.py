@@ -576,6 +576,8 @@ def _by_own_schedule(plan: Plan, round: int) -> tuple[int, ...]:
     if live is None:
         return nodes
     present = set(nodes).intersection(live)
+    if live and not present:  # the models would be lost in a round without any holder
+        return (live[round % len(live)], *[VACANT] * (plan.num_slots - 1))
     return tuple(node if node in present else VACANT for node in nodes)
 
 

@@ -32,8 +32,8 @@ class Round:
         Slot -> {slot: weight}, for the models that this round trains. The next holder of a slot
         starts from this sum, so the weights of each slot are at least 0, and add up to 1.
 
-        A weight for a slot without a holder goes to the own slot. Such a slot needs no weights
-        itself: it continues from its planned neighbours, or from the nearest slot that has trained.
+        A weight for a slot without a holder goes to the own slot. Such a slot loses its model.
+        It continues from the others in its weights, or else from its planned neighbours.
     """
 
     active: Sequence[int]
@@ -56,6 +56,8 @@ class NodeStatus:
         The time of that training; on a simulated network, the simulated one.
     uplink : float, optional
         The bytes per second at which it sends. Real peers time only large models.
+    last_failure : int, optional
+        The last round in which it was active, but has not trained.
     """
 
     name: str | None = None
@@ -63,6 +65,7 @@ class NodeStatus:
     metrics: Mapping[str, Any] = field(default_factory=dict)
     seconds: float | None = None
     uplink: float | None = None
+    last_failure: int | None = None
 
 
 @dataclass(frozen=True)

@@ -30,7 +30,8 @@ class Schedule(Hashable, Protocol):
     """The active nodes of each round, as a pure function of the round and the live nodes.
 
     The ``plan`` of a strategy may have one of your own. Only the ServerApp calls it. A node that is
-    not live counts as -1, and the topology then connects the other slots.
+    not live counts as -1, and the topology then connects the other slots. Each round needs a node.
+    If none of those named is live, another one takes slot 0.
     """
 
     @property

@@ -42,6 +42,11 @@ from .start_arguments import OnRound, StartArguments
 from .steering import Steering
 from .training_run import TrainingRun, ignore, never
 
+_WITHOUT_ABSENT = (
+    "Your schedule goes on without the absent nodes. If it names no other in a round, a live node "
+    "takes slot 0. result.plan has the nodes that were active."
+)
+
 Configure = Callable[[SegmentOrder], UserRecords]
 """Returns the records that go with the order of a segment."""
 
@@ -183,6 +188,8 @@ class SegmentLoop:
             leave_out_unreached(run)
             plan = run.planner.next_plan(run.spec, run.state)
         run.apply(Outcome(plan=plan))
+        if plan.has_own_schedule and plan.live_in(run.state.last + 1) is not None:
+            warn_once(self._warned, _WITHOUT_ABSENT, _WITHOUT_ABSENT)
         if self._steering:
             self._steer(self._steering)
         return True
@@ -258,6 +265,8 @@ class SegmentLoop:
         if self._must_end(is_done) and not state.is_over:
             self._stop_early()
         if state.is_over:
+            if self._steering:
+                self._steering.warn_of_groups()
             run.apply(run.runtime.time.finish(state, is_complete=True))
             num_compared = len(run.collected.sketches.get(state.last, ()))
             if run.spec.orders_models and state.last in state.result.consensus_distance:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from logging import WARNING
 from math import isclose
 from types import MappingProxyType
 
@@ -19,10 +20,12 @@ from ...server_free.flower_internals import metrics_of
 from ...server_free.plans import VACANT, Plan
 from ...server_free.rules import NodeStatus, Round
 from ...server_free.schedules import AllActive, checked_active
-from ...server_free.support.logs import warn_once
+from ...server_free.support.logs import log, warn_once
 from ...server_free.support.validation import as_int
 from ...server_free.topologies.base import Weights
+from ...server_free.topologies.explicit import connected_parts
 from ..nodes.messenger import Answers
+from ..planning.mean_model import is_shared
 from ..run.outcome import Outcome
 from .training_run import TrainingRun
 
@@ -31,6 +34,14 @@ ConfigureRound = Callable[[int, Round, Mapping[int, NodeStatus]], Round]
 _UNEQUAL = (
     "configure_round in round %d: the weights for the model of slot %d sum to %.3g, and those for "
     "slot %d to %.3g. With such weights, the nodes do not count alike in the final model."
+)
+_RESTING = (
+    "configure_round in round %d: slot %d rests, and has weights only for slots that rest. These "
+    "have no model, so it continues from its planned neighbours."
+)
+_GROUPS = (
+    "configure_round has kept %d groups apart since round %d, but the final model is the mean of "
+    "all. For each node to keep its own, set final_average=False."
 )
 
 
@@ -83,6 +94,8 @@ class Steering:
         active = checked_active(given.active, plan.num_nodes, plan.num_slots, where)
         _check_nodes(active, set(nodes), isinstance(plan.schedule, AllActive), where)
         rows = _rows(given.weights, planned, active, where)
+        if given.weights is not planned.weights:
+            self._warn_of_resting(Round(active, given.weights), planned, round)
         if rows:
             self._check_shares(rows, active, round, where)
         elif active == planned.active:
@@ -90,19 +103,42 @@ class Steering:
         return replace(plan, decided=(*plan.decided, Decision(round, active, rows)))
 
     def statuses(self, answers: Answers) -> Outcome:
-        """Return the statuses of the nodes that have trained the round of these answers."""
+        """Return the statuses of the nodes that were active in the round of these answers."""
         run, round = self.run, answers.last
         trained = run.metrics_by_round(answers.replies.values()).get(round, {})
         timings = run.runtime.timings(answers) if trained else {}
-        statuses = {}
+        failed = set(run.state.plan.active(round)) - trained.keys() - {VACANT}
+        statuses = {node: replace(self._status(node), last_failure=round) for node in failed}
         for node, records in trained.items():
             mixed = answers.reports[node].report.mixer_metrics.get(round, {})
             metrics = metrics_of(records)
             for name in sorted(mixed.keys() & metrics.keys()):
                 text = "configure_round gets the training's %r, not the mixer's: rename one."
                 warn_once(self._warned, name, text, name)
-            statuses[node] = NodeStatus(self._name(node), round, mixed | metrics, *timings[node])
+            seconds, uplink = timings[node]
+            before = self._status(node)
+            statuses[node] = NodeStatus(
+                before.name, round, mixed | metrics, seconds, uplink, before.last_failure
+            )
         return Outcome(statuses=statuses)
+
+    def warn_of_groups(self) -> None:
+        """Warn if the final mean joins groups that the second half of the run has kept apart."""
+        plan, last = self.run.state.plan, self.run.state.last
+        late = [one for one in plan.decided if one.rows and last // 2 < one.round <= last]
+        if len(late) < last - last // 2 or not (late and is_shared(self.run.spec, plan)):
+            return
+        edges = {(slot, to) for one in late for slot, row in enumerate(one.rows) for to in row}
+        groups = len(set(connected_parts(plan.num_slots, *zip(*edges, strict=True), "weak")))
+        if groups > 1:
+            log(WARNING, _GROUPS, groups, late[0].round)
+
+    def _warn_of_resting(self, given: Round, planned: Round, round: int) -> None:
+        resting = {slot for slot, node in enumerate(given.active) if node == VACANT}
+        for slot in sorted(resting):
+            read = {other for other, weight in given.weights.get(slot, {}).items() if weight}
+            if read and read <= resting and planned.active[slot] != VACANT:
+                warn_once(self._warned, _RESTING, _RESTING, round, slot)
 
     def _status(self, node: int) -> NodeStatus:
         return self.run.state.statuses.get(node) or NodeStatus(self._name(node))

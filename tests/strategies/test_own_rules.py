@@ -21,7 +21,8 @@ from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.server_free.schedules import Chosen
-from flwr_gossip.server_free.simulation import Network
+from flwr_gossip.server_free.simulation import Network, OnlineTrace
+from flwr_gossip.server_free.simulation.vectorized.planners import plan_of
 from own_rules_kit import Bent, RandomSchedule, with_schedule
 from simulated_apps import run_command
 
@@ -46,6 +47,14 @@ def deciding(decide, base=Gossip):
 
 def as_planned(round, planned, nodes):
     return planned
+
+
+def failing(fails):
+    def before_train(node, round):
+        if fails(node, round):
+            raise ValueError("no data")
+
+    return before_train
 
 
 def warnings(caplog, text):
@@ -161,6 +170,41 @@ def test_weights_by_examples_allow_a_choice_of_nodes_but_not_of_weights():
         train(lonely(2, weighting="examples"))
 
 
+def test_a_status_has_the_last_failure():
+    seen = {}
+
+    def note(round, planned, nodes):
+        seen[round] = nodes[0].last_round, nodes[0].last_failure
+        return planned
+
+    app = quadratic_app(before_train=failing(lambda *turn: turn == (0, 2)))
+    play(deciding(note)("ring"), app, NODES, 4, initial("float64"))
+    assert seen == {1: (None, None), 2: (1, None), 3: (1, 2), 4: (3, 2)}
+
+
+@pytest.mark.parametrize("final_average", [True, False])
+def test_a_final_mean_over_groups_that_were_kept_apart_is_announced(final_average, caplog):
+    pairs = {slot: {slot: 0.5, slot ^ 1: 0.5} for slot in range(NODES)}
+    apart = deciding(lambda round, planned, nodes: Round(planned.active, pairs))
+    calls = Calls()
+    train(apart("alone", final_average=final_average), calls=calls)
+    assert len({calls.evaluated[node, 4][0] for node in range(NODES)}) == 2 - final_average
+    assert len(warnings(caplog, "has kept 2 groups apart since round 3")) == final_average
+
+
+def test_a_resting_slot_cannot_keep_its_model_and_the_run_says_so(caplog):
+    alone = {slot: {slot: 1.0} for slot in range(NODES)}
+    train(deciding(lambda round, planned, nodes: Round([-1, 1, 2, 3], alone))("ring"))
+    assert len(warnings(caplog, "round 1: slot 0 rests")) == 1
+
+
+def test_the_plan_of_a_run_with_rules_is_not_replayed_without_them():
+    plan = train(Gossip("ring", mixer=Bent(0.5))).plan
+    replay = type("Replay", (Gossip,), {"plan": lambda self, num_nodes, num_rounds: plan})
+    with pytest.raises(PlanError, match="the rules of another run"):
+        train(replay())
+
+
 def test_unequal_shares_get_one_warning(caplog):
     star = deciding(lambda _, planned, nodes: Round(planned.active, {s: {0: 1.0} for s in nodes}))
     train(star("ring"))
@@ -227,6 +271,7 @@ class Naming:
         (lambda round: (0, round), r"the schedule in round 4: active has 4, allowed"),
         (lambda round: (1, 1), "the schedule in round 1: active has node 1 twice"),
         (lambda round: (), "no node in round 1"),
+        (lambda round: () if round == 4 else (0, 1), "no node in round 4"),
         (lambda round: (next(CALLS) % 3, 3), "other nodes in each call"),
     ],
 )
@@ -235,6 +280,17 @@ def test_a_wrong_schedule_is_refused_before_round_1(nodes, says):
     with pytest.raises(PlanError, match=says):
         train(with_schedule(Naming(nodes)), calls=calls)
     assert not calls.trained
+
+
+def test_a_live_node_steps_in_if_a_schedule_names_only_lost_ones(caplog):
+    calls = Calls()
+    strategy = with_schedule(Naming(lambda round: (0,) if round > 5 else (1, 2)))
+    gone = OnlineTrace({node: [(0, 1e6 if node else 2)] for node in range(NODES)})
+    network = Network(compute_s=1, availability=gone, server_bytes_per_s=1e9)
+    result = train(strategy, 8, calls, grid={"network": network})
+    assert [result.plan.active(round) for round in (6, 7, 8)] == [(1, -1), (2, -1), (3, -1)]
+    np.testing.assert_allclose(calls.given[3, 8], update(calls.given[2, 7], 2, 7))
+    assert len(warnings(caplog, "Your schedule goes on without")) == 1
 
 
 def test_a_resume_needs_the_same_schedule(tmp_path):
@@ -269,6 +325,14 @@ def starts_of(strategy, rounds=4):
 
 def trained(z, round):
     return np.array([update(z[node], node, round) for node in range(NODES)])
+
+
+def test_the_vectorized_simulation_checks_the_rows_of_a_function():
+    doubled = topologies.Topology("f", 4, 1, lambda n, _: {n: 1, (n + 1) % 4: 1}, None, 1, False)
+    with pytest.raises(
+        PlanError, match="topology 'f' in round 1: slot 0 has weights that sum to 2"
+    ):
+        plan_of(Gossip(doubled), NODES, 3)
 
 
 def test_a_matrix_of_which_only_the_rows_sum_to_1(caplog):
@@ -411,6 +475,13 @@ class WithAttribute(Mixer):
 
     def mix(self, own, others, context):
         return {}, {}
+
+
+def test_a_node_that_pauses_is_not_blamed_for_a_missing_metric():
+    app = quadratic_app(before_train=failing(lambda node, round: node == 0))
+    result = play(Gossip("ring", mixer=Bent(0.5)), app, NODES, 10, initial("float64"))
+    assert {one.round for one in result.missing_models} == set(range(1, 11))
+    assert not [one for one in result.missing_models if "metric" in one.reason]
 
 
 def test_a_mixer_that_the_nodes_would_not_get_is_refused():

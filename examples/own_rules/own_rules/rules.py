@@ -54,6 +54,8 @@ class HighestLoss(Teleportation):
 
         def loss(node):
             status = nodes[node]
+            if status.last_failure and status.last_failure >= server_round - 10:
+                return -np.inf
             if status.last_round is None or status.last_round < server_round - 10:
                 return np.inf
             return status.metrics["loss"]
