@@ -8,6 +8,7 @@ from logging import WARNING
 
 import numpy as np
 
+from .algorithms import DSGD, Algorithm
 from .algorithms.push_sum import PushSum
 from .decisions import checked_row
 from .errors import PlanError
@@ -54,6 +55,18 @@ def as_data(plan: Plan, chooses_nodes: bool) -> Plan:
     what = f"{topology.spec}: nodes times phases"
     check_size(what, phases * topology.num_nodes, _MOST_ROWS, "; use configure_round")
     return replace(plan, topology=_tabulated(topology, phases))
+
+
+def warn_of_dropped(plan: Plan, algorithm: Algorithm, robust: int) -> None:
+    """Warn if a user's plan lacks what the strategy's options ask for."""
+    text = (
+        "Your plan() lacks %s, so the run goes without it. Return "
+        "dataclasses.replace(super().plan(num_nodes, num_rounds), ...), which keeps it."
+    )
+    if type(plan.algorithm) is DSGD and type(algorithm) is not DSGD:
+        log(WARNING, text, f"the strategy's algorithm or momentum, {algorithm!r}")
+    if robust and not plan.robust:
+        log(WARNING, text, f"robust={robust}")
 
 
 def _has_users_rows(topology: Topology) -> bool:

@@ -158,7 +158,7 @@ class MixerSpec(msgspec.Struct, frozen=True):
                 raise PlanError(
                     f"{kind.__name__}.{name} is {value!r:.80}, which the nodes would not get. "
                     "Write @dataclass(frozen=True) above the class, with finite numbers, text, "
-                    "lists or dicts as its fields."
+                    "lists or dicts as its fields, and with whole types such as dict[int, float]."
                 )
         return spec
 

@@ -31,7 +31,21 @@ class Schedule(Hashable, Protocol):
 
     The ``plan`` of a strategy may have one of your own. Only the ServerApp calls it. A node that is
     not live counts as -1, and the topology then connects the other slots. Each round needs a node.
-    If none of those named is live, another one takes slot 0.
+    If none of those named is live, another one takes slot 0::
+
+        @dataclass(frozen=True)
+        class InTurn:
+            num_nodes: int
+            num_slots: int = 2
+
+            def active(self, round, live=None):
+                return [(2 * round + slot) % self.num_nodes for slot in (0, 1)]
+
+        class Scheduled(Teleportation):
+            def plan(self, num_nodes, num_rounds):
+                return replace(super().plan(num_nodes, num_rounds), schedule=InTurn(num_nodes))
+
+        strategy = Scheduled(num_active=2)
     """
 
     @property
@@ -201,6 +215,7 @@ Turns = tuple[tuple[int, tuple[int, ...]], ...]
 class Chosen:
     """A list of active sets: each of the ``turns`` holds from its round until the next one.
 
+    With ``((1, (0, 1)), (5, (2, 3)))``, nodes 0 and 1 train rounds 1 to 4, and 2 and 3 the rest.
     The result of ``serverless`` has the nodes that a project's strategy has chosen in this form.
     Only there, a node that was chosen twice holds two slots.
     """

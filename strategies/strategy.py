@@ -26,7 +26,7 @@ from ..server_free.compression import Codec
 from ..server_free.errors import GossipError, PlanError
 from ..server_free.flower_internals import from_record
 from ..server_free.options import Place, check_run, refuse
-from ..server_free.own_plans import as_data, check_graph
+from ..server_free.own_plans import as_data, check_graph, warn_of_dropped
 from ..server_free.plans import Plan
 from ..server_free.schedules import Chosen
 from ..server_free.simulation.baselines.timing import paused_timing
@@ -104,7 +104,8 @@ class Decentralized(SegmentStrategy):
             name = type(self).__name__
             raise PlanError(f"{name}.__init__ passes on a strategy: write {name}(strategy=...).")
         super().__init__(Settings.of(options))
-        self._sizes = SizeCheck(is_due="weighting" not in options and not options.get("mixer"))
+        has_own_weights = options.get("mixer") or self._own_rounds
+        self._sizes = SizeCheck(is_due="weighting" not in options and not has_own_weights)
 
     @property
     def codec(self) -> Codec:
@@ -413,6 +414,8 @@ class Decentralized(SegmentStrategy):
         plan = by_name(plan.with_newcomers(joined), sites)
         warn_of_names(plan, sites)
         check_graph(plan, self.settings.changed())
+        if is_replaced(type(self), "plan"):
+            warn_of_dropped(plan, self.settings.method, self.settings.robust)
         self._log_plan(plan)
         if self.settings.compare != "none" and plan.num_rounds == 0 and not self.settings.rehearsal:
             raise PlanError("compare needs a run with 1 or more rounds; num_rounds is 0.")

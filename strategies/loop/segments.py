@@ -46,6 +46,10 @@ _WITHOUT_ABSENT = (
     "Your schedule goes on without the absent nodes. If it names no other in a round, a live node "
     "takes slot 0. result.plan has the nodes that were active."
 )
+_UNMIXED = (
+    "The mixer has failed at all nodes in round %d. After each such round no model arrives, so the "
+    "nodes train without mixing. Correct the mixer, and repeat the run."
+)
 
 Configure = Callable[[SegmentOrder], UserRecords]
 """Returns the records that go with the order of a segment."""
@@ -338,8 +342,8 @@ class SegmentLoop:
             check_resumed(run, answers, held_slots(state.plan, order.first))
         if not retries.has_trained:
             _check_travelling(run, answers)
-        if state.plan.mixer and order.first <= 2 <= answers.last:
-            _check_mixer(run, answers)
+        if state.plan.mixer:
+            _check_mixer(run, answers, self._warned)
         run.apply(Outcome(failing=retries.add_segment(state.plan, state.failing, answers)))
         run.apply(self._provenance.add_segment(run.spec, state, order.first, answers))
 
@@ -501,18 +505,18 @@ def check_resumed(run: TrainingRun, answers: Answers, readers: Collection[int]) 
     )
 
 
-def _check_mixer(run: TrainingRun, answers: Answers) -> None:
-    """Raise ``NoNodesLeft`` if the mixer's first call has failed at all nodes.
-
-    Otherwise they would train alone in every other round, in which no model arrives.
-    """
+def _check_mixer(run: TrainingRun, answers: Answers, warned: set[str]) -> None:
+    """Warn of a round that the mixer has failed at all nodes; raise if it was its first call."""
     reports = [one.report for one in answers.reports.values()]
-    reasons = [report.failed_rounds.get(2, "") for report in reports]
-    has_failed = any(reason.startswith(MIXER_FAILED) for reason in reasons)
-    if has_failed and not any(2 in report.rounds for report in reports):
+    failures = [failure for report in reports for failure in report.failed_rounds.items()]
+    failed = {round for round, reason in failures if reason.startswith(MIXER_FAILED)}
+    failed.difference_update(*(report.rounds for report in reports))
+    if 2 in failed:
         if run.checkpoint:
             run.checkpoint.abandon_order()
         run.roster.give_up(by_first_failure=True)
+    if failed:
+        warn_once(warned, _UNMIXED, _UNMIXED, min(failed))
 
 
 def _check_travelling(run: TrainingRun, answers: Answers) -> None:

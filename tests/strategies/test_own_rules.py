@@ -20,7 +20,7 @@ from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PlanErr
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.saved_models import list_models
-from flwr_gossip.server_free.schedules import Chosen
+from flwr_gossip.server_free.schedules import AllActive, Chosen
 from flwr_gossip.server_free.simulation import Network, OnlineTrace
 from flwr_gossip.server_free.simulation.vectorized.planners import plan_of
 from own_rules_kit import Bent, RandomSchedule, with_schedule
@@ -293,6 +293,16 @@ def test_a_live_node_steps_in_if_a_schedule_names_only_lost_ones(caplog):
     assert len(warnings(caplog, "Your schedule goes on without")) == 1
 
 
+@pytest.mark.parametrize("options", [{"momentum": 0.9}, {"robust": 1}, {}])
+def test_a_plan_that_drops_an_option_gets_a_warning(options, caplog):
+    class Bare(Gossip):
+        def plan(self, num_nodes, num_rounds):
+            return Plan(topologies.complete(num_nodes), AllActive(num_nodes), num_rounds)
+
+    train(Bare(**options), 1)
+    assert len(warnings(caplog, "Your plan() lacks")) == len(options)
+
+
 def test_a_resume_needs_the_same_schedule(tmp_path):
     train(with_schedule(RandomSchedule(4, 3), checkpoint=tmp_path), 3)
     with pytest.raises(CheckpointError, match="the schedule in round 1 is"):
@@ -475,6 +485,17 @@ class WithAttribute(Mixer):
 
     def mix(self, own, others, context):
         return {}, {}
+
+
+class FailsLater(Mixer):
+    def mix(self, own, others, context):
+        assert own.round < 3
+        return dict(own.arrays), {}
+
+
+def test_a_mixer_that_fails_everywhere_later_says_that_the_nodes_train_alone(caplog):
+    train(Gossip("ring", mixer=FailsLater()), 8)
+    assert len(warnings(caplog, "The mixer has failed at all nodes in round 4")) == 1
 
 
 def test_a_node_that_pauses_is_not_blamed_for_a_missing_metric():
