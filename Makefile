@@ -38,8 +38,8 @@ FLOWER := .venv/flower-$(VERSION)
 # The files in WITHOUT_FLOWER test code that exchanges no messages with it.
 WITHOUT_FLOWER := $(addprefix tests/clients/test_, all_reduce.py live_page.py topology_command.py \
     watch_command.py)
-FLOWER_TESTS := $(addprefix tests/integration/test_, deployment.py simulation.py secure_deployment.py) \
-    tests/strategies tests/clients tests/test_likely_mistakes.py \
+FLOWER_TESTS := $(addprefix tests/integration/test_, deployment.py simulation.py secure_deployment.py \
+    small_deployment.py) tests/strategies tests/clients tests/test_likely_mistakes.py \
     $(addprefix tests/secure/test_, convert_secagg.py shared_noise.py) \
     $(addprefix tests/platforms/test_, flower_internals.py flower_releases.py no_patches.py) \
     $(addprefix tests/server_free/simulation/test_, in_process.py app_folder.py) \
