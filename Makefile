@@ -51,7 +51,7 @@ FLOWER_TESTS := $(addprefix tests/integration/test_, deployment.py simulation.py
 help:
 	@echo "make demo         train with Gossip and Teleportation over gRPC, and compare with FedAvg"
 	@echo "make deploy-demo  train on a real SuperLink and 4 SuperNodes; installs PyTorch"
-	@echo "make test         run all but the slow tests, in at most five minutes"
+	@echo "make test         run all but the slow tests, in five to ten minutes"
 	@echo "make test-all     run all tests"
 	@echo "make test-flower  test with another release of Flower (VERSION=1.38.0)"
 	@echo "make lint         check the code with ruff and mypy"
