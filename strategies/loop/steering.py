@@ -129,7 +129,8 @@ class Steering:
         if len(late) < last - last // 2 or not (late and is_shared(self.run.spec, plan)):
             return
         edges = {(slot, to) for one in late for slot, row in enumerate(one.rows) for to in row}
-        groups = len(set(connected_parts(plan.num_slots, *zip(*edges, strict=True), "weak")))
+        heads, tails = zip(*edges, strict=True)
+        groups = len(set(connected_parts(plan.num_slots, heads, tails, "weak")))
         if groups > 1:
             log(WARNING, _GROUPS, groups, late[0].round)
 
