@@ -6,7 +6,9 @@ do not train at all. The CPU time is that of the whole process: ServerApp, clien
 round's is the difference between a long and a short run. The sides take turns, and a ratio is the
 median of those of the turns.
 
-The aims are equal bytes between clients, and at most 1.5 times the CPU time.
+The aims are equal bytes between clients, and at most 1.5 times the CPU time. On two cores at load
+2, the bytes are equal, and the ratios are 1.39 for Gossip on a ring, 1.35 on the complete graph,
+and 1.47 for Teleportation.
 
     python benchmarks/own_rounds.py [--quick] [--steps 16]
 """
