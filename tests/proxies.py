@@ -18,9 +18,10 @@ def mute_socket() -> Iterator[str]:
 
 
 def free_port() -> int:
-    """Return a port on which nobody listens now."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return int(server.getsockname()[1])
+    """Return a port on which nobody listens, and that no server gets by asking for any port."""
+    from harness import local_processes
+
+    return local_processes.free_port()
 
 
 class Proxy:
