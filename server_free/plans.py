@@ -206,7 +206,7 @@ class Plan:
         return topology.spec == "complete" and self.algorithm.reweighted(topology) is topology
 
     def _is_complete_in(self, round: int) -> bool:
-        """Return :attr:`is_complete` for one round; an order has only the latest decisions."""
+        """Return whether this round is complete, even if ``configure_round`` has changed others."""
         if self.is_complete or not self.decided:
             return self.is_complete
         decision = self.decision(round)

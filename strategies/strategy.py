@@ -126,6 +126,10 @@ class Decentralized(SegmentStrategy):
             chosen["schedule"] = type(plan.schedule)
         return chosen
 
+    def _refuse_conflicts(self) -> None:
+        """Raise ``PlanError`` if an option or a search rules out the user's own rules."""
+        refuse(self._chosen(), *([Place.SEARCH] if self._own_search() else []))
+
     def initialize_parameters(self, client_manager: Any) -> Any:
         """Begin a run under Flower's old server, which calls this method first."""
         return type(self)._adapter(self, None).initialize_parameters(client_manager)
@@ -217,7 +221,7 @@ class Decentralized(SegmentStrategy):
             evaluate_config=evaluate_config,
         )
         # Mistakes are reported at once.
-        refuse(self._chosen(), *([Place.SEARCH] if self._own_search() else []))
+        self._refuse_conflicts()
         if getattr(grid, "network", None):
             refuse(self.settings.changed(), Place.CLOCK)
         initial = InitialModel.of(initial_arrays, self.settings, self._replaces_server)

@@ -13,7 +13,6 @@ from typing import Any
 
 from ...server_free.arrays.weighting import EQUAL, SizeCheck
 from ...server_free.errors import PlanError
-from ...server_free.options import Place, refuse
 from ...server_free.plans import Plan
 from ...server_free.support.logs import log
 from ...server_free.topologies import Topology
@@ -152,7 +151,7 @@ class KeptStrategy(Serverless):
 def _check(project: Any, traits: Traits, planner: Decentralized) -> None:
     """Raise ``PlanError`` for what the two cannot do together."""
     name = type(planner).__name__
-    refuse(planner._chosen(), *([Place.SEARCH] if planner._own_search() else []))
+    planner._refuse_conflicts()
     if server_optimizer(traits):
         raise PlanError(
             f"{traits.name} has a server optimizer, which needs one exact average, so {name} "

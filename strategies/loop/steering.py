@@ -142,10 +142,10 @@ class Steering:
                 warn_once(self._warned, _RESTING, _RESTING, round, slot)
 
     def _status(self, node: int) -> NodeStatus:
-        return self.run.state.statuses.get(node) or NodeStatus(self._name(node))
-
-    def _name(self, node: int) -> str | None:
-        return self.run.roster.members[node].join_reply.name or None
+        run = self.run
+        return run.state.statuses.get(node) or NodeStatus(
+            name=run.roster.members[node].join_reply.name or None
+        )
 
     def _check_shares(
         self, rows: Sequence[Weights], active: Sequence[int], round: int, where: str
