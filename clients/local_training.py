@@ -247,5 +247,6 @@ def half_step(
         examples=outcome.examples,
         is_trained=outcome.metrics is not None,
         frozen=trained.frozen,
+        local=state.local,
     )
     return step, findings

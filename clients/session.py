@@ -103,7 +103,7 @@ class Session:
             {name: Tensors({**first, **beside.pop(name, {})}) for name, first in part.items()}
             for part in (state.mixed, state.own)
         ]
-        return State(state.model, *parts), beside
+        return replace(state, mixed=parts[0], own=parts[1]), beside
 
     def mixed_model(self, slot: int, round: int, closes: bool = False) -> MixedModel:
         """Mix for an evaluation or for the ServerApp; see :meth:`.Exchange.mix`."""

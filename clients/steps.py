@@ -15,6 +15,7 @@ from ..server_free.peers.types import SegmentEnded
 from ..server_free.secure.orders import SUM_SKIPPED
 from .exchange import HalfStep, Mixed
 from .instructions import Instructions
+from .local_arrays import keep_local, with_local
 from .local_training import LocalTrainer, Start, TrainedModel, half_step
 from .outcomes import EvaluationOutcome, Progress, RoundFailed, RoundOutcome, TrainingOutcome
 from .secure import InTurnGroup, SecureGroup
@@ -143,7 +144,9 @@ def train_mixed(
         trained = trained or start.untrained()
         del start  # the algorithm needs the memory
         h, findings = half_step(session.algorithm, trained, kept, training)
-    return replace(h, metrics=training.shared), LocalStep(training, observation, findings)
+    if mixed.is_average:
+        keep_local(h, node.code, mixed.next_round)
+    return replace(h, metrics=training.shared, local={}), LocalStep(training, observation, findings)
 
 
 def _start_of(
@@ -157,6 +160,8 @@ def _start_of(
     observation = observe(session, node.code, told, round - 1, state, layout)
     if (masses := session.plan.masses(mixed.next_round)) is not None:
         state = replace(state, mass=float(masses[slot]))
+    if mixed.is_average:  # the way back to an older model is no progress
+        state = with_local(state, node.code, mixed.next_round)
     model, kept, findings = session.algorithm.before_training(state)
     # A dict of its own, since the algorithm may have kept the same object.
     start = Start(mixed.next_round, layout, dict(model), beside, unchanged, stands_in)

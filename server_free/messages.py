@@ -231,6 +231,8 @@ class ExchangeOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         Whether large mixed models are offered in parts, so that nodes can share the work of a mean.
     secure : Secure, optional
         If given, the nodes compute their mean by a secure sum before they publish anything.
+    omits_initial : bool
+        Whether all nodes have the initial arrays, so that a model may leave out unchanged ones.
     silence_s, start_s, ceiling_s : float
         Timeouts in seconds; see ``FetchTimeouts``.
     """
@@ -246,6 +248,7 @@ class ExchangeOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     cuttings: dict[Count, Cutting] = {}
     mean_in_parts: bool = False
     secure: Secure | None = None
+    omits_initial: bool = True
     silence_s: float = 10.0
     start_s: float = 120.0
     ceiling_s: float = 900.0

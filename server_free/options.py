@@ -128,6 +128,11 @@ def _corrects(chosen: Chosen) -> bool:
     return bool(method.mixed) or method.needs_same_node or method.needs_planned_weights
 
 
+def _is_at_nodes(chosen: Chosen) -> bool:
+    method = _algorithm(chosen)
+    return bool(method.local) or method.uses_speeds
+
+
 def _is_server_step(chosen: Chosen) -> bool:
     return _algorithm(chosen).steps_after_mixing
 
@@ -180,6 +185,7 @@ _UPDATE = Option("codec", '"update:..."', lambda chosen: Codec(chosen["codec"]).
 _DIRECT = Option("codec", "without choco", lambda c: c["codec"] != AUTO and not _CHOCO.test(c))
 _CORRECTING = Option("algorithm", "with corrections", _corrects)
 _SERVER_STEP = Option("algorithm", "of a server optimizer", _is_server_step)
+_BY_SPEED = Option("algorithm", "of for_devices", lambda chosen: _algorithm(chosen).uses_speeds)
 _CROSS_SITE = Option("compare", '"cross-site"', lambda chosen: chosen["compare"] == "cross-site")
 
 _ONE_OUT = "leave one of them out."
@@ -196,7 +202,10 @@ _USE_FIXED = (
 _LOPSIDED = Option("topology", "of which only the rows or the columns sum to 1", _is_lopsided)
 _PLANNED = f"its state relies on the planned nodes and weights: {_ONE_OUT}"
 
+_OWN_GRAPH = "for_devices has a graph and weights of its own: use Teleportation(momentum=0.8)."
+
 _OWN_RULE = (
+    Refused(_BY_SPEED, _OWN_GRAPH),
     Refused(Option("secure"), f"a secure sum has fixed groups, and hides each model: {_ONE_OUT}"),
     Refused(Option("wait_for"), f"a late node's update needs one exact average: {_ONE_OUT}"),
     Refused(Option("overlap"), f"its rule is stable only with known weights: {_ONE_OUT}"),
@@ -276,6 +285,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             "('num-examples',).",
         ),
         Refused(_CORRECTING, f"its corrections need equal weights: {_ONE_OUT}"),
+        Refused(_BY_SPEED, "all devices count alike: use Teleportation without for_devices."),
         Refused(
             Option("topology", "that is directed", _is_directed),
             "only symmetric graphs keep a weighted mean: leave the topology out, or take one such "
@@ -292,6 +302,11 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             "moves a slot to another node each round, and the algorithm corrects for the data of "
             "a slot's node; use momentum=0.9, or Gossip.",
             Option("algorithm", "for fixed nodes", lambda c: _algorithm(c).needs_same_node),
+        ),
+        Refused(
+            (Place.SEARCH, Place.SIMULATE),
+            "keeps no arrays at the nodes. Set num_active, and run the app on an InProcessGrid.",
+            Option("algorithm", "of for_devices, or with local arrays", _is_at_nodes),
         ),
         Refused(
             _LOPSIDED,
@@ -458,6 +473,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         Refused(Option("robust"), f"{_SAME_BASE}: {_ONE_OUT}", _UPDATE),
         Refused(Option("max_staleness"), f"{_SAME_BASE}: {_ONE_OUT}", _UPDATE),
         Refused(_CORRECTING, f"{_SAME_BASE}: {_ONE_OUT}", _UPDATE),
+        Refused(_BY_SPEED, f"{_SAME_BASE}: use codec='bf16'.", _UPDATE),
         Refused(
             (Place.SEARCH, Place.SIMULATE),
             "sends no updates. Use codec='bf16', or Gossip on an InProcessGrid.",

@@ -10,10 +10,10 @@ from __future__ import annotations
 import hashlib
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Hashable, Iterable, Sequence, Sized
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field, replace
 from operator import attrgetter, itemgetter, lt
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 import numpy as np
@@ -41,6 +41,12 @@ _WITH_NEWCOMERS = 2
 
 _WITH_TURNS = 3
 """The first format that has ``turns`` and ``batch_size``."""
+
+_MOST_BY_SPEED = 1024
+"""Limit on the cached topologies of single rounds."""
+
+_Speeds = Mapping[int, tuple[tuple[int, float], ...]]
+_Speed = Annotated[float, msgspec.Meta(gt=0)]
 
 V = TypeVar("V", bound=Sized)
 
@@ -114,6 +120,7 @@ class _PlanCache:
     slots: BoundedCache[dict[int, int]] = field(default_factory=BoundedCache)
     # live list, with the held slots if these vary -> its topology, and the round in which it starts
     topologies: dict[Hashable, tuple[Topology, int]] = field(default_factory=dict)
+    by_speed: dict[int, Topology] = field(default_factory=dict)  # by round
     rows: BoundedCache[tuple[Source, ...]] = field(default_factory=BoundedCache)
     groups: BoundedCache[tuple[int, ...]] = field(default_factory=BoundedCache)
     readers: BoundedCache[tuple[int, ...]] = field(default_factory=BoundedCache)
@@ -150,6 +157,9 @@ class Plan:
         False if ``configure_round`` may change each round just before it begins.
     decided : tuple of Decision
         The rounds that it has changed, sorted. They take the place of schedule and topology.
+    speeds : mapping of node to tuple of (first round, float)
+        The models per second that a node uploads, as measured before each of these rounds; sorted.
+        Only for an algorithm that ``uses_speeds``.
     """
 
     topology: Topology
@@ -163,12 +173,18 @@ class Plan:
     mixer: MixerSpec | None = field(default=None, kw_only=True)
     is_known_ahead: bool = field(default=True, kw_only=True)
     decided: tuple[Decision, ...] = field(default=(), kw_only=True, repr=False)
+    speeds: _Speeds = field(default_factory=dict, kw_only=True, repr=False, hash=False)
 
     def __post_init__(self) -> None:
         if self.topology.num_nodes != self.schedule.num_slots:
             raise PlanError(
                 f"topology {self.topology.spec!r} is over {self.topology.num_nodes} slots, "
                 f"but the schedule has {self.schedule.num_slots}; they must be equal."
+            )
+        if self.algorithm.uses_speeds and type(self.schedule) is not Teleport:
+            raise PlanError(
+                f"algorithm {name_of(self.algorithm)!r} needs slots that move to random nodes, or "
+                "slow nodes would hardly be read: use it with Teleportation."
             )
         rounds = check_int("num_rounds", self.num_rounds, least=0)
         object.__setattr__(self, "num_rounds", rounds)
@@ -256,6 +272,8 @@ class Plan:
 
     def with_live(self, first_round: int, live: Iterable[int]) -> Plan:
         """Return this plan with ``live`` as its live nodes from ``first_round`` on."""
+        if self._keeps(first_round, live):
+            return self
         nodes, everyone = tuple(sorted(live)), tuple(range(self.num_nodes))
         earlier = tuple(entry for entry in self.live if entry[0] < first_round)
         if nodes == (earlier[-1][1] if earlier else everyone) and (earlier or not self.joined):
@@ -263,6 +281,12 @@ class Plan:
         if not earlier and first_round > 1:
             earlier = ((1, everyone),)
         return replace(self, live=(*earlier, (first_round, nodes)))
+
+    def _keeps(self, first_round: int, live: Iterable[int]) -> bool:
+        """Return True if it is quickly seen that the live nodes stay, as they do in most rounds."""
+        if not self.live:
+            return isinstance(live, set) and len(live) == self.num_nodes
+        return self.live[-1][0] < first_round and self.live[-1][1] == live
 
     def with_newcomers(self, joined: Sequence[int]) -> Plan:
         """Return this plan with a further node for each of the rounds ``joined``.
@@ -337,7 +361,8 @@ class Plan:
 
         If all slots have one, these are :attr:`topology` with the algorithm's weights, and
         ``round``. Otherwise the topology is :func:`.topologies.restricted` to the others, and
-        starts with the live list. The slots of nodes that join later do not count.
+        starts with the live list. The slots of nodes that join later do not count. With
+        ``speeds``, it may be one for this round alone.
         """
         if (decision := self.decision(round)) and decision.rows:
             return decision.topology, 1
@@ -361,7 +386,19 @@ class Plan:
                 found = extended(found[0], held, entered), found[1]
             self._cache.topologies[key] = found
         topology, first = found
+        if self.speeds and VACANT not in self.active(round):
+            topology = self._by_speed(topology, round)
         return topology, round - first + 1
+
+    def _by_speed(self, topology: Topology, round: int) -> Topology:
+        cache = self._cache.by_speed
+        if round not in cache:
+            if len(cache) == _MOST_BY_SPEED:
+                cache.clear()
+            speeds = [_speed_in(self.speeds.get(node, ()), round) for node in self.active(round)]
+            by_speed = self.algorithm.by_speed
+            cache[round] = by_speed(topology, round, speeds) if any(speeds) else topology
+        return cache[round]
 
     def masses(self, round: int) -> NDArray[np.float64] | None:
         """Return how much each slot counts during ``round``, (k,); None if all count alike."""
@@ -514,7 +551,7 @@ class Plan:
         """Return the plan as JSON; see :class:`PlanContent`."""
         text = to_json(PlanContent.of(self)).decode()
         # Earlier releases can read all other plans. These they would recompute wrongly.
-        if self.mixer or self.has_own_schedule or not self.is_known_ahead:
+        if self.mixer or self.speeds or self.has_own_schedule or not self.is_known_ahead:
             return f'{{"format":{PLAN.number},{text[1:]}'
         if isinstance(self.schedule, Chosen | Batches):
             return f'{{"format":{_WITH_TURNS},{text[1:]}'
@@ -591,6 +628,19 @@ def _listed(plan: Plan, rounds: range) -> Turns:
     return tuple(turns)
 
 
+def _speed_in(speeds: Sequence[tuple[int, float]], round: int) -> float | None:
+    place = bisect_right(speeds, round, key=itemgetter(0))
+    return speeds[place - 1][1] if place else None
+
+
+def _speeds_for(plan: Plan, rounds: range) -> dict[int, tuple[tuple[int, float], ...]]:
+    """Return the speeds that these rounds need, or all if they are fewer than the turns."""
+    if len(plan.speeds) <= len(rounds) * plan.num_slots:
+        return dict(plan.speeds)
+    nodes = {node for round in rounds for node in plan.active(round)}
+    return {node: plan.speeds[node] for node in sorted(nodes) if node in plan.speeds}
+
+
 def _num_admitted(plan: Plan, round: int) -> int:
     """Return the number of nodes without those that join after ``round``."""
     return plan.num_nodes - len(plan.joined) + bisect_right(plan.joined, round)
@@ -642,10 +692,11 @@ class PlanContent(msgspec.Struct):
     listed: Turns | msgspec.UnsetType = msgspec.UNSET
     mixer: MixerSpec | msgspec.UnsetType = msgspec.UNSET
     decided: tuple[Decision, ...] | msgspec.UnsetType = msgspec.UNSET
+    speeds: dict[int, tuple[tuple[int, _Speed], ...]] | msgspec.UnsetType = msgspec.UNSET
 
     @staticmethod
     def of(plan: Plan, rounds: range | None = None) -> PlanContent:
-        """Return the content of ``plan``; of a user's schedule, only these ``rounds`` or all."""
+        """Return the content of ``plan``; of a user's schedule and speeds, only these rounds."""
         schedule = plan.schedule
         is_own = plan.has_own_schedule
         rounds = range(1, plan.num_rounds + 1) if rounds is None else rounds
@@ -666,6 +717,7 @@ class PlanContent(msgspec.Struct):
             listed=_listed(plan, rounds) if is_own else msgspec.UNSET,
             mixer=plan.mixer or msgspec.UNSET,
             decided=msgspec.UNSET if plan.is_known_ahead else plan.decided,
+            speeds=_speeds_for(plan, rounds) if plan.speeds else msgspec.UNSET,
         )
 
     def to_plan(self, algorithm: Algorithm | None = None) -> Plan:
@@ -702,6 +754,7 @@ class PlanContent(msgspec.Struct):
             mixer=None if self.mixer is msgspec.UNSET else self.mixer,
             is_known_ahead=self.decided is msgspec.UNSET,
             decided=tuple(sorted(decided, key=attrgetter("round"))),
+            speeds={} if self.speeds is msgspec.UNSET else self.speeds,
         )
 
     def _chosen(self, turns: Turns) -> Chosen:

@@ -106,6 +106,8 @@ class Decentralized(SegmentStrategy):
         super().__init__(Settings.of(options))
         has_own_weights = options.get("mixer") or self._own_rounds
         self._sizes = SizeCheck(is_due="weighting" not in options and not has_own_weights)
+        if self.settings.method.uses_speeds:
+            self._sizes.remedy = "Teleportation(weighting='examples') in place of for_devices"
 
     @property
     def codec(self) -> Codec:
@@ -434,7 +436,7 @@ class Decentralized(SegmentStrategy):
                 "neighbours. From now on they get them by name; start a new run to redo its rounds."
             )
             log(WARNING, text, plan.topology.spec)
-        return replace(plan, live=earlier.live, decided=earlier.decided)
+        return replace(plan, live=earlier.live, decided=earlier.decided, speeds=earlier.speeds)
 
     def _compare(self, run: TrainingRun, arguments: StartArguments) -> None:
         """Let each node train alone after the run, if the option ``compare`` asks for it."""

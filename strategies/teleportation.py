@@ -9,8 +9,9 @@ from __future__ import annotations
 from copy import copy
 from dataclasses import replace
 from logging import INFO, WARNING
-from typing import Any, Literal, Unpack
+from typing import Any, Literal, Self, Unpack
 
+from ..server_free.algorithms.for_devices import MOST_SLOTS, PEER_TIMEOUT_S, ForDevices, num_slots
 from ..server_free.errors import PlanError
 from ..server_free.plans import Plan
 from ..server_free.schedules import Batches, Teleport
@@ -34,6 +35,7 @@ class _DefaultCount(int):
 
 
 _EIGHT = _DefaultCount(8)
+_MOST_DEVICES = _DefaultCount(MOST_SLOTS)
 
 
 class Teleportation(Decentralized):
@@ -113,8 +115,32 @@ class Teleportation(Decentralized):
                 "hide an update among them: raise num_active."
             )
         self.num_active = num_active if count is None else int(count)
-        self._is_left_open = num_active is _EIGHT
+        self._is_left_open = isinstance(num_active, _DefaultCount)
         self.topology = topology
+
+    @classmethod
+    def for_devices(
+        cls, num_active: int = _MOST_DEVICES, *, strategy: Any = None, **options: Unpack[Options]
+    ) -> Self:
+        """Return a Teleportation for devices with slow and uneven uplinks, which go offline.
+
+        It adds three rules of this project to the paper's algorithm: momentum stays on the device,
+        fast uplinks send the second models, and all devices still count alike. docs/algorithms.md
+        has the formulas. Each node keeps two more models, in ``context.state``.
+
+        Parameters
+        ----------
+        num_active : int, optional
+            By default as many as ``strategy`` samples, else half of the nodes, and at most 32.
+        strategy, **options
+            As for the class. ``momentum`` is 0.8 by default. ``peer_timeout`` is 2 s, so a model
+            must arrive with at least 1 Mbit/s.
+        """
+        for name in sorted({"algorithm", "topology"}.intersection(options)):
+            raise PlanError(f"for_devices has its own {name}: leave that option out.")
+        rules = ForDevices(options.pop("momentum", ForDevices.beta))
+        given: Options = {"peer_timeout": PEER_TIMEOUT_S, **options, "algorithm": rules}
+        return cls(num_active, strategy=strategy, **given)
 
     def search(self, num_nodes: int) -> Search | None:
         """Return the search over ``num_nodes`` nodes if ``num_active`` is "auto", else None."""
@@ -132,6 +158,8 @@ class Teleportation(Decentralized):
                 "num_active is 'auto', which has one plan per pass; see search(num_nodes)."
             )
         count = int(self.num_active)
+        if self._is_default and self._is_for_devices:
+            count = num_slots(num_nodes)
         if count > num_nodes and self._is_default:
             text = (
                 "Teleportation activates all %d nodes, since there are fewer than its default of "
@@ -168,7 +196,12 @@ class Teleportation(Decentralized):
     @property
     def _is_default(self) -> bool:
         # A topology object has a size of its own.
-        return self._is_left_open and self.num_active == _EIGHT and isinstance(self.topology, str)
+        is_unchanged = self.num_active == (_MOST_DEVICES if self._is_for_devices else _EIGHT)
+        return self._is_left_open and is_unchanged and isinstance(self.topology, str)
+
+    @property
+    def _is_for_devices(self) -> bool:
+        return isinstance(self.settings.algorithm, ForDevices)
 
     def _own_search(self) -> TeleportationSearch | None:
         return self._search
@@ -203,4 +236,5 @@ class Teleportation(Decentralized):
         if self._search:
             return self._search.describe()
         most = "up to " if self._is_default else ""
-        return f"{most}{self.num_active} active nodes per round, topology: {self.topology}"
+        rules = ", for devices" if self._is_for_devices else ""
+        return f"{most}{self.num_active} active nodes per round, topology: {self.topology}{rules}"

@@ -190,6 +190,7 @@ def with_algorithm(
         "exact-diffusion": exact_diffusion,
         "gradient-tracking": gradient_tracking,
         "push-sum": push_sum,
+        "for-devices": for_devices,
     }[plan.algorithm.name]
     return formula(plan, x0, train, num_rounds, missing=missing, **asdict(plan.algorithm))
 
@@ -304,6 +305,66 @@ def push_sum(
             x = arrived @ p + ((split - arrived) @ w) * instead
         w = split @ w
     return x / w
+
+
+def for_devices(
+    plan: Plan,
+    x0: ArrayLike,
+    train: Train,
+    num_rounds: int,
+    beta: float,
+    missing: Missing = (),
+    untrained: Collection[tuple[int, int]] = (),
+) -> Vector:
+    """Return Z with the rules for devices: p = z + (h - z) / c + b v; z' = W p.
+
+    Each node has its own v, and c is the slot's column sum in :func:`by_speed`. ``untrained`` has
+    the round and the node of each turn that did not take place. A slot of which no model arrives
+    goes on from its latest one, without momentum.
+    """
+    z = np.tile(np.asarray(x0, np.float64), (plan.num_slots, 1))
+    p, has_mixed = z.copy(), np.ones(plan.num_slots, bool)
+    kept: dict[int, tuple[Vector, Vector, int]] = {}
+    for round in range(1, num_rounds + 1):
+        planned, before = by_speed(plan, round), p.copy()
+        for slot, node in enumerate(plan.active(round)):
+            if (round, node) in untrained:
+                continue
+            v = np.zeros_like(z[slot])
+            if has_mixed[slot]:
+                earlier, seen, then = kept.get(node, (v, z[slot], 0))
+                gap = round - then
+                v = beta**gap * earlier + (1 - beta**gap) * (z[slot] - seen) / gap
+                kept[node] = v, z[slot].copy(), round
+            h = np.asarray(train(z[slot].copy(), node, round))
+            p[slot] = (z[slot] + (h - z[slot]) / planned[:, slot].sum() + beta * v) * (h != 0)
+        w = planned * [[(round, node) not in untrained for node in plan.active(round)]]
+        for reader, when, slot in missing:
+            w[reader, slot] *= when != round
+        has_mixed = w.any(axis=1)
+        w[has_mixed] /= w[has_mixed].sum(axis=1, keepdims=True)
+        z = np.where(has_mixed[:, None], w @ p, before)
+    return z
+
+
+def by_speed(plan: Plan, round: int) -> Vector:
+    """Return W of a round in which the i-th fastest holder relieves the i-th slowest, (k, k)."""
+    w = plan.topology.matrix(round)
+    measured = [
+        [speed for first, speed in plan.speeds.get(node, ()) if first <= round][-1:]
+        for node in plan.active(round)
+    ]
+    if not any(measured):
+        return w
+    unknown = np.quantile(np.concatenate(measured), 0.25, method="lower")
+    speeds = np.array([one[0] if one else unknown for one in measured])
+    order = np.argsort(speeds, kind="stable")
+    given = w - np.diag(np.diag(w))
+    for slow, fast in zip(order, order[::-1], strict=True):
+        reader = given[:, slow].argmax()
+        if 2 * speeds[fast] > 3 * speeds[slow] and reader != fast:
+            w[reader, [slow, fast]] = 0.0, 0.5
+    return w
 
 
 def _has_own(w: Vector) -> NDArray[np.bool_]:

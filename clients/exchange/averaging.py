@@ -118,6 +118,8 @@ class HalfStep:
     """Those of them whose training has failed."""
     metrics: Mapping[str, float] = field(default_factory=dict)
     """As in :class:`.Notes`."""
+    local: Mapping[str, Model] = field(default_factory=dict)
+    """``State.local``, which is not published."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -97,7 +97,8 @@ class Exchange:
             link = SimulatedLink(link, arrived)
         # The own peer has had them since the first message, so there is nothing to wait for.
         at_once = partial(initial_arrays, link, replace(timeouts, start_s=0.01))
-        self.link = link = OmittingLink(link, parts, roles, plan.algorithm, at_once)
+        link = OmittingLink(link, parts, roles, plan.algorithm, at_once, options.omits_initial)
+        self.link = link
         initial = partial(initial_arrays, link, timeouts)
 
         self._compressor = compressor = compressor_for(Codec(options.codec), options.seed, initial)

@@ -133,8 +133,10 @@ class Fallback:
                 return initial_arrays(self.link, self.timeouts), Replacement(FROM_SCRATCH), heard
             holders = (self.arrived.fallback,)
         for earlier, holder in holders:
-            id = ModelId(earlier, slot, holder)
-            answer = self.fetcher.fetch(id, without_waiting(self.timeouts))
+            # An idle node notices an absence ahead of its turn, when this model may still be due.
+            may_be_due = self.plan.has_idle_nodes and earlier >= self.link.context.first > 0
+            timeouts = self.timeouts if may_be_due else without_waiting(self.timeouts)
+            answer = self.fetcher.fetch(ModelId(earlier, slot, holder), timeouts)
             heard |= heard_in(answer)
             if isinstance(answer, Received):
                 return answer.model, Replacement.trained(earlier, slot, holder), heard

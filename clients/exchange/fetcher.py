@@ -37,7 +37,7 @@ def initial_arrays(link: PeerClient, timeouts: FetchTimeouts) -> Model:
         raise PeerError(
             f"this client's own peer does not hold the initial arrays ({model.reason}). A peer "
             "keeps them over a restart only with the option --store DIR: add it, then start the "
-            "run again."
+            "run again. In Teleportation, a node may get them only after this failure."
         )
     return model
 

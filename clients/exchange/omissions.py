@@ -77,7 +77,7 @@ class _Omitted(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unkno
 class OmittingLink:
     """A :class:`.PeerClient` that publishes and fetches short messages over another one.
 
-    ``initial`` returns the initial arrays.
+    ``initial`` returns the initial arrays. Unless it ``omits_initial``, its readers may lack them.
     """
 
     def __init__(
@@ -87,7 +87,9 @@ class OmittingLink:
         roles: Roles,
         algorithm: Algorithm,
         initial: Callable[[], Model],
+        omits_initial: bool = True,
     ) -> None:
+        self._omits_initial = omits_initial
         self._link = link
         self._load = initial
         self._slices = parts.slices
@@ -106,7 +108,7 @@ class OmittingLink:
     def shared(self, model: Model) -> Model:
         """Return a model whose unchanged arrays are the initial ones themselves, not copies."""
         same: dict[str, Array] = {}
-        for name, array in model.items():
+        for name, array in model.items() if self._omits_initial else ():
             if array.nbytes < MIN_SHARED_BYTES:
                 continue
             if name in self._held or self._roles.is_unchanged(name, array):

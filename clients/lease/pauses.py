@@ -10,6 +10,7 @@ import msgspec
 from flwr.app import ConfigRecord, Metadata, RecordDict
 
 from ...server_free.errors import PeerError
+from ...server_free.leases.lease_messages import Absences
 from ...server_free.messages import RECORD, Report, RunSetup
 from ...server_free.peers.client.connect import Pausing
 from ...server_free.peers.types import LeftBehind
@@ -35,7 +36,13 @@ def pausing(run: RunSetup, metadata: Metadata) -> Pausing | None:
     """
     if not (run.voters and has_lease(metadata)):
         return None
-    return Pausing(frozenset(run.voters), _PauseReporter(metadata).on_pause)
+    on_pause = _PauseReporter(metadata).on_pause
+    return Pausing(frozenset(run.voters), on_pause, lambda: _absences(metadata).unheard)
+
+
+def _absences(metadata: Metadata) -> Absences:
+    notes = told(metadata)
+    return msgspec.json.decode(notes[-1], type=Absences) if notes else Absences()
 
 
 def check_wanted(metadata: Metadata) -> None:
@@ -61,8 +68,7 @@ class _PauseReporter:
                 self._sent = pause
         self._log(pause)
         self._check_server(pause)
-        notes = (msgspec.json.decode(one, type=frozenset[int]) for one in told(self._metadata))
-        return frozenset().union(*notes)
+        return _absences(self._metadata).given_up
 
     def _log(self, pause: PauseState | None) -> None:
         now = time.monotonic()

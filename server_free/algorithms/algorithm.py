@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Self
 
@@ -36,13 +36,19 @@ class State:
         Handed to the slot's next holder without mixing, such as a momentum.
     mass : float, or a column with one for each slot (default: 1.0)
         The slot's weight in the sum that mixing preserves. The runtime sets it before a training;
-        it is 1 unless :meth:`Algorithm.reweighted` says otherwise.
+        it is 1 unless :meth:`Algorithm.reweighted` or :meth:`Algorithm.by_speed` says otherwise.
+    local : mapping of str to Vector
+        Stays at the node, and is never sent. In its first turn, these are those of ``init``.
+    gap : int (default: 1)
+        The rounds since the node has kept ``local``. The runtime sets it before a training.
     """
 
     model: Vector
     mixed: Mapping[str, Vector] = field(default_factory=dict)
     own: Mapping[str, Vector] = field(default_factory=dict)
     mass: Any = 1.0
+    local: Mapping[str, Vector] = field(default_factory=dict)
+    gap: int = 1
 
 
 class Algorithm(ABC):
@@ -59,16 +65,19 @@ class Algorithm(ABC):
     that the algorithm keeps. A subclass with parameters is a frozen dataclass; they travel to the
     clients as JSON. Define it in a module of your Flower app, since the clients import it.
 
-    A :class:`State` can have further arrays, which are averaged like the model (``mixed``) or
-    belong to the slot (``own``). The class names them, as in ``own = ("velocity",)``. With such
-    arrays and a codec other than "choco", also write :meth:`after_rounding`, or the run warns.
+    A :class:`State` can have further arrays, which are averaged like the model (``mixed``), or
+    belong to the slot (``own``) or the node (``local``). The class names them, as in
+    ``own = ("velocity",)``. With the first two and a codec other than "choco", also write
+    :meth:`after_rounding`, or the run warns.
 
     Attributes
     ----------
     name : str
         The name by which users choose the algorithm, in ``registry.py``.
-    mixed, own : tuple of str
-        The names in ``State.mixed`` and ``State.own``.
+    mixed, own, local : tuple of str
+        The names in these fields of :class:`State`.
+    uses_speeds : bool
+        Whether the run measures the nodes' uplinks for :meth:`by_speed`. Only in Teleportation.
     needs_same_node : bool
         Whether a slot must stay at one node, so that the algorithm does not work in Teleportation.
     needs_planned_weights : bool
@@ -88,6 +97,8 @@ class Algorithm(ABC):
     name: ClassVar[str] = ""
     mixed: ClassVar[tuple[str, ...]] = ()
     own: ClassVar[tuple[str, ...]] = ()
+    local: ClassVar[tuple[str, ...]] = ()
+    uses_speeds: ClassVar[bool] = False
     needs_same_node: ClassVar[bool] = False
     needs_planned_weights: ClassVar[bool] = False
     overlaps: ClassVar[bool] = False
@@ -133,6 +144,14 @@ class Algorithm(ABC):
         """Return the same graph with the weights to use while all slots have a holder.
 
         Unlike the result of :meth:`fit`, it is not sent to the clients: each computes it.
+        """
+        return topology
+
+    def by_speed(self, topology: Topology, round: int, speeds: Sequence[float | None]) -> Topology:
+        """Return the topology for one round, given the models per second that each holder uploads.
+
+        A speed is None until it was measured; at least one is known. Each node computes this, so it
+        must be a pure function. Another topology than the given one needs a spec of its own.
         """
         return topology
 

@@ -17,12 +17,13 @@ from ..support.tracebacks import with_place
 from .algorithm import Algorithm, State, Vector
 from .dsgd import DSGD
 from .exact_diffusion import ExactDiffusion
+from .for_devices import ForDevices
 from .gradient_tracking import GradientTracking
 from .momentum import Momentum
 from .push_sum import PushSum
 
 ALGORITHMS: dict[str, type[Algorithm]] = {
-    one.name: one for one in (DSGD, Momentum, ExactDiffusion, GradientTracking, PushSum)
+    one.name: one for one in (DSGD, Momentum, ExactDiffusion, GradientTracking, PushSum, ForDevices)
 }
 
 
@@ -93,7 +94,7 @@ def _checked(algorithm: Algorithm, function: str, state: Any) -> State:
     where = f"algorithm {type(algorithm).__name__}: {function} returned"
     if not isinstance(state, State):
         raise PlanError(f"{where} a {type(state).__name__}, allowed is a State(model).")
-    for kind in ("mixed", "own"):
+    for kind in ("mixed", "own", "local"):
         found, declared = tuple(getattr(state, kind)), getattr(algorithm, kind)
         if set(found) != set(declared):
             raise PlanError(

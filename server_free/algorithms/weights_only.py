@@ -80,11 +80,11 @@ class ClientAlgorithm:
         return Represented(self.inner.model(state))
 
     def _state(self, state: State) -> State:
-        mixed, own = (
+        mixed, own, local = (
             {key: self._tensors(one) for key, one in part.items()}
-            for part in (state.mixed, state.own)
+            for part in (state.mixed, state.own, state.local)
         )
-        return State(self._tensors(state.model), mixed, own, state.mass)
+        return State(self._tensors(state.model), mixed, own, state.mass, local, state.gap)
 
     def _tensors(self, model: Model) -> Tensors:
         tensors = Tensors(model)
@@ -111,12 +111,12 @@ class WeightsOnly(ClientAlgorithm):
         inner_kept, unchanged = kept
         state = self.inner.after_training(self._tensors(trained), inner_kept)
         others = {name for name, array in trained.items() if not self.roles.is_trained(name, array)}
-        mixed, own = (
+        mixed, own, local = (
             {key: {n: a for n, a in one.items() if n not in others} for key, one in part.items()}
-            for part in (state.mixed, state.own)
+            for part in (state.mixed, state.own, state.local)
         )
         model, findings = self._restored(state.model, trained, self._unchanged(trained, unchanged))
-        return Finished(State(model, mixed, own), findings)
+        return Finished(State(model, mixed, own, local=local), findings)
 
     def model(self, state: State) -> Represented:
         """Return the model that a mixed state stands for."""

@@ -108,6 +108,7 @@ class SizeCheck:
     """Warns once if nodes of very different sizes count alike."""
 
     is_due: bool
+    remedy: str = "weighting='examples'"
     _sizes: dict[int, float] = field(default_factory=dict)
 
     def add(self, sizes: Iterable[tuple[int, object]]) -> None:
@@ -124,6 +125,6 @@ class SizeCheck:
             self.is_due = False
             text = (
                 "Nodes have from %s to %s examples, but their models count alike. To weight them "
-                "as FedAvg does, write weighting='examples'; weighting='equal' ends this warning."
+                "as FedAvg does, write %s; weighting='equal' ends this warning."
             )
-            log(WARNING, text, f"{least:,.0f}", f"{most:,.0f}")
+            log(WARNING, text, f"{least:,.0f}", f"{most:,.0f}", self.remedy)

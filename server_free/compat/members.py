@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import MISSING, astuple, fields, make_dataclass
+from dataclasses import MISSING, Field, astuple, fields, make_dataclass
 from functools import cache
 from operator import attrgetter
 from typing import Any, TypeVar
@@ -21,13 +21,17 @@ def with_later_fields(kind: type[T]) -> type[T]:
     """Let a frozen dataclass with slots open the pickles that lack its last fields."""
 
     def restore(self: Any, state: list[Any]) -> None:
-        later = [one.default for one in fields(self)[len(state) :]]
+        later = [_default(one) for one in fields(self)[len(state) :]]
         for one, value in zip(fields(self), [*state, *later], strict=True):
             if value is not MISSING:
                 object.__setattr__(self, one.name, value)
 
     kind.__setstate__ = restore  # type: ignore[attr-defined]
     return kind
+
+
+def _default(one: Field[Any]) -> Any:
+    return one.default if one.default_factory is MISSING else one.default_factory()
 
 
 def _old_name_of(name: str) -> Any:

@@ -13,6 +13,15 @@ Ending = Literal["told", "uncalled", "silent", "cut"]
 client has had an error."""
 
 
+class Absences(msgspec.Struct, frozen=True):
+    """The ServerApp's note to a client at work. It replaces the earlier ones on the same order."""
+
+    given_up: frozenset[int] = frozenset()
+    """The nodes without which a client that pauses is to go on."""
+    unheard: frozenset[int] = frozenset()
+    """Those of which the ServerApp hears nothing now, although it hears most others."""
+
+
 class _Encoded(Payload, frozen=True, kw_only=True):
     def _fields(self) -> dict[str, Any]:
         return {"fields": msgspec.msgpack.encode(self)}

@@ -99,7 +99,7 @@ class Topology:
     modes_of : callable, optional
         ``phase -> Modes``, if the spectrum is known in closed form.
     masses_of : callable, optional
-        Only for the W of push-sum, whose columns do not sum to 1. ``phase -> (n,) float64``: how
+        Only for an algorithm's W whose columns do not sum to 1. ``phase -> (n,) float64``: how
         much each node counts in the weighted mean that W preserves.
     """
 

@@ -52,7 +52,9 @@ class KeptStrategy(Serverless):
         self._names_weights = "weighting" not in options and "mixer" not in options
         given: Options = {"weighting": EQUAL, "admit_new_nodes": False, **options}
         super().__init__(project, setting, "auto", given)
-        self._sizes = SizeCheck(is_due=planner._sizes.is_due and not self._names_weights)
+        self._sizes = SizeCheck(
+            planner._sizes.is_due and not self._names_weights, planner._sizes.remedy
+        )
 
     @property
     def _own_rounds(self) -> ConfigureRound | None:
@@ -96,9 +98,9 @@ class KeptStrategy(Serverless):
         if self._names_weights:
             text = (
                 "With %s, all nodes count alike. To weight them by their examples, as FedAvg does, "
-                "write weighting='examples'; weighting='equal' ends this warning."
+                "write %s; weighting='equal' ends this warning."
             )
-            log(WARNING, text, self.label)
+            log(WARNING, text, self.label, self._sizes.remedy)
 
     def _follow(self, earlier: Plan) -> None:
         self._planner._follow(earlier)

@@ -132,6 +132,7 @@ class Contact:
         self.outages = OutageHistory()
         self._silence_s = silence_s
         self._has_had_lines = False
+        self._looked_at = -math.inf
         self._lock = threading.Lock()
         self._nodes: dict[int, _Node] = {}
         self._members: set[int] = set()
@@ -147,8 +148,16 @@ class Contact:
         """Count these nodes from now on: the live ones."""
         with self._lock:
             self._members = set(names)
-            for node_id in names.keys() - self._nodes.keys():
-                self._nodes[node_id] = _Node(names[node_id])
+            self._add(names)
+
+    def follow(self, node_id: int, name: str) -> None:
+        """Follow the line of a node that does not count yet."""
+        with self._lock:
+            self._add({node_id: name})
+
+    def _add(self, names: Mapping[int, str]) -> None:
+        for node_id in names.keys() - self._nodes.keys():
+            self._nodes[node_id] = _Node(names[node_id])
 
     def add_crash(self, node_id: int) -> None:
         """Note that a node's peer has seen its client die."""
@@ -188,6 +197,7 @@ class Contact:
         """
         with self._lock:
             now, nodes = time.monotonic(), self._nodes
+            self._looked_at = now
             self._has_had_lines |= bool(lines)
             for node_id, node in nodes.items():
                 node.see(now, node_id in online, lines.get(node_id))
@@ -233,6 +243,14 @@ class Contact:
         """Return the live nodes of which nothing is heard now."""
         with self._lock:
             return {node_id for node_id in self._members if not self._nodes[node_id].is_heard}
+
+    def quiet(self, seconds: float) -> set[int]:
+        """Return the live nodes that are lost, or whose lines have been quiet for this time."""
+        with self._lock:
+            since = self._looked_at - seconds
+            return {
+                id for id in self._members if id in self._lost or self._nodes[id].line_at < since
+            }
 
     def in_doubt(self) -> set[int]:
         """Return the nodes of the current order that are lost, but may train on unheard."""

@@ -53,6 +53,7 @@ class Leases:
     _lock: threading.RLock = field(default_factory=threading.RLock)
     _leases: dict[int, Lease] = field(default_factory=dict)
     _held: set[int] = field(default_factory=set)  # the sites of the latest call of hold
+    _invited: dict[int, float] = field(default_factory=dict)  # with the time of that
     _gate: Gate | None = None
     _needs_gate: bool = True  # the next leases are new for all nodes
     _due_at: float = math.inf
@@ -71,7 +72,8 @@ class Leases:
         with self._lock:
             self._held = set(sites)
             self.contact.expect({node_id: site.name for node_id, site in sites.items()})
-            for node_id in self._leases.keys() - sites.keys():
+            self._invited = {id: at for id, at in self._invited.items() if id not in sites}
+            for node_id in self._leases.keys() - sites.keys() - self._starting():
                 other = self._leases[node_id]
                 if other.phase is not Phase.LIVE or (other.is_silent and node_id in removed):
                     # Flower may have lost the lease's message or its reply. The requests to join
@@ -82,13 +84,7 @@ class Leases:
                 elif node_id in removed:
                     other.expire(None)
             for node_id, site in sites.items():
-                self.fallbacks.retry_if_moved(node_id, site)
-                lease = self._leases.get(node_id)
-                if lease is None and self.fallbacks.allows_lease(node_id):
-                    self._leases[node_id] = Lease(site)
-                    self.changed.set()
-                elif lease is not None and not lease.goes_on_with(site):
-                    lease.expire(Lease(site))
+                self._provide(node_id, site)
             if self._needs_gate:
                 self._needs_gate = False
                 # A node that still works on an earlier message follows when it is done.
@@ -97,6 +93,15 @@ class Leases:
                 self._gate = _gate_for(awaited, self.terms, self.contact)
             self._used_at = time.monotonic()
             self._advance()
+
+    def invite(self, node_id: int, site: LeaseSite) -> bool:
+        """Begin the lease of a site that wants to enter; return False while it is starting."""
+        with self._lock:
+            if node_id not in self._invited:
+                self._invited[node_id] = time.monotonic()
+                self.contact.follow(node_id, site.name)
+                self._provide(node_id, site)
+            return node_id not in self._starting()
 
     def begin_rounds(self, num_rounds: int, sites: Mapping[int, LeaseSite]) -> None:
         """Renew all leases before these rounds, if that is due; only ``sites`` get a new one."""
@@ -319,6 +324,21 @@ class Leases:
                 self._remove(node_id, None)
 
     # ----- with the lock held
+
+    def _provide(self, node_id: int, site: LeaseSite) -> None:
+        self.fallbacks.retry_if_moved(node_id, site)
+        lease = self._leases.get(node_id)
+        if lease is None and self.fallbacks.allows_lease(node_id):
+            self._leases[node_id] = Lease(site)
+            self.changed.set()
+        elif lease is not None and not lease.goes_on_with(site):
+            lease.expire(Lease(site))
+
+    def _starting(self) -> set[int]:
+        """Return the invited nodes whose leases may still begin."""
+        since = time.monotonic() - self.terms.longest_wait_s
+        recent = (id for id, at in self._invited.items() if at > since and id in self._leases)
+        return {id for id in recent if not self._leases[id].has_begun}
 
     def _expire_all(self) -> None:
         """Let the leases end, so that the next :meth:`hold` asks for new ones together."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import secrets
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -14,6 +15,7 @@ from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.parts import Cutting
 from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.compression.codec import NONE
+from ...server_free.decisions import Decision
 from ...server_free.membership import Membership
 from ...server_free.messages import (
     EVALUATION_RECORD,
@@ -31,7 +33,8 @@ from ...server_free.messages import (
 )
 from ...server_free.ordered_models import ModelOrder
 from ...server_free.peers.late_models import signed_text
-from ...server_free.plans import Plan, PlanContent, with_turn
+from ...server_free.plans import VACANT, Plan, PlanContent, with_turn
+from ...server_free.schedules import Teleport
 from ..nodes.interims import Interims
 from ..nodes.messenger import Answers, Meanwhile, Messenger
 from ..nodes.retries import Failing
@@ -59,6 +62,7 @@ class Briefing:
     """The round of the checkpoint, whose models the peers must keep; -1 if there is none."""
     cuttings: dict[int, Cutting]
     failing: Failing = field(default_factory=dict)
+    needs_initial: bool = True
 
 
 @dataclass(slots=True)
@@ -70,7 +74,8 @@ class MessageCarrier:
     messenger: Messenger
     strategy: str
     """The name under which nodes save the final model."""
-    _started: set[int] = field(default_factory=set)  # nodes that have the initial model
+    _started: set[int] = field(default_factory=set)  # nodes that have had a message
+    _have_initial: set[int] = field(default_factory=set)
     _finished: frozenset[int] = frozenset()  # nodes that were live at the end of the last segment
     _num_setups: int = 0
 
@@ -88,20 +93,24 @@ class MessageCarrier:
         else:
             requests = self._evaluation_requests(order, nodes, records, briefing, further)
             first, last, expected_s = order.round + 1, order.round, 0.0
-        outgoing = [(request, self._message(request, records, spec)) for request in requests]
+        outgoing = [(request, self._message(request, records, briefing)) for request in requests]
         self._started.update(nodes)
+        if briefing.needs_initial:
+            self._have_initial.update(nodes)
         by_node = {request.node: request for request in requests}
         interims = Interims(plan, range(first, last + 1), by_node, self.runtime.has_lease)
         answers = self.messenger.exchange(
             outgoing, last, interims, expected_s, meanwhile, records.timeout_s, records.closing
         )
-        if first <= last:
+        is_known = self.roster.is_complete and len(self._finished) == len(self.roster.live)
+        if first <= last and not is_known:
             self._finished = frozenset(self.roster.live)
         return answers
 
     def start_anew(self, nodes: Collection[int]) -> None:
         """Treat the next message of each of these nodes as its first one."""
         self._started.difference_update(nodes)
+        self._have_initial.difference_update(nodes)
 
     def _segment_requests(
         self,
@@ -206,19 +215,21 @@ class MessageCarrier:
             cuttings=briefing.cuttings,
             mean_in_parts=self.runtime.deployed and not spec.whole_models,
             secure=secure,
+            omits_initial=briefing.needs_initial or not self.runtime.deployed,
             silence_s=settings.peer_timeout,
             start_s=start_s,
             ceiling_s=spec.timeout_s / 4,
         )
         self._num_setups += 1  # peers take only a list of members with a higher version
-        certificates = tuple(member.join_reply.certificate for member in self.roster.members)
+        with_peers = self.roster.members if self.runtime.deployed else ()
+        certificates = tuple(member.join_reply.certificate for member in with_peers)
         members = Membership(
             self._num_setups,
             certificates if any(certificates) else (),
             frozenset(self.roster.removed),
             peers.server_certificate,
         )
-        plan, layout = briefing.plan.recent(round - _LOOK_BACK), briefing.layout
+        plan, layout = _recent(briefing.plan, round, last), briefing.layout
         if ordered:
             layout = layout.with_names(ordered.model.names)
         if ordered and ordered.averagers:  # the next holder of a slot averages its part
@@ -256,14 +267,15 @@ class MessageCarrier:
             measures_peer=settings.rehearsal,
         )
 
-    def _message(self, request: WorkRequest, records: UserRecords, spec: RunSpec) -> Message:
+    def _message(self, request: WorkRequest, records: UserRecords, briefing: Briefing) -> Message:
+        spec = briefing.spec
         content = _user_content(request.node, records, spec)
         content[RECORD] = ConfigRecord(request.to_values())
-        if request.node not in self._started:
-            if self.runtime.deployed:  # a shared peer has it already
-                content[INITIAL_RECORD] = spec.initial.shared
-            if spec.initial.private:
-                content[PRIVATE_RECORD] = spec.initial.private
+        lacks_initial = briefing.needs_initial and request.node not in self._have_initial
+        if lacks_initial and self.runtime.deployed:  # a shared peer has it already
+            content[INITIAL_RECORD] = spec.initial.shared
+        if request.node not in self._started and spec.initial.private:
+            content[PRIVATE_RECORD] = spec.initial.private
         if records.upload is not None:
             content[UPLOAD_RECORD] = records.upload
         if isinstance(request, SegmentRequest) and (
@@ -285,10 +297,24 @@ class MessageCarrier:
         return message
 
 
+def _needed(plan: Plan, first: int, last: int) -> range:
+    return range(max(1, first - _LOOK_BACK), min(last + 1, plan.num_rounds) + 1)
+
+
+def _recent(plan: Plan, first: int, last: int) -> Plan:
+    """Return a plan for these rounds: with their draws if those are shorter than the live lists."""
+    rounds = _needed(plan, first, last)
+    is_drawn = type(plan.schedule) is Teleport and plan.is_known_ahead and not plan.joined
+    if is_drawn and plan.live and len(rounds) * plan.num_slots < plan.num_nodes:
+        draws = tuple(Decision(round, plan.active(round)) for round in rounds)
+        if not any(VACANT in one.active for one in draws):
+            return dataclasses.replace(plan, live=(), is_known_ahead=False, decided=draws)
+    return plan.recent(first - _LOOK_BACK)
+
+
 def _content(plan: Plan, first: int, last: int) -> PlanContent:
     """Return as much of a user's schedule and decisions as the nodes need for these rounds."""
-    rounds = range(max(1, first - _LOOK_BACK), min(last + 1, plan.num_rounds) + 1)
-    content = PlanContent.of(plan, rounds)
+    content = PlanContent.of(plan, _needed(plan, first, last))
     if not plan.decided:
         return content
     decided = (one if one.round >= first - 2 else replace(one, rows=()) for one in plan.decided)

@@ -19,6 +19,7 @@ from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers
 from ..planning.budgets import ends_run, quorum_of
 from ..planning.cutting import next_cutting
+from ..planning.initial_model import is_needed_after
 from ..planning.mean_model import held_slots, is_shared
 from ..records.provenance import Provenance
 from ..results import METRICS
@@ -242,9 +243,9 @@ class SegmentLoop:
         if self._adoption and run.checkpoint:
             order, is_adopted = self._adoption.identified(order, records)
         run.apply(Outcome(order=order))
-        # With idle nodes, each turn of a node that has left is lost, although another could train.
-        needed = len(run.roster.live) if run.state.plan.has_idle_nodes else run.spec.least_nodes
-        renewal = run.planner.scheduler.renewal(order, run.roster.live, self.policy, needed)
+        renewal = run.planner.scheduler.renewal(
+            order, run.roster.live, self.policy, run.spec.least_nodes, run.state.plan.has_idle_nodes
+        )
         answers, wall_s = run.train(order, records, self.is_stop_requested, add_rounds, renewal)
         self._count_failures(order, answers)
         self._minimum.check_segment(order.first, answers)
@@ -252,7 +253,7 @@ class SegmentLoop:
             run.planner.scheduler.record_duration(
                 answers.last - order.first + 1, answers.rounds_s, wall_s
             )
-        self._adapt(answers)
+        self._adapt(order.first, answers)
         if self._steering:
             run.apply(self._steering.statuses(answers))
         return answers
@@ -280,6 +281,7 @@ class SegmentLoop:
 
         self._complete_rounds(state.last, self.arguments.on_round)
         planned = state.plan.live_in(state.last) or range(state.plan.num_nodes)
+        planned = () if run.roster.is_complete else planned
         is_stored = not run.checkpoint or run.runtime.has_stored_models(run.spec.timeout_s)
         if is_stored and run.checkpoint and self.arguments.own_state:
             is_stored = self.arguments.own_state.save(state.last, state.is_over, self._node_ids())
@@ -347,9 +349,10 @@ class SegmentLoop:
         run.apply(Outcome(failing=retries.add_segment(state.plan, state.failing, answers)))
         run.apply(self._provenance.add_segment(run.spec, state, order.first, answers))
 
-    def _adapt(self, answers: Answers) -> None:
-        """Adapt the codec and the parts of later segments to the sizes and times of this one."""
+    def _adapt(self, first: int, answers: Answers) -> None:
+        """Adapt later segments to the sizes and times of the one from round ``first`` on."""
         run, last = self.run, answers.last
+        run.apply(Outcome(needs_initial=is_needed_after(run.spec, run.state.plan, answers)))
         reports = [one.report for one in answers.reports.values()]
         run.codecs.update_sizes(last, reports)
         line_rate = run.runtime.line_rate()
@@ -359,6 +362,10 @@ class SegmentLoop:
         if not run.state.is_over:
             measured = run.runtime.time.measured(answers, run.codecs)
             run.apply(Outcome(codecs=run.codecs.update(last + 1, measured)))
+            if run.state.plan.algorithm.uses_speeds:
+                run.apply(
+                    Outcome(plan=run.runtime.time.with_speeds(run.state.plan, first, answers))
+                )
 
     def check_nodes(self) -> None:
         """Raise ``NoNodesLeft`` if no node can go on."""

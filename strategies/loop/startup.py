@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from logging import INFO
+from math import inf
 from pathlib import Path
 
 from ...server_free.errors import NoNodesLeft
@@ -87,6 +88,7 @@ def default_policy(strategy: SegmentStrategy, arguments: StartArguments) -> Poli
     )
     return Policy(
         length=strategy.settings.rounds_per_message,
+        grows=strategy.settings.method.uses_speeds,
         by_round=by_round,
         evaluate_every=arguments.evaluate_every,
         pauses=waits or arguments.evaluate_fn is not None,
@@ -264,7 +266,11 @@ def _planner(
     relays = tuple(settings.relay or ()) if runtime.deployed else ()
     admits = admits and not settings.rehearsal
     check = partial(check_members, settings)
-    arrivals = Arrivals(roster, admits, settings.peer_timeout, relays, folder, check)
+    has_spares = plan.has_idle_nodes and runtime.deployed and not spec.orders_models
+    enough = max(plan.num_slots, spec.least_nodes) if has_spares else inf
+    arrivals = Arrivals(
+        roster, admits, settings.peer_timeout, relays, folder, check, runtime.prepare, enough
+    )
     scheduler = SegmentScheduler(plan.num_rounds, spec.timeout_s, spec.resumed)
     return OrderPlanner(roster, arrivals, runtime, scheduler, Retries(roster), evaluations)
 

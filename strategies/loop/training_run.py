@@ -209,11 +209,13 @@ class TrainingRun:
                 early_end.ask(underway.requests)
                 raise
             if renewal and underway.ended:
-                renewal.add(underway.ended)
+                renewal.add(underway.ended, self.roster.live, self.planner.arrivals.num_waiting)
             is_due = self._is_due(underway, renewal, time.monotonic() - began)
-            is_outdated = self._is_outdated(underway, is_due)
+            is_outdated = self._is_outdated(underway, is_due, not renewal or renewal.lets_in)
             if arbiter:
                 self._add_events(arbiter.look(underway))
+                if self.state.plan.has_idle_nodes and not self.spec.orders_models:
+                    arbiter.name_unheard(underway)
                 # The one order to end early would be spent in vain on nodes that are cut off.
                 is_outdated = is_outdated and arbiter.is_calm
             return early_end.ask(underway.requests) if is_outdated or is_stop_requested() else None
@@ -227,6 +229,7 @@ class TrainingRun:
             saved,
             self.state.cuttings,
             self.state.failing,
+            self.state.needs_initial,
         )
         answers = self.carrier.carry_out(order, records, briefing, meanwhile)
         self.record_outages()
@@ -295,7 +298,7 @@ class TrainingRun:
             return True
         return renewal.is_due(underway.ended.rounds[-1], elapsed_s)
 
-    def _is_outdated(self, underway: Underway, is_due: bool) -> bool:
+    def _is_outdated(self, underway: Underway, is_due: bool, lets_in: bool) -> bool:
         """Look for new nodes, and return whether the rest of a segment needs another order.
 
         That is so when the members change, when the others have left a late node behind, when
@@ -310,7 +313,8 @@ class TrainingRun:
             return False
         has_grown = self._growth.has_grown(self.state, underway.ended)
         is_stuck = bool(underway.ended and self.why_stuck())
-        return arrivals.has_changes() or underway.has_late_node or has_grown or is_stuck or is_due
+        has_changes = arrivals.has_changes() and (lets_in or bool(arrivals.leaving()))
+        return has_changes or underway.has_late_node or has_grown or is_stuck or is_due
 
     def _begin_again(self, shapes: Signature) -> None:
         """Go on as a new training with these shapes, of which the peers have no models yet."""

@@ -14,8 +14,9 @@ from logging import INFO, WARNING
 from typing import TYPE_CHECKING
 
 from ...server_free.files import to_json
+from ...server_free.leases.lease_messages import Absences
 from ...server_free.messages import SegmentRequest, WorkRequest
-from ...server_free.quorum import Nodes, PauseState, Standstill, side_to_go_on
+from ...server_free.quorum import Nodes, PauseState, Standstill, has_majority, side_to_go_on
 from ...server_free.runs.events import Event
 from ...server_free.support.logs import log, node_list, time_text
 from .messenger import Underway
@@ -31,6 +32,9 @@ RESUME_S = 600.0
 """Seconds for which a node may go on pausing after its side was chosen. Its client hangs then, and
 no timeout would end the wait, since pauses do not count."""
 
+QUIET_S = 2.5
+"""A line has a heartbeat in each second, so it is not unheard before this time."""
+
 
 @dataclass(slots=True)
 class Arbiter:
@@ -40,6 +44,8 @@ class Arbiter:
     leases: Leases
     _events: dict[int, Event] = field(default_factory=dict)  # of the nodes that pause now
     _told: dict[int, Nodes] = field(default_factory=dict)
+    _named: Nodes = frozenset()  # as ``Absences.unheard``
+    _name_at: float = 0.0
     _left_out: dict[int, str] = field(default_factory=dict)  # with the reasons
     _chosen_at: dict[int, float] = field(default_factory=dict)  # of those that still pause
     _hearing: Mapping[int, Nodes] = field(default_factory=dict)
@@ -81,6 +87,22 @@ class Arbiter:
             # Within a side, single pairs may have lost each other.
             self._tell(node, absent if side is None else absent | (pause.awaited - pause.heard))
         return events
+
+    def name_unheard(self, underway: Underway) -> None:
+        """Tell the nodes whom the ServerApp does not hear, so that their turns cost no wait."""
+        now, roster, request = time.monotonic(), self.roster, underway.requests[0]
+        if now < self._name_at:
+            return
+        self._name_at = now + 0.5
+        quiet = self.leases.contact.quiet(max(QUIET_S, request.run.options.silence_s))
+        unheard = frozenset(map(roster.node_of, quiet))
+        voters = set(request.run.voters)
+        if not has_majority(voters, voters - unheard):
+            unheard = frozenset()
+        if unheard != self._named:
+            self._named = unheard
+            for node in underway.awaited:
+                self._send_note(node)
 
     def close(self) -> list[Event]:
         """Return the end of the pauses that have lasted to the end of the order."""
@@ -149,7 +171,11 @@ class Arbiter:
         told = self._told.get(node, frozenset())
         if not without <= told:
             self._told[node] = told | without
-            self.leases.lines.tell(self.roster.members[node].node_id, to_json(sorted(without)))
+            self._send_note(node)
+
+    def _send_note(self, node: int) -> None:
+        note = Absences(self._told.get(node, frozenset()), self._named)
+        self.leases.lines.tell(self.roster.members[node].node_id, to_json(note))
 
     def _unheard(self) -> set[int]:
         return set(map(self.roster.node_of, self.leases.contact.unheard()))

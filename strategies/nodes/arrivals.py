@@ -1,7 +1,9 @@
 """Changes of the roster between two segments: nodes return, join, or are removed.
 
 Once a site has answered or was removed, the others train at most two more rounds as before. If a
-member has no lease, the change waits for the end of the segment.
+member has no lease, the change waits for the end of the segment. If other nodes can fill all slots,
+as in Teleportation, a site enters only once its ClientApp runs, and when :mod:`..planning.renewal`
+finds a new segment worth its cost.
 
 A new site:
 
@@ -43,6 +45,7 @@ A removed site:
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -120,6 +123,11 @@ class Arrivals:
     """The run folder, into which ``flwr-gossip remove`` writes."""
     check: Callable[[Mapping[int, Member]], None] = lambda members: None
     """Raises ``GossipError`` if the options of the run rule out that these nodes are in it."""
+    prepare: Callable[[Member], bool] = lambda member: True
+    """As in :class:`.Runtime`. It is used while ``enough`` nodes are live."""
+    enough: float = math.inf
+    num_waiting: int = 0
+    """The nodes that could enter, as of the latest :meth:`has_changes`."""
     requests: PendingMessages = field(init=False)
     _asked_at: dict[int, float] = field(default_factory=dict)  # Flower node id -> last request
     _seen: set[int] = field(default_factory=set)  # Flower node ids that were waited for
@@ -157,8 +165,10 @@ class Arrivals:
         known = {member.identity for member in roster.members}
         settled = {roster.members[node].node_id for node in roster.live | roster.removed}
         new = self._arrived.keys() - waiting - settled
-        may_enter = any(self.admits or self._arrived[one].identity in known for one in new)
-        return may_enter or bool(self.leaving())
+        members = (self._arrived[node_id] for node_id in new)
+        may_enter = [one for one in members if self.admits or one.identity in known]
+        self.num_waiting = sum(map(self._is_ready, may_enter))
+        return bool(self.num_waiting or self.leaving())
 
     def restarted(self) -> set[int]:
         """Ask new SuperNodes; return the Flower node ids of the live nodes that they replace."""
@@ -200,6 +210,10 @@ class Arrivals:
         """
         roster = self.roster
         removed = self.leaving()
+        # A simulated grid has no other nodes.
+        has_all = roster.is_complete and getattr(roster.grid, "num_nodes", 0) == len(roster.members)
+        if has_all and not (removed or self._arrived or self.requests.messages):
+            return RosterChange(plan, set(), [], set())
         for one in sorted(removed):
             log(INFO, "node %d (%s) is removed from the run.", one, roster.members[one].identity)
         roster.remove(removed)
@@ -250,7 +264,19 @@ class Arrivals:
         # died since, so it is asked again when it is back.
         online = set(self.roster.grid.get_node_ids()) if arrived else set()
         members = [member for node_id, member in arrived.items() if node_id in online]
+        self._arrived = {one.node_id: one for one in members if ask and not self._is_ready(one)}
+        self.num_waiting = 0
+        members = [one for one in members if one.node_id not in self._arrived]
         return sorted(members, key=lambda m: (m.join_reply.name, m.join_reply.partition))
+
+    def _is_ready(self, member: Member) -> bool:
+        """Return False if the others would only wait for the ClientApp of a node that enters."""
+        roster = self.roster
+        if len(roster.live) < self.enough:
+            return True
+        same = [node for node, one in enumerate(roster.members) if one.identity == member.identity]
+        may_enter = roster.removed.isdisjoint(same) if same else self.admits
+        return not may_enter or self.prepare(member)
 
     def _add_replies(self, replies: Iterable[Message]) -> None:
         for reply in replies:

@@ -129,7 +129,7 @@ class Retries:
         If all of them keep failing, none pauses: there is nobody whom they could harm.
         """
         persistent = _persistent(failing)
-        if nodes <= persistent:
+        if not persistent or nodes <= persistent:
             return nodes
         paused = {node for node in nodes & persistent if failing[node].paused_until >= first}
         new = dict({(n, failing[n].paused_until) for n in paused} - self._logged.items())

@@ -84,6 +84,11 @@ class Roster:
         return self._nodes.get(node_id, -1)
 
     @property
+    def is_complete(self) -> bool:
+        """True if all members are live. It spares a round the walk over thousands of idle ones."""
+        return len(self.live) == len(self.members)
+
+    @property
     def saving(self) -> list[int]:
         """The live nodes that save the final model."""
         return [node for node in sorted(self.live) if self.members[node].join_reply.saves]
@@ -128,6 +133,8 @@ class Roster:
 
     def absent(self) -> dict[int, str]:
         """Return node -> last failure for the nodes that are not live."""
+        if self.is_complete:
+            return dict(self._unserved)
         failures = sorted(self.failures.items())
         # The last models of nodes that were only removed still count.
         working = self.live | (self.removed - self._logged_absent)
@@ -245,7 +252,7 @@ class Roster:
         for holder in sorted(missing.keys() - self._logged_absent - self._unserved.keys()):
             log(WARNING, "models of node %d are missing: %s", holder, missing[holder].reason)
         self._logged_absent |= missing.keys()
-        for node in sorted(self._logged_absent & self._replied & self.live - missing.keys()):
+        for node in sorted((self._logged_absent & self._replied & self.live) - missing.keys()):
             log(INFO, "node %d (%s) is back.", node, self.members[node].identity)
             self._logged_absent.remove(node)
             for nodes in self._named.values():

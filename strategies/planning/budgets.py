@@ -263,7 +263,7 @@ def quorum_of(spec: RunSpec) -> float:
 
 def lacks_quorum(live: Set[int], exhausted: Set[int], quorum: float = QUORUM) -> bool:
     """Return whether too few nodes have a privacy budget for the run to go on."""
-    able = len(live - exhausted)
+    able = len(live) - len(live & exhausted)
     return bool(exhausted) and (not able or able < quorum * (able + len(exhausted)))
 
 

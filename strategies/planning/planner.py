@@ -50,17 +50,17 @@ class OrderPlanner:
         These are the live ones, unless they keep crashing, lack a privacy budget or are offline.
         """
         plan, first = state.plan, state.last + 1
-        able = set(self.roster.live)
-        if quorum_of(spec):
-            able -= state.result.without_budget
+        able = self.roster.live
+        if quorum_of(spec) and state.result.without_budget:
+            able = able - state.result.without_budget
         # A node that trains alone keeps its slot, or it would evaluate another node's model.
         if plan.topology.spec != "alone" and not spec.orders_models:
             able = self.retries.without_crashing(state.failing, able, first, plan.num_rounds)
-        online = set(self.runtime.time.online(plan, first, able))
+        online = self.runtime.time.online(plan, first, able)
         new = plan.with_live(first, online)
         # Simulated absences come and go, and need no warning.
-        if online == able and new.live != plan.live:
-            _warn_of_topology(new, first, online)
+        if new is not plan and len(online) == len(able) and new.live != plan.live:
+            _warn_of_topology(new, first, able)
             if isinstance(batches := new.schedule, Batches):
                 before = batches.waiting(state.last, plan.live_in(state.last) or ())
                 warn_of_waiting(batches, first, batches.waiting(first, online) - before)

@@ -22,6 +22,10 @@ class Renewal:
     It is replaced after half of its rounds or ``longest_s``, and sooner if a model is missing,
     since only the next order can plan around that. But it lasts at least ``least_s``, unless fewer
     than ``needed`` nodes are left.
+
+    If the active nodes are drawn among ``num_drawn``, one that leaves costs only its own turns,
+    and one that waits to enter misses only those. A new segment costs all nodes about a round. So
+    it begins once these turns add up to a round's worth, which is at most twice the least cost.
     """
 
     order: SegmentOrder
@@ -29,10 +33,22 @@ class Renewal:
     least_s: float
     longest_s: float
     needed: int = 0
+    num_drawn: int = 0
+    _missed_rounds: float = 0.0
+    _gone: Set[int] = frozenset()
     _missed: set[int] = field(default_factory=set)  # the holders of missing models
 
-    def add(self, ended: EndedRounds) -> None:
-        """Take note of rounds that have ended."""
+    @property
+    def lets_in(self) -> bool:
+        """True if a node that wants to enter ends the segment."""
+        return not self.num_drawn or self._missed_rounds >= 1
+
+    def add(self, ended: EndedRounds, live: Set[int], num_waiting: int) -> None:
+        """Take note of rounds that have ended, and of the nodes that could not take part."""
+        if self.num_drawn:
+            self._gone = self.asked - live
+            astray = max(len(self._gone), num_waiting)  # the same node may be both
+            self._missed_rounds += len(ended.rounds) * astray / self.num_drawn
         for reply in ended.replies.values():
             missing = (one for one in _missing_in(reply) if one.round >= self.order.first)
             self._missed.update(one.holder for one in missing)
@@ -40,11 +56,13 @@ class Renewal:
     def is_due(self, reached: int, elapsed_s: float) -> bool:
         """Return whether to end the segment, now that round ``reached`` has ended."""
         order = self.order
-        if elapsed_s < self.least_s or reached + _ROUNDS_TO_END >= order.last:
+        if reached + _ROUNDS_TO_END >= order.last:
             return False
+        if self._missed_rounds >= 1 or elapsed_s < self.least_s:
+            return self._missed_rounds >= 1
         # If the run pauses or ends with this order, the next one could not reach further.
         is_half_used = 2 * reached >= order.first + order.last and not order.pauses
-        return is_half_used or bool(self._missed) or elapsed_s >= self.longest_s
+        return is_half_used or bool(self._missed - self._gone) or elapsed_s >= self.longest_s
 
     def would_reach_all(self, live: Set[int]) -> bool:
         """Return whether all nodes that still train with the others would hear of an early end.

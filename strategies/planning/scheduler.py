@@ -9,7 +9,8 @@ most ten minutes. Metrics, stops and changes of the members wait for its end. Se
 short with ``should_stop`` or an overridden ``aggregate_train``.
 
 A segment also ends where ``evaluate_fn`` or ``should_stop`` is called. The first one has two
-rounds, and so has the one after a node was lost. In Flower's simulation, each has one round. A
+rounds, and so has the one after a node was lost. If the algorithm ``uses_speeds``, segments end
+with rounds 1, 3, 9, 27 and so on at the latest. In Flower's simulation, each has one round. A
 subclass that overrides ``aggregate_train`` gets the replies to whole segments, and its metrics wait
 for them.
 
@@ -20,8 +21,8 @@ the leases are due. It is planned for at most ten minutes, and a quarter of ``ti
 With leases, an order is a *standing order*: it has the rounds of all that time, up to 60,000. The
 ServerApp ends its segment after half of them, or half of the time, and gives the next one. So the
 nodes can do without the ServerApp for the other half. If a model is missing, the segment ends as
-soon as it has lasted a minute. It ends at once if that node has left, and either an idle node can
-take its turns, or the others are fewer than the strategy's minimum. These are the limits:
+soon as it has lasted a minute. It ends at once if the nodes are fewer than the strategy's minimum.
+With idle nodes, :mod:`.renewal` has a rule for those that come and go. These are the limits:
 
 - Once a segment has been ended early, the nodes have only two more rounds until the next order.
   Orders are also short while the time of a round is unknown, and around the retries of a node.
@@ -36,7 +37,7 @@ take its turns, or the others are fewer than the strategy's minimum. These are t
 from __future__ import annotations
 
 from collections.abc import Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import median
 
 from ..run.order import Policy, SegmentOrder
@@ -98,6 +99,8 @@ class SegmentScheduler:
             elif self._stands(policy) and first + length <= self.num_rounds:
                 is_standing = True
                 length = max(length, self._standing_length(self.seconds_per_round))
+        if policy.grows and policy.length is None:
+            length = min(length, max(1, 2 * (first - 1)))
         end = min(self.num_rounds, first + length - 1)
         if every := policy.evaluate_every:
             next_evaluation = -(-first // every) * every
@@ -109,8 +112,21 @@ class SegmentScheduler:
                 end = min(end, next_evaluation + 1)
         return end
 
+    def expected_last(self, first: int, policy: Policy) -> int:
+        """Return the round with which that segment ends if nothing fails; see :class:`.Renewal`."""
+        last = self.last_round(first, policy)
+        if not (self._stands(policy) and self.seconds_per_round):
+            return last
+        renewed = first + self._standing_length(self.seconds_per_round) // 2
+        return min(last, max(renewed, self.last_round(first, replace(policy, stands=False))))
+
     def renewal(
-        self, order: SegmentOrder, live: Set[int], policy: Policy, needed: int = 0
+        self,
+        order: SegmentOrder,
+        live: Set[int],
+        policy: Policy,
+        needed: int = 0,
+        has_idle_nodes: bool = False,
     ) -> Renewal | None:
         """Return the rule for ending an order's segment early; None without standing orders.
 
@@ -122,7 +138,9 @@ class SegmentScheduler:
         asked = frozenset(order.tasks.keys() & live)
         if len(live) < needed:  # the run goes on below its minimum, so no segment ends for that
             needed = 0
-        return Renewal(order, asked, least_s, self._longest_s / 2, needed)
+        return Renewal(
+            order, asked, least_s, self._longest_s / 2, needed, len(live) * has_idle_nodes
+        )
 
     def record_duration(self, rounds: int, seconds: float, wall_s: float) -> None:
         """Record how long a segment took.

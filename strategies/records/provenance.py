@@ -214,7 +214,12 @@ def _with_shares(
         if shares.real[unknown].any():  # they have died before they reported their sizes
             return verdict
         intended[unknown] = 0.0
-    return with_shares(verdict, shares.real, intended, shares.turns)
+    verdict = with_shares(verdict, shares.real, intended, shares.turns)
+    if not plan.speeds:
+        return verdict
+    # On a graph that follows the speeds, a single training counts more or less by chance.
+    lacking = {one.holder for one in state.result.missing_models}.union(state.result.failures)
+    return replace(verdict, uneven_nodes=tuple(n for n in verdict.uneven_nodes if n in lacking))
 
 
 def reopened(state: RunState) -> Outcome:

@@ -234,7 +234,7 @@ class _Trace:
             trained[slot] += weight
 
         self._mixed = trained + untrained
-        masses = plan.masses(round)  # push-sum divides an update by its slot's mass
+        masses = plan.masses(round)  # an update is divided by its slot's mass
         return trained if masses is None else trained / masses
 
     def _by_reader(
@@ -285,7 +285,7 @@ class _Trace:
         if is_even and topology.symmetric and not self._is_weighted:  # its columns sum to 1 too
             return mixed
         state = turn.examples if self._is_weighted else turn.nodes == VACANT
-        key = (id(topology), topology.phase(own_round), state.tobytes())
+        key = (topology, topology.phase(own_round), state.tobytes())
         entries = self._matrices.get(key)
         if entries is None:
             rows = ((slot, self._row(turn, slot, ())) for slot in range(size))

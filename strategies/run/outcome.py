@@ -147,6 +147,8 @@ class Outcome:
     without_final_model: frozenset[int] | None = None
     """The late sites that were given up, and those that were to save it but have not got it."""
     reshaped: Reshaped | None = None
+    needs_initial: bool | None = None
+    """Whether further nodes get the initial model; see :mod:`..planning.initial_model`."""
     names: Names | None = None
     """Those of the :class:`.ArrayLayout`."""
     unreturned: str | None = None

@@ -38,6 +38,7 @@ class RunState:
     first_trained: dict[int, int] = field(default_factory=dict)
     contributions: list[Contributions] = field(default_factory=list)
     participation: Participation = field(default_factory=Participation)
+    needs_initial: bool = True
     names: Names = ()
     unreturned: str = ""
     reshaped: Reshaped | None = None
@@ -92,6 +93,8 @@ class RunState:
             self.failing = outcome.failing
         if outcome.participation is not None:
             self.participation = outcome.participation
+        if outcome.needs_initial is not None:
+            self.needs_initial = outcome.needs_initial
         if outcome.names is not None:
             self.names = outcome.names
         if outcome.unreturned is not None:

@@ -9,8 +9,8 @@ codec and without missing models. Only their number is that of a deployment:
 - The nodes mix a round at most once more, for the mean and all evaluations. If the ServerApp does
   not wait for an evaluation, that takes the model of the next training and has no order.
 - The trainers compute the mean that a project's strategy has ordered, and a node keeps it.
-- Each node gets the initial model with its first order, and then one order for each segment. The
-  segments are those of quick rounds.
+- Each node gets the initial model with its first order that needs it, and one order for each
+  segment. The segments are those of quick rounds.
 - A sketch from within a segment arrives twice: in an interim report, and in the reply.
 
 Not counted are what depends on the sites: the certificates and addresses of their peers, which go
@@ -48,6 +48,7 @@ class DeployedTraffic:
     _started: set[int] = field(default_factory=set)  # the nodes that have the initial model
     _briefed: set[int] = field(default_factory=set)  # those that have the deployment's latest order
     _segment_end: int = 0
+    _needs_initial: bool = True  # as at the beginning of the deployment's latest order
     _mixed_again: int = 0  # the latest round that its own holders have mixed
     _having: tuple[int, set[int]] = (-1, set())  # the latest ordered model, and who has it
 
@@ -72,10 +73,12 @@ class DeployedTraffic:
             self.scheduler.record_duration(1, 0.0, 0.0)
         if is_given or policy.by_round or order.model:
             self._briefed.clear()
+            self._needs_initial = state.needs_initial
         num_orders = len(set(asked) - self._briefed)
-        num_models = len(set(asked) - self._started)
+        starting = set(asked) - self._started if self._needs_initial else set()
+        num_models = len(starting)
         self._briefed.update(asked)
-        self._started.update(asked)
+        self._started.update(starting)
         if order.model and order.model.upload:
             num_models += COPIES - 1
         each = answers.order_bytes // max(1, len(asked)) + len(spec.identity[1])

@@ -19,10 +19,12 @@ from ..live.grid import open_leases
 from ..live.lease import LeaseSite
 from ..live.terms import Terms
 from ..nodes.connections import Pair
+from ..nodes.joining import Member
 from ..nodes.line_speeds import LineSpeeds
 from ..nodes.messenger import Answers
 from ..nodes.relays import Relays, open_relays
 from ..nodes.roster import Roster
+from ..planning.initial_model import may_do_without
 from ..run.order import Order, SegmentOrder
 from ..run.outcome import Outcome
 from ..run.spec import RunSpec
@@ -95,6 +97,11 @@ class Deployment(Runtime):
         contact, members = self.leases.contact, self._roster.members
         return {node for node in self._roster.live if contact.is_lost(members[node].node_id)}
 
+    def prepare(self, member: Member) -> bool:
+        """Start the ClientApp of a node that wants to enter; return False until that is over."""
+        site = LeaseSite(member.identity, member.join_reply)
+        return self.leases is None or self.leases.invite(member.node_id, site)
+
     def keep_leases(self) -> None:
         """Keep the ClientApps of the live nodes running while the run waits for further ones."""
         if self.leases:
@@ -136,7 +143,8 @@ class Deployment(Runtime):
         """Return for each node whom it probes, whom it cannot read, and its relays."""
         roster = self._roster
         new = set(nodes) - started
-        self._hold_leases(spec, new)  # also for the nodes that have joined or returned
+        # Also for the nodes that have joined or returned.
+        self._hold_leases(spec, () if may_do_without(spec, plan) else new)
         starting = sorted(new - self.unreached())
         if isinstance(order, SegmentOrder):
             self._num_orders += 1
@@ -226,6 +234,8 @@ class Deployment(Runtime):
         if is_new or new_peers:
             wanted = set(targets(plan, node, everyone=roster.connections.mode == "forward"))
             wanted -= roster.removed
+            if plan.has_idle_nodes:  # with thousands of pairs, some node is always away
+                wanted &= roster.live
             return sorted(wanted if is_new else wanted & new_peers)
         # Less and less often, since a probe may take ten seconds.
         is_power_of_two = self._num_orders.bit_count() == 1
@@ -279,6 +289,8 @@ def _sure_to_work(spec: RunSpec, plan: Plan, roster: Roster) -> set[int]:
     """
     if not plan.has_idle_nodes:
         return roster.live
+    if may_do_without(spec, plan):
+        return set(plan.active(spec.resumed + 1))
     if isinstance(plan.schedule, Chosen):
         return set()
     rounds = range(spec.resumed + 1, plan.num_rounds + 1)[:_LOOK_AHEAD]

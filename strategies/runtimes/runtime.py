@@ -12,6 +12,7 @@ from ...server_free.messages import Sharing, WorkRequest
 from ...server_free.options import Place
 from ...server_free.plans import Plan
 from ...server_free.simulation.network.networks import Network
+from ..nodes.joining import Member
 from ..nodes.messenger import Answers
 from ..results import TrafficTotal
 from ..run.order import Order, SegmentOrder, UserRecords
@@ -109,6 +110,10 @@ class Runtime(ABC):
     def unreached(self) -> set[int]:
         """Return the live nodes that the ServerApp has lost; their next message will fail."""
         return set()
+
+    def prepare(self, member: Member) -> bool:
+        """Start the ClientApp of a node that wants to enter; return False until that is over."""
+        return True
 
     def keep_leases(self) -> None:
         """Keep the ClientApps of the live nodes running while the run waits for further ones."""

@@ -30,7 +30,7 @@ What is charged:
 - With ``evaluate_fn``, ``should_stop`` or an overridden ``configure_evaluate``, each evaluation
   ends a segment, and the nodes exchange their models once more. For ``evaluate_fn``, their mean
   then goes to the server like the final one.
-- Each node gets the first model at the start of the first segment in which it is active. In the
+- A node that needs the first model gets it at the start of a segment in which it is active. In the
   end, the nodes add up their models (:mod:`.mean_trees`), and one uploads the mean. Each level of
   the trees begins when the one before has ended. After an average in parts on a complete graph,
   that node has the mean already, unless it has missed a model or its algorithm has a state of its
@@ -51,8 +51,8 @@ server does on this clock; a deployment needs some seconds and up to two more ro
 - A segment begins once a node is online, or with ``serverless`` the strategy's minimum. Unlike in a
   deployment, ``join_timeout`` does not end that wait.
 - It ends early if fewer of its nodes are left, or if those that are left are at most half of its
-  nodes or of all that are online. Teleportation also draws anew if a node of the next round is
-  offline.
+  nodes or of all that are online. Teleportation also draws anew once the nodes that have come or
+  gone have missed a round's worth of turns.
 - If all nodes of a round are offline at its end, the run plans anew and repeats the round, up to
   100 times. With a time per example, only its own nodes can repeat round 1. If others come first,
   it counts, and they begin with the initial model.
@@ -114,6 +114,7 @@ from ...server_free.support.logs import warn_once
 from ..live.terms import LEASE_S
 from ..nodes.messenger import Answers
 from ..planning.codec_choice import CodecChoice
+from ..planning.initial_model import is_needed_after
 from ..planning.mean_model import held_slots, is_common, spread
 from ..planning.scheduler import SegmentScheduler
 from ..results import TrafficTotal
@@ -156,19 +157,19 @@ class DeploymentSegments:
     ``begun`` is the first round of each segment -> that segment.
     """
 
-    def __init__(
-        self, spec: RunSpec, num_rounds: int, network: Network, options: ClockOptions
-    ) -> None:
+    def __init__(self, spec: RunSpec, plan: Plan, network: Network, options: ClockOptions) -> None:
         self.begun: dict[int, Segment] = {}
+        self.needs_initial = True
         self._spec = spec
-        self._scheduler = SegmentScheduler(num_rounds, spec.timeout_s)
+        self._scheduler = SegmentScheduler(plan.num_rounds, spec.timeout_s)
         self._network = network
         policy = replace(options.policy, length=spec.settings.rounds_per_message)
         if options.reads_mean:
             policy = replace(policy, pauses=True, fetches_mean=True)
         if not (policy.pauses and network.has_server):  # evaluations alone cost nothing
-            policy = Policy(length=policy.length, by_round=policy.by_round)
-        self._policy = policy
+            policy = Policy(length=policy.length, grows=policy.grows, by_round=policy.by_round)
+        # If all nodes train, a missing model ends a standing order as early as any other one.
+        self._policy = replace(policy, stands=plan.has_idle_nodes and not policy.waits_for_metrics)
         # The leases after each renewal, with the time at which it was asked for.
         self._renewals = [(-inf, lease_times(spec))]
         self._began = (1, 0.0)
@@ -177,7 +178,8 @@ class DeploymentSegments:
     @property
     def exist(self) -> bool:
         """False if the whole run is one segment."""
-        return bool(self._network.has_server or self._policy.length or self._policy.by_round)
+        policy = self._policy
+        return bool(self._network.has_server or policy.length or policy.grows or policy.by_round)
 
     def ends_with(self, round: int) -> bool:
         """Return whether a segment ends with this round."""
@@ -194,12 +196,12 @@ class DeploymentSegments:
             before = next(reversed(self.begun))
             self.begun[before] = self.begun[before]._replace(last=first - 1)
         policy, num_rounds = self._policy, self._scheduler.num_rounds
-        last = self._scheduler.last_round(first, policy) if self.exist else num_rounds
+        last = self._scheduler.expected_last(first, policy) if self.exist else num_rounds
         renews = self._renew(first, now_s)
         self._message_s = renews * self._network.message_s
         mixes = first > 1 and policy.pauses_after(first - 1, num_rounds)
         serving = partial(_serving, self._spec) if mixes and policy.fetches_mean else None
-        self.begun[first] = Segment(last, renews, mixes, serving)
+        self.begun[first] = Segment(last, renews, mixes, serving, self.needs_initial)
         return self.begun[first]
 
     def _renew(self, first: int, now_s: float) -> bool:
@@ -316,7 +318,7 @@ class RunClock(Timekeeper):
         self._depends_on_time = network.availability is not None or self._allows_stale
         self._round_costs = RoundCosts(network, spec)
         self._costs = Costs(plan.num_nodes, self._round_costs.guess())
-        self._segments = DeploymentSegments(spec, plan.num_rounds, network, options)
+        self._segments = DeploymentSegments(spec, plan, network, options)
         self._ahead: AppTimeline | None = None
         self._behind: AppTimeline | None = None
         self._behind_first = 0
@@ -335,7 +337,8 @@ class RunClock(Timekeeper):
 
     def online(self, plan: Plan, first: int, nodes: set[int]) -> Collection[int]:
         """Return those of the ``nodes`` that are in the plan of round ``first``."""
-        if self._given != nodes:  # as in a deployment, a new segment begins
+        is_all = len(nodes) == len(self._given or ()) == plan.num_nodes
+        if not is_all and self._given != nodes:  # as in a deployment, a new segment begins
             self._given = set(nodes)
             self._plan = plan.with_live(first, nodes)
             self._restart(first)
@@ -424,6 +427,7 @@ class RunClock(Timekeeper):
             self.totals.add(self._play(1))
         elif not (was_right or self._behind or self._depends_on_time):
             self._follow_behind()
+        self._segments.needs_initial = is_needed_after(self.spec, plan, answers)
         before = self.deliveries.trained if self.deliveries else {}
         trained = {
             slot: ModelId(round, slot, node)
@@ -458,6 +462,14 @@ class RunClock(Timekeeper):
         played = self._played[round]
         transfer_s = played.s_per_byte * codecs.sizes.get(codecs.current, 0)
         return [Measured(rounds_s=[played.training_s], links={0: (1, transfer_s)})]
+
+    def with_speeds(self, plan: Plan, first: int, answers: Answers) -> Plan:
+        """Return the plan with the speeds that the timeline has measured in its segments."""
+        speeds = self._ahead.speeds if self._ahead else plan.speeds
+        if speeds is plan.speeds:
+            return plan
+        self._plan = replace(self._plan, speeds=speeds)
+        return replace(plan, speeds=speeds)
 
     def is_out_of_time(self) -> bool:
         """Return whether the next round would end after ``max_seconds``."""
@@ -500,11 +512,13 @@ class RunClock(Timekeeper):
         end = Outcome(simulated_seconds=seconds, devices=devices, advice=advice)
         return merged([missing, self.totals.take(), end])
 
-    def _timeline(self, segments: Segments, replans: bool) -> AppTimeline:
+    def _timeline(self, segments: Segments, replans: bool, measures: bool = True) -> AppTimeline:
         states = None
         if self._options.is_recorded:
             states = DeviceStates(self._plan.num_nodes, self.network.online)
-        new_timeline = partial(_timeline_maker(self.spec), replans=replans, states=states)
+        new_timeline = partial(
+            _timeline_maker(self.spec), replans=replans, measures=measures, states=states
+        )
         least = max(1, self.spec.least_nodes)
         return new_timeline(self.network, self._plan, self._costs, segments, least_nodes=least)
 
@@ -525,9 +539,7 @@ class RunClock(Timekeeper):
     def _restart(self, first: int) -> AppTimeline:
         """Play the timeline ahead anew from round ``first`` on."""
         if first == 1:
-            self._segments = DeploymentSegments(
-                self.spec, self._plan.num_rounds, self.network, self._options
-            )
+            self._segments = DeploymentSegments(self.spec, self._plan, self.network, self._options)
         earlier = self._ahead
         self._ahead = self._timeline(self._segments.begin, self._segments.exist)
         self._played = {t: one for t, one in self._played.items() if t < first}
@@ -564,7 +576,7 @@ class RunClock(Timekeeper):
             self._behind_first = first
             return self._segments.begun[first]
 
-        self._behind = self._timeline(segment, replans=False)
+        self._behind = self._timeline(segment, replans=False, measures=False)
         if self._ahead:
             self._ahead.stop_recording()
 

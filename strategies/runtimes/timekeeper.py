@@ -8,6 +8,7 @@ from typing import Any
 
 from ...server_free.messages import Measured
 from ...server_free.plans import Plan
+from ...server_free.uplinks import with_speeds
 from ..nodes.messenger import Answers
 from ..planning.codec_choice import CodecChoice
 from ..run.outcome import Outcome
@@ -65,6 +66,15 @@ class Timekeeper:
     def measured(self, answers: Answers, codecs: CodecChoice) -> list[Measured]:
         """Return the times by which the codec of the next segment is chosen."""
         return [one.report.measured for one in answers.reports.values()]
+
+    def with_speeds(self, plan: Plan, first: int, answers: Answers) -> Plan:
+        """Return the plan with the speeds that the segment from round ``first`` on has shown."""
+        timed = {
+            (holder, reader): link
+            for reader, one in answers.reports.items()
+            for holder, link in one.report.measured.links.items()
+        }
+        return with_speeds(plan, first, answers.last, timed)
 
     def is_out_of_time(self) -> bool:
         """Return whether the next round would end after the grid's ``max_seconds``."""

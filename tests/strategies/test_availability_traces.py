@@ -132,13 +132,15 @@ def test_a_planned_run_of_the_old_api_waits_too() -> None:
     assert strategy.gossip_result.simulated_seconds == 502
 
 
-def test_teleportation_draws_only_nodes_that_are_online() -> None:
+def test_teleportation_draws_anew_before_offline_nodes_have_cost_many_turns() -> None:
     # Three nodes leave within the second segment, each when it has no work left.
     trace = [*[ALWAYS] * 7, *[[(0, 15.0)], [(0, 20.0)], [(0, 25.0)]]]
     result = run(Teleportation(3, fraction_evaluate=0.0), trace, 14)
-    for round in range(1, 15):
-        assert all(trace[node][0][1] > 5 * (round - 1) for node in result.plan.active(round))
-    assert trainings(result) == pytest.approx(14)
+    first, live = result.plan.live[-1]
+    assert live == tuple(range(7))
+    assert 6 < first <= 10  # one segment goes on past all three departures
+    assert {one.holder for one in result.missing_models} <= {7, 8, 9}
+    assert 1 <= len({(one.round, one.holder) for one in result.missing_models}) <= 6
 
 
 def test_a_newcomer_gets_the_model_before_the_only_holder_leaves() -> None:

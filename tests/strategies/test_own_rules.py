@@ -91,7 +91,13 @@ def test_the_statuses_have_what_the_nodes_have_reported():
 
 
 @pytest.mark.parametrize("has_outages", [False, True])
-def test_the_clock_takes_as_long_for_the_plan_as_for_any_order_in_each_round(has_outages, tmp_path):
+def test_the_clock_takes_as_long_for_the_plan_as_for_any_order_in_each_round(
+    has_outages, tmp_path, monkeypatch
+):
+    # Under configure_round, each node gets the initial model, since a slot may rest for long.
+    spares = "flwr_gossip.strategies.planning.initial_model.may_do_without"
+    monkeypatch.setattr(spares, lambda *_: False)
+
     class ByRound(Teleportation):
         def configure_train(self, *arguments):
             return super().configure_train(*arguments)

@@ -25,6 +25,8 @@ class Pausing(NamedTuple):
 
     It returns the nodes without which the client is to go on. An exception ends the fetch.
     """
+    unheard: Callable[[], Set[int]] = frozenset
+    """Returns the nodes that the ServerApp does not hear; called in any thread."""
 
 
 class Publication(NamedTuple):

@@ -133,7 +133,7 @@ class GrpcPeerClient(PeerClient):
         self._bytes_published = 0
         self._upcoming = 0  # see begin_soon
         self._own = OwnPeer(local, context, timeout_s, return_s, self._on_registered)
-        self._missing = MissingNodes(context, self._pass_on)
+        self._missing = MissingNodes(context, self._pass_on, pausing.unheard if pausing else set)
         self._fetches = FetchState(context, self._missing)
         self._peers = NodePeers(context, self._own, self._fetches)
         self._pausing = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 
 from ...support.logs import brief
 from ..types import MAX_REASON, FetchTimeouts, ModelId, NotReady, RunContext
@@ -37,7 +37,8 @@ class MissingNodes:
     It is missing until its own peer says that its client is at work. Until then its models are
     still asked for, since it may have published them before it failed, but nobody waits for them.
     So a dead node costs one deadline, and not one in every round. Only a client that may still be
-    starting is waited for nevertheless, see :meth:`may_start`.
+    starting is waited for nevertheless, see :meth:`may_start`. If the ServerApp does not hear the
+    node either, it is not even asked. No member can bring that about by a false report.
 
     The own peer is told of every change and tells the nodes that ask it. It is not told of nodes
     that only this client cannot reach, since others may well reach them.
@@ -50,11 +51,17 @@ class MissingNodes:
         The client and its run.
     tell : Callable[[Mapping[int, str], list[int]], None]
         Tells the own peer of missing nodes, with reasons, and of those found at work after all.
+    unheard : Callable[[], Set[int]]
+        Returns the nodes that the ServerApp does not hear.
     """
 
     def __init__(
-        self, context: RunContext, tell: Callable[[Mapping[int, str], list[int]], None]
+        self,
+        context: RunContext,
+        tell: Callable[[Mapping[int, str], list[int]], None],
+        unheard: Callable[[], Set[int]] = set,
     ) -> None:
+        self.unheard = unheard
         self.reasons: dict[int, str] = dict(context.known)
         self._context, self._tell, self._began = context, tell, time.monotonic()
         self._counted_from = self._began  # for the patience; see _begin_round
@@ -81,10 +88,12 @@ class MissingNodes:
         ignored = self.reasons.keys() | {self._context.node}
         new = {n: brief(reason, MAX_REASON) for n, reason in missing.items() if n not in ignored}
         self.reasons.update(new)
-        soon = asyncio.get_running_loop().time() + MISSING_REPLY_S
-        for timer in [timer for node in new for timer in self.waiting.get(node, ())]:
-            if (when := timer.when()) is not None and when > soon:
-                timer.reschedule(soon)
+        now = asyncio.get_running_loop().time()
+        for node in new:
+            soon = now if node in self.unheard() else now + MISSING_REPLY_S
+            for timer in self.waiting.get(node, ()):
+                if (when := timer.when()) is not None and when > soon:
+                    timer.reschedule(soon)
         return {node: reason for node, reason in new.items() if node not in self._unreported}
 
     def hear(self, deadline: FetchDeadline, state: NotReady) -> None:
@@ -171,4 +180,4 @@ class MissingNodes:
 
     def is_skipped(self, node: int) -> bool:
         """Return whether ``node`` should not even be asked now."""
-        return time.monotonic() < self._skipped_until.get(node, 0.0)
+        return time.monotonic() < self._skipped_until.get(node, 0.0) or node in self.unheard()

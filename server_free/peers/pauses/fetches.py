@@ -77,7 +77,8 @@ class PausingFetches:
                 answer = await self._peers.fetch(wanted, timeouts)
                 if not isinstance(answer, Missing):
                     return answer
-                if not is_silence(answer):
+                # The ServerApp names only a minority, so this node is on the side that goes on.
+                if not is_silence(answer) or id.node in self._missing.unheard():
                     # After a pause, a neighbour may have been the first to learn that it is left.
                     has_paused = self._stalled_at > -math.inf
                     if answer.kind == "dropped" or (answer.kind == "gone" and has_paused):

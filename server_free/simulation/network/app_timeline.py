@@ -18,6 +18,7 @@ from ...errors import NoNodesLeft
 from ...plans import VACANT, Plan
 from ...runs.devices import DeviceStates
 from ...secure.sizes import SumSizes
+from ...uplinks import with_speeds
 from .clock import Clock
 from .distributions import Bools, Floats
 from .jobs import Job, Round, Transfer
@@ -51,6 +52,7 @@ class Costs:
     def __init__(self, num_nodes: int, guess: Cost) -> None:
         self._guess = np.array(guess)
         self._latest = np.full((num_nodes, len(guess)), np.nan)
+        self._sums, self._count = np.zeros(len(guess)), 0  # of the nodes in _latest
         self._known: dict[int, Floats] = {}
         self._given: dict[int, list[Floats]] = {}  # the estimates that timelines have used
 
@@ -70,8 +72,11 @@ class Costs:
         self._known[round] = costs
         # A training that has failed says nothing about the next one.
         if trained := [slot for slot in slots if found[slot].model_bytes]:
-            self._latest[[nodes[slot] for slot in trained]] = costs[trained]
-            self._guess = np.nanmean(self._latest, axis=0)
+            rows = [nodes[slot] for slot in trained]
+            self._count += int(np.isnan(self._latest[rows, 0]).sum())
+            self._sums += (costs[trained] - np.nan_to_num(self._latest[rows])).sum(axis=0)
+            self._latest[rows] = costs[trained]
+            self._guess = self._sums / self._count
         return all((given[slots] == costs[slots]).all() for given in self._given.pop(round)[:-1])
 
     def typical(self) -> Costs:
@@ -92,12 +97,15 @@ class Segment(NamedTuple):
         Whether the nodes mix the models of the round before once more, for code of the user.
     serving : callable, optional
         Returns the nodes whose mean the server gets then, given that exchange.
+    sends_initial : bool
+        Whether its nodes need the initial model.
     """
 
     last: int
     renews: bool = False
     mixes: bool = False
     serving: Callable[[Step], Sequence[int]] | None = None
+    sends_initial: bool = True
 
 
 Segments = Callable[[int, float], Segment]
@@ -157,15 +165,15 @@ class AppTimeline(Timeline):
     are those of the base class. If the server's link is given, a node gets ``initial_bytes`` at the
     start of the first segment in which it is active. ``mean_bytes`` is the size of a model if a
     mean may be added up in parts. In a ``secure`` run, the ``model_bytes`` of a cost are those of
-    the update in a sum.
+    the update in a sum. If it ``measures``, each segment adds to the speeds of the plan.
 
     If the link or ``message_s`` is given, the reports and the next order travel between two
     ``segments``, and the ServerApp follows the nodes as they come and go:
 
     - A segment begins once ``least_nodes`` are online.
     - It ends early if fewer of its nodes are left, or if those that are left are at most half of
-      its nodes or of all that are online. With idle nodes, it also ends if a node of the next round
-      is offline. Work that fast nodes have begun for that round is dropped.
+      its nodes or of all that are online. With idle nodes, it also ends once those that have come
+      or gone have missed a round's worth of turns. Work that fast nodes have begun is dropped.
     - A round is played again if nobody has trained it, or if all who have are offline at its end.
     """
 
@@ -180,12 +188,17 @@ class AppTimeline(Timeline):
         mean_bytes: int = 0,
         secure: SumSizes | None = None,
         replans: bool = False,
+        measures: bool = False,
         least_nodes: int = 1,
         states: DeviceStates | None = None,
         **options: Any,
     ) -> None:
         super().__init__(network, plan, 0, **options)
         self.states = states
+        self._measures = measures and plan.algorithm.uses_speeds
+        self._timed: dict[tuple[int, int], tuple[int, float]] = {}  # in the current segment
+        self._missed_rounds = 0.0  # likewise
+        self._planned: Bools = np.ones(0, np.bool_)  # which of the candidates it has as live
         self._started: dict[int, int] = {}  # node -> the round in which it gets the initial model
         self._arrives: dict[int, float] = {}  # node -> the time of that, until it has a job
         self._before: Step | None = None
@@ -207,6 +220,11 @@ class AppTimeline(Timeline):
         self._server_bytes = 0
         self._rounds[0].ended_at = network.message_s  # the message that asks the nodes who they are
         self._model_bytes: dict[int, float] = {}  # round -> mean size, as it was played
+
+    @property
+    def speeds(self) -> Mapping[int, tuple[tuple[int, float], ...]]:
+        """Those of the plan, with all that were measured so far."""
+        return self._plan.speeds
 
     def begin_after(self, step: Step, earlier: AppTimeline) -> None:
         """Continue another timeline, whose plan has changed, with a new segment after ``step``."""
@@ -251,6 +269,8 @@ class AppTimeline(Timeline):
             if tries == _MAX_TRIES or not self._must_repeat(step):
                 break
             self._reset(self._before, step.seconds)
+        if self._measures:
+            self._time(current)
         pause, self._pause = self._pause, None
         if pause:
             sent.update(pause.exchange.sent)
@@ -278,7 +298,7 @@ class AppTimeline(Timeline):
         other._averages = self._averages.emptied(speeds)
         other._plan = replace(step.plan, num_rounds=step.round)
         other.states, other._model_bytes, other._arrives, other._server_bytes = None, {}, {}, 0
-        other._pause = None
+        other._pause, other._measures = None, False
         published = step.finish if step.mixed is None else np.maximum(step.finish, step.mixed)
         ends = np.nan_to_num(published, nan=step.seconds).tolist()
         other._reset(step, min(ends))
@@ -344,18 +364,25 @@ class AppTimeline(Timeline):
         seconds += network.server_latency(nodes[:1], round)[0] + upload_s
         return float(seconds), int(np.rint(sent * models)), size
 
+    def _time(self, round: Round) -> None:
+        """Note how long the models took from their first byte on, as real readers do."""
+        for one in round.transfers:
+            if not isnan(seconds := one.arrived - one.began - one.latency):
+                pair = one.sender.node, one.receiver.node
+                count, before_s = self._timed.get(pair, (0, 0.0))
+                self._timed[pair] = count + 1, before_s + seconds
+
     def _is_outdated(self, before: Step) -> bool:
         """Return whether too many nodes have come or gone for a segment to go on after a round."""
         round = before.round + 1
         if not self._waits or round > min(self._last, self._plan.num_rounds):
             return False
-        online = self._online(before.seconds)
-        live = self._plan.live_in(round) or range(self._plan.num_nodes)
-        staying = online[np.array(live)].sum()
-        if staying < self._least_nodes or 2 * staying <= max(len(live), online.sum()):
+        online, live = self._presence.at(before.seconds), self._planned
+        staying, num_online, num_live = map(np.count_nonzero, (online & live, online, live))
+        if staying < self._least_nodes or 2 * staying <= max(num_live, num_online):
             return True
-        active = [node for node in self._plan.active(round) if node != VACANT]
-        return self._plan.has_idle_nodes and not online[active].all()
+        self._missed_rounds += (num_live + num_online - 2 * staying) / num_live
+        return self._plan.has_idle_nodes and bool(self._missed_rounds >= 1)
 
     def _must_repeat(self, step: Step) -> bool:
         """Return whether a round has left no model that anyone can fetch, and can be repeated."""
@@ -364,7 +391,7 @@ class AppTimeline(Timeline):
         trainers = [node for node in step.active if node != VACANT]
         if step.round > self._plan.num_rounds:
             return not trainers
-        if self._online(step.seconds)[trainers].any():
+        if trainers and self.network.online(np.array(trainers), step.seconds)[0].any():
             return False
         if step.round > self._kept:
             return True
@@ -456,8 +483,13 @@ class AppTimeline(Timeline):
     def _segment_end(self, first: int) -> int:
         if first > self._plan.num_rounds:
             return first
+        self._plan = with_speeds(self._plan, self._first, first - 1, self._timed)
+        self._timed, self._missed_rounds = {}, 0.0
+        if self._waits:
+            live = self._plan.live_in(first) or range(self._plan.num_nodes)
+            self._planned = np.isin(self._presence.nodes, live)
         self._first, last = first, self._segment.last
-        if rate := self.network.server_bytes_per_s:
+        if self._segment.sends_initial and (rate := self.network.server_bytes_per_s):
             self._send_initial(first, last, rate)
         return last
 

@@ -2,9 +2,9 @@
 
 A node that goes offline pauses: its training stops, and its transfers stall until it is back. Its
 timeout starts as soon as it is needed, because a job is due on it, one of its transfers stalls or
-others wait for its sum. After ``timeout_s`` seconds the other nodes give it up until it is back.
-Then its job ends without a model, transfers from and to it count as missing, and later rounds do
-not wait for it again.
+others wait for its sum. An idle node needs it from the round before on, in which it asks already.
+After ``timeout_s`` seconds the other nodes give it up until it is back. Then its job ends without a
+model, transfers from and to it count as missing, and later rounds do not wait for it again.
 """
 
 from __future__ import annotations
@@ -295,6 +295,11 @@ class Nodes:
         if node.given_up:
             self._clock.at(self._clock.now, _tell_watcher, node)
         elif not node.online:
+            self.start_timeout(node)
+
+    def miss(self, node: Node, readers: Sequence[int]) -> None:
+        """Start the timeout of an offline node if a reader of its next model has no other work."""
+        if not all(reader in self._nodes and self._nodes[reader].jobs for reader in readers):
             self.start_timeout(node)
 
     def unwatch(self, node: Node) -> None:

@@ -381,6 +381,8 @@ class Timeline:
             round.add(slot, node, needed)
         self._add_inputs(round)
         for job in round.jobs.values():
+            if not job.node.online and number < self._last and self._plan.has_idle_nodes:
+                self._clock.nodes.miss(job.node, self._plan.readers(job.node.node, number))
             if not job.pending:
                 self._clock.schedule(job)
             elif self.max_staleness and job.is_next:

@@ -1,0 +1,118 @@
+"""The rules of ``Teleportation.for_devices``, with which a slow device uploads one model in a turn.
+
+**Momentum stays on the device.** It keeps v, and the mixed model z0 of its last turn, g rounds ago.
+With g = 1, this is the formula of :mod:`.momentum`::
+
+    v <- beta^g v + (1 - beta^g) (z - z0) / g;   v = 0 in its first turn
+
+**Fast uplinks send the second models.** In the one-peer exponential graph, each model has two
+readers. The slowest holder passes its second one to the fastest holder, the next slowest to the
+next fastest, and so on, as long as three uploads there take less time than two here. A node
+that was not timed yet counts with the lower quartile of the others' speeds.
+
+**All devices count alike.** A slot's column of W then sums to c = 0.5, 1 or 1.5, so it publishes::
+
+    p = z + (h - z) / c + beta v
+
+Only weights are divided. In statistics such as BatchNorm's, fast devices count more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import ClassVar
+
+import numpy as np
+
+from ..support.validation import check_number
+from ..topologies import Topology
+from .algorithm import Algorithm, State, Vector, elementwise, zero_where
+
+TOPOLOGY = "one-peer-exponential"
+
+MOST_SLOTS = 32
+"""More slots hardly save rounds, and each round waits for a slower device."""
+
+PEER_TIMEOUT_S = 2.0
+"""Devices go offline often, and it costs less to do without a model than to wait for it."""
+
+
+def num_slots(num_nodes: int) -> int:
+    """Return the default for so many nodes. Half are idle, so that uploads seldom queue up."""
+    return min(MOST_SLOTS, num_nodes, max(2, num_nodes // 2))
+
+
+@dataclass(frozen=True)
+class ForDevices(Algorithm):
+    """Momentum at the nodes, on a graph that follows their speeds; ``beta`` is as in Momentum."""
+
+    beta: float = 0.8
+
+    name: ClassVar[str] = "for-devices"
+    local: ClassVar[tuple[str, ...]] = ("velocity", "seen")
+    uses_speeds: ClassVar[bool] = True
+    spares_frozen: ClassVar[bool] = True
+
+    def __post_init__(self) -> None:
+        check_number("momentum", self.beta, 0.0, 0.999)
+
+    def works_with(self, topology: Topology) -> bool:
+        """Return whether each slot reads one other."""
+        return topology.spec == TOPOLOGY
+
+    def by_speed(self, topology: Topology, round: int, speeds: Sequence[float | None]) -> Topology:
+        """Return the graph of a round in which fast holders have the slow ones' second readers."""
+        known = sorted(filter(None, speeds))
+        # It costs little to spare a node that is fast after all.
+        speed = [one or known[(len(known) - 1) // 4] for one in speeds]
+        slots = sorted(range(len(speed)), key=speed.__getitem__)
+        moved: dict[int, int] = {}
+        for slow, fast in zip(slots, reversed(slots), strict=True):
+            if 2 * speed[fast] <= 3 * speed[slow]:
+                break
+            (reader,) = topology.readers(slow, round)
+            if reader != fast:
+                moved[reader] = fast
+        return _with_partners(topology, round, moved) if moved else topology
+
+    def init(self, model: Vector) -> State:
+        """Return the state of a node that has not seen the model move."""
+        return State(model, local={"velocity": elementwise(np.zeros_like, model), "seen": model})
+
+    def before_training(self, state: State) -> tuple[Vector, State]:
+        """Compute the momentum from the movement of the mixed model since the node's last turn."""
+        z, kept = state.model, self.beta**state.gap
+        moved = (1.0 - kept) / state.gap * (z - state.local["seen"])
+        local = {"velocity": kept * state.local["velocity"] + moved, "seen": z}
+        return z, replace(state, local=local)
+
+    def after_training(self, trained: Vector, kept: State) -> State:
+        """Publish p, except for the pruned weights."""
+        published = trained + self.beta * kept.local["velocity"]
+        if kept.mass != 1.0:
+            published = published + (1.0 / kept.mass - 1.0) * (trained - kept.model)
+        return State(zero_where(published, trained), local=kept.local)
+
+
+def _with_partners(topology: Topology, round: int, moved: dict[int, int]) -> Topology:
+    """Return one round of a one-peer graph, in which the slots of ``moved`` read other ones."""
+    size = topology.num_nodes
+    partners = [
+        moved[slot] if slot in moved else max(topology.weights(slot, round).keys() - {slot})
+        for slot in range(size)
+    ]
+    readers: list[list[int]] = [[] for _ in partners]
+    for slot, partner in enumerate(partners):
+        readers[partner].append(slot)
+    column_sums = (1 + np.bincount(partners, minlength=size)) / 2
+    return Topology(
+        spec=f"<partners {partners}>",
+        num_nodes=size,
+        period=1,
+        row_of=lambda slot, _: {slot: 0.5, partners[slot]: 0.5},
+        readers_of=lambda slot, _: readers[slot],
+        max_degree=1,
+        symmetric=False,
+        masses_of=lambda _: column_sums,
+    )

@@ -1,0 +1,35 @@
+"""Decides whether the nodes of an order get the initial model.
+
+In Teleportation, a node that comes later starts from the models of others. It needs the initial
+arrays only if these models leave some out, such as those of a frozen backbone. So the server
+usually sends them to the nodes of the first segment alone.
+"""
+
+from __future__ import annotations
+
+from ...server_free.compression.codec import AUTO, Codec
+from ...server_free.plans import Plan
+from ...server_free.schedules import Teleport
+from ..nodes.messenger import Answers
+from ..run.spec import RunSpec
+
+
+def may_do_without(spec: RunSpec, plan: Plan) -> bool:
+    """Return whether nothing but left-out arrays can make a later node need the initial ones."""
+    if type(plan.schedule) is not Teleport or not plan.is_known_ahead:
+        return False
+    settings = spec.settings
+    is_base = settings.codec == AUTO or Codec(settings.codec).sends_updates
+    is_read = plan.algorithm.steps_after_mixing or spec.initial.layout.has_stand_ins
+    return not (is_base or is_read or settings.secure)
+
+
+def is_needed_after(spec: RunSpec, plan: Plan, answers: Answers) -> bool:
+    """Return whether the nodes need the initial model after the segment of these answers."""
+    reports = [one.report for one in answers.reports.values()]
+    last = [one for one in reports if answers.last in one.rounds and one.published[0]]
+    # A node may have failed since no other model was left.
+    has_failure = any(one.failure for one in reports)
+    if has_failure or not (last and may_do_without(spec, plan)):
+        return True
+    return any(one.omitted for one in last)
