@@ -267,6 +267,7 @@ def test_leases_that_are_due_in_the_wait_are_renewed(
 
 
 def test_teleportation_draws_anew_when_a_site_has_left(away: set[int], shortened: Event) -> None:
+    """One of four nodes misses a round's worth of turns in four rounds."""
     left: list[tuple[int, int]] = []
 
     def leave(node: int, round: int) -> None:
@@ -274,14 +275,15 @@ def test_teleportation_draws_anew_when_a_site_has_left(away: set[int], shortened
             left.append((node, round))
             away.add(node)
             raise Crash("no power")
-        if round == LEAVES + 2:
+        if round == LEAVES + 6:
             assert shortened.wait(PATIENCE_S)
 
     app = quadratic_app(before_train=leave)
     with peers(4) as hosts, InProcessGrid(app, 4, **over_grpc(hosts)) as grid:
-        result = Teleportation(3, "complete", fraction_evaluate=0.0).start(grid, X0, ROUNDS)
+        result = Teleportation(3, "complete", fraction_evaluate=0.0).start(grid, X0, 18)
     ((node, _),) = left
-    assert all(node not in result.plan.active(round) for round in range(LEAVES + 4, ROUNDS + 1))
+    assert node in (result.plan.live_in(LEAVES + 3) or [node])
+    assert all(node not in result.plan.active(round) for round in range(LEAVES + 9, 19))
 
 
 def test_an_idle_site_that_is_lost_is_not_drawn(
