@@ -1,8 +1,8 @@
 """Derives ``Plan.speeds`` from the times that whole models have taken to reach their readers.
 
 A deployment and the simulated clock measure in the same way. Only readers report, so no node can
-say that it is fast itself. A false time can make the node look slow whose model it was, or at most
-make it look fast if nobody else has read it.
+say that it is fast itself. A false report can make a holder look slow, but fast only if no other
+reader has timed it.
 """
 
 from __future__ import annotations

@@ -107,8 +107,10 @@ class OmittingLink:
 
     def shared(self, model: Model) -> Model:
         """Return a model whose unchanged arrays are the initial ones themselves, not copies."""
+        if not self._omits_initial:
+            return model
         same: dict[str, Array] = {}
-        for name, array in model.items() if self._omits_initial else ():
+        for name, array in model.items():
             if array.nbytes < MIN_SHARED_BYTES:
                 continue
             if name in self._held or self._roles.is_unchanged(name, array):

@@ -25,7 +25,7 @@ class Renewal:
 
     If the active nodes are drawn among ``num_drawn``, one that leaves costs only its own turns,
     and one that waits to enter misses only those. A new segment costs all nodes about a round. So
-    it begins once these turns add up to a round's worth, which is at most twice the least cost.
+    it begins once these turns add up to a round's worth.
     """
 
     order: SegmentOrder
@@ -58,8 +58,10 @@ class Renewal:
         order = self.order
         if reached + _ROUNDS_TO_END >= order.last:
             return False
-        if self._missed_rounds >= 1 or elapsed_s < self.least_s:
-            return self._missed_rounds >= 1
+        if self._missed_rounds >= 1:
+            return True
+        if elapsed_s < self.least_s:
+            return False
         # If the run pauses or ends with this order, the next one could not reach further.
         is_half_used = 2 * reached >= order.first + order.last and not order.pauses
         return is_half_used or bool(self._missed - self._gone) or elapsed_s >= self.longest_s

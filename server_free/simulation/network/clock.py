@@ -2,7 +2,7 @@
 
 A node that goes offline pauses: its training stops, and its transfers stall until it is back. Its
 timeout starts as soon as it is needed, because a job is due on it, one of its transfers stalls or
-others wait for its sum. An idle node needs it from the round before on, in which it asks already.
+others wait for its sum. Idle readers ask early, so for them it starts a round sooner.
 After ``timeout_s`` seconds the other nodes give it up until it is back. Then its job ends without a
 model, transfers from and to it count as missing, and later rounds do not wait for it again.
 """
