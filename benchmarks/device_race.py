@@ -64,7 +64,8 @@ class Setting(NamedTuple):
     momentum: float = 0.0
 
 
-LADDERS = ((0.05, 0.1, 0.14, 0.2, 0.28, 0.4, 0.56, 0.8, 1.1), (4, 8, 16, 32, 64), (0.5, 0.7, 0.9))
+RATES = (0.05, 0.1, 0.14, 0.2, 0.28, 0.4, 0.56, 0.8, 1.1)
+LADDERS = (RATES, (4, 6, 8, 12, 16, 24, 32, 48, 64), (0.5, 0.7, 0.8, 0.9))
 SETTINGS = {
     (task, mb): {
         "FedAvg": Setting(0.8 if task == "digits" else 0.4, 32 if mb < 1 else 16),

@@ -153,8 +153,8 @@ def readers_of(round: int) -> tuple[int, ...]:
 
 
 def test_the_superlink_counts_only_the_first_models(whole: Played) -> None:
-    """Its count includes the app itself. The final model comes over a lease."""
-    initial = NODES * 4 * LARGE
+    """Its count includes the app itself. All but the models for round 1 go over leases."""
+    initial = WHOLE.options["num_active"] * 4 * LARGE
     seen = whole.run.bytes_to_nodes + whole.run.bytes_from_nodes
     assert initial < seen < initial + 0.25 * 4 * LARGE
 
