@@ -47,7 +47,7 @@ from flwr_gossip import Teleportation, gossip_mod
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 
-NODES, MOST_ROUNDS, NEVER_S = 100, 150, 1e5
+NODES, MOST_ROUNDS = 100, 150
 TARGETS = {"digits": 0.9, "mnist1d": 0.4}
 SERVER_MBITS = {0.3: 1000, 10.0: 100}
 PRESETS = ("home", "mobile")
@@ -78,12 +78,22 @@ SETTINGS = {
 }
 
 
+class Arrival(NamedTuple):
+    """The simulated time and the rounds to the target."""
+
+    seconds: float
+    rounds: int
+
+
+NEVER = Arrival(1e5, MOST_ROUNDS)
+
+
 class Reached(BaseException):
     """Ends a run at its target. A strategy might catch an ``Exception``."""
 
 
 def with_server(task: Task, net: Network, setting: Setting, rounds: int, check: Callable) -> Any:
-    """Run FedAvg or FedAvgM; ``check(seconds, model)`` follows each round."""
+    """Run FedAvg or FedAvgM; ``check(arrival, model)`` follows each round."""
     nodes, share = np.arange(NODES), net.server_bytes_per_s / setting.active
     transfers = sum(4 * task.size / np.minimum(rates, share) for rates in net.rates(nodes))
     deadline = 1.02 * np.quantile(transfers + net.compute(nodes, 1) + 2 * net.latency_s, 0.8)
@@ -92,7 +102,7 @@ def with_server(task: Task, net: Network, setting: Setting, rounds: int, check: 
 
     def evaluate(round: int, arrays: ArrayRecord) -> None:
         if len(arrays):
-            check(grid.simulated_seconds, arrays.to_numpy_ndarrays()[0])
+            check(Arrival(grid.simulated_seconds, round), arrays.to_numpy_ndarrays()[0])
 
     random.seed(task.seed)
     with InProcessGrid(task.app(setting.rate), NODES, network=net, progress=False) as grid:
@@ -109,14 +119,14 @@ def without_server(
         return strategy.start(grid, task.initial(), rounds, **hooks)
 
 
-def seconds(method: str, name: str, mb: float, setting: Setting, preset: str, seed: int) -> float:
-    """Return the simulated time to the target; ``NEVER_S`` if it is not reached."""
+def arrival(method: str, name: str, mb: float, setting: Setting, preset: str, seed: int) -> Arrival:
+    """Return when the target is reached."""
     logging.getLogger("flwr").setLevel(logging.CRITICAL)
     np.seterr(all="ignore")  # some of the rates that are tried diverge
     task = Task(name, seed)
     net = network(preset, 4 * task.size, mb, SERVER_MBITS[mb], seed)
 
-    def stop_at(value: float, model: np.ndarray) -> None:
+    def stop_at(value: Arrival | int, model: np.ndarray) -> None:
         if task.hits(model).mean() >= TARGETS[name]:
             raise Reached(value)
 
@@ -130,9 +140,9 @@ def seconds(method: str, name: str, mb: float, setting: Setting, preset: str, se
             with_server(task, net, setting, MOST_ROUNDS, stop_at)
         else:
             without_server(method, task, net, setting, MOST_ROUNDS, on_round=stop_before)
-        return NEVER_S
+        return NEVER
     except NoNodesLeft:
-        return NEVER_S
+        return NEVER
     except Reached as reached:
         (found,) = reached.args
     if method.startswith("FedAvg"):
@@ -140,8 +150,8 @@ def seconds(method: str, name: str, mb: float, setting: Setting, preset: str, se
     for rounds in range(found, MOST_ROUNDS):
         result = without_server(method, task, net, setting, rounds)
         if task.hits(result.arrays.to_numpy_ndarrays()[0]).mean() >= TARGETS[name]:
-            return result.simulated_seconds
-    return NEVER_S
+            return Arrival(result.simulated_seconds, rounds)
+    return NEVER
 
 
 def tuned(case: tuple[str, float, str]) -> Setting:
@@ -151,13 +161,13 @@ def tuned(case: tuple[str, float, str]) -> Setting:
     @cache
     def cost(setting: Setting) -> float:
         draws = zip(PRESETS * 2, range(10, 14), strict=True)
-        return geometric_mean(seconds(method, name, mb, setting, *draw) for draw in draws)
+        return geometric_mean(arrival(method, name, mb, setting, *draw).seconds for draw in draws)
 
     best, before = SETTINGS[name, mb][method], None
     while best != before:
         before = best
         for field, ladder in zip(Setting._fields, LADDERS, strict=True):
-            if value := getattr(best, field):
+            if (value := getattr(best, field)) and (method, field) != ("for_devices", "active"):
                 place = ladder.index(value)
                 near = ladder[max(0, place - 1) : place + 2]
                 best = min((best._replace(**{field: one}) for one in near), key=cost)
@@ -170,21 +180,25 @@ def race(pool: ProcessPoolExecutor, tasks: list[str], num_seeds: int) -> list[st
     table, missed = Table("task", "MB", "network", *METHODS, "times FedAvg", "each seed"), []
     for name, mb, preset in product(tasks, SERVER_MBITS, PRESETS):
         runs = {
-            method: pool.map(partial(seconds, method, name, mb, setting, preset), range(num_seeds))
+            method: pool.map(partial(arrival, method, name, mb, setting, preset), range(num_seeds))
             for method, setting in SETTINGS[name, mb].items()
         }
-        found = {method: list(times) for method, times in runs.items()}
-        ratios = np.divide(found["for_devices"], found["FedAvg"])
-        cells = [
-            f"{geometric_mean(one):.0f}" if max(one) < NEVER_S else "never"
-            for one in found.values()
-        ]
+        found = {method: list(arrivals) for method, arrivals in runs.items()}
+        times = {method: [one.seconds for one in found[method]] for method in METHODS}
+        ratios = np.divide(times["for_devices"], times["FedAvg"])
         ratio, spread = geometric_mean(ratios), f"{min(ratios):.2f} to {max(ratios):.2f}"
+        cells = map(_cell, found.values())
         table.add_row(name, f"{mb:g}", preset, *cells, f"{ratio:.2f}", spread)
         if name == "digits" and ratio > AIMS[mb, preset]:
             missed.append(f"{mb:g} MB on {preset}")
-    Console(width=120).print(table)
+    Console(width=150).print(table)
     return missed
+
+
+def _cell(arrivals: list[Arrival]) -> str:
+    if NEVER in arrivals:
+        return f"never in {arrivals.count(NEVER)} of {len(arrivals)}"
+    return "{:.0f} s, {:.0f} rounds".format(*map(geometric_mean, zip(*arrivals, strict=True)))
 
 
 def shares_and_recalls(preset: str, seed: int, rounds: int = 100) -> list[float]:

@@ -27,6 +27,8 @@ class Mixing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     overlap: bool = False
     wait_for: float = 1.0
     peer_timeout: float = 10.0
+    for_devices: bool = False
+    """True for ``Teleportation.for_devices``; the fields above then have its values."""
 
     def arguments(self) -> dict[str, Any]:
         """Return those that are not at their defaults."""
@@ -257,11 +259,16 @@ def sampling(strategy: StrategyFacts, entrant: Entrant, num_nodes: int) -> dict[
 def call_of(
     strategy: StrategyFacts, entrant: Entrant, num_nodes: int
 ) -> tuple[str, dict[str, Any]]:
-    """Return "serverless", "Gossip" or "Teleportation", and the arguments for an entrant's mixing.
+    """Return the name of what makes an entrant's strategy, and the arguments for its mixing.
 
     The trial and the printed code both come from this. They add the project's ``kept`` options.
     """
     mixing = entrant.mixing or Mixing()
+    if mixing.for_devices:
+        given: dict[str, Any] = {"num_active": entrant.active or strategy.num_active}
+        given |= {"codec": mixing.codec} if mixing.codec != "none" else {}
+        given |= {} if "weighting" in strategy.kept else {"weighting": "equal"}
+        return "Teleportation.for_devices", given
     is_exact = mixing.topology == COMPLETE and not (mixing.momentum or mixing.overlap)
     if is_exact or strategy.has_central_dp:
         return "serverless", mixing.arguments()

@@ -105,9 +105,10 @@ class Decentralized(SegmentStrategy):
             raise PlanError(f"{name}.__init__ passes on a strategy: write {name}(strategy=...).")
         super().__init__(Settings.of(options))
         has_own_weights = options.get("mixer") or self._own_rounds
-        self._sizes = SizeCheck(is_due="weighting" not in options and not has_own_weights)
+        remedy = "weighting='examples'"
         if self.settings.method.uses_speeds:
-            self._sizes.remedy = "Teleportation(weighting='examples') in place of for_devices"
+            remedy = f"Teleportation({remedy}) in place of for_devices"
+        self._sizes = SizeCheck("weighting" not in options and not has_own_weights, remedy)
 
     @property
     def codec(self) -> Codec:

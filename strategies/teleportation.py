@@ -159,7 +159,7 @@ class Teleportation(Decentralized):
             )
         count = int(self.num_active)
         if self._is_default and self._is_for_devices:
-            count = num_slots(num_nodes)
+            count = min(count, num_slots(num_nodes))
         if count > num_nodes and self._is_default:
             text = (
                 "Teleportation activates all %d nodes, since there are fewer than its default of "
@@ -196,8 +196,8 @@ class Teleportation(Decentralized):
     @property
     def _is_default(self) -> bool:
         # A topology object has a size of its own.
-        is_unchanged = self.num_active == (_MOST_DEVICES if self._is_for_devices else _EIGHT)
-        return self._is_left_open and is_unchanged and isinstance(self.topology, str)
+        defaults = (_EIGHT, _MOST_DEVICES) if self._is_for_devices else (_EIGHT,)
+        return self._is_left_open and self.num_active in defaults and isinstance(self.topology, str)
 
     @property
     def _is_for_devices(self) -> bool:

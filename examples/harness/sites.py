@@ -26,7 +26,7 @@ def deployed(network: Machines) -> Iterator[SuperLink]:
     first, *others = network.all
     with ExitStack() as stack:
         folder = stack.enter_context(private_folder())
-        link = stack.enter_context(_superlink_on(first, folder))
+        link = stack.enter_context(superlink_on(first, folder))
         for index, place in enumerate(others):
             ours = certificates(folder, place)
             with place.inside():
@@ -43,7 +43,7 @@ def closed(network: Machines) -> Iterator[SuperLink]:
     first, *routers = network.all
     with ExitStack() as stack:
         folder = stack.enter_context(private_folder())
-        link = stack.enter_context(_superlink_on(first, folder))
+        link = stack.enter_context(superlink_on(first, folder))
         home = link.log.parent  # where the ServerApp finds the relay's token
         command = [program_path("flwr-gossip"), "relay", "--listen", f"0.0.0.0:{RELAY_PORT}"]
         with first.inside():
@@ -61,7 +61,8 @@ def closed(network: Machines) -> Iterator[SuperLink]:
 
 
 @contextmanager
-def _superlink_on(place: Machine, folder: Path) -> Iterator[SuperLink]:
+def superlink_on(place: Machine, folder: Path) -> Iterator[SuperLink]:
+    """Run a SuperLink with TLS, whose certificates are in ``folder``."""
     files = certificates(folder, place, "127.0.0.1")
     with ExitStack() as stack:
         with place.inside():

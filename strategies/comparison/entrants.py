@@ -38,7 +38,9 @@ _KEPT = (
 )
 """The options that are about what a project computes or reveals, and not about its speed."""
 
-_CALLS: dict[str, Any] = {one.__name__: one for one in (serverless, Gossip, Teleportation)}
+_CALLS: dict[str, Any] = {
+    one.__qualname__: one for one in (serverless, Gossip, Teleportation, Teleportation.for_devices)
+}
 
 _WITHOUT_SERVER_ONLY = ("private", "travelling", "mixer", "configure_round")
 

@@ -97,10 +97,9 @@ class Leases:
     def invite(self, node_id: int, site: LeaseSite) -> bool:
         """Begin the lease of a site that wants to enter; return False while it is starting."""
         with self._lock:
-            if node_id not in self._invited:
-                self._invited[node_id] = time.monotonic()
-                self.contact.follow(node_id, site.name)
-                self._provide(node_id, site)
+            self._invited.setdefault(node_id, time.monotonic())
+            self.contact.follow(node_id, site.name)
+            self._provide(node_id, site)  # each time, since an earlier lease may just have ended
             return node_id not in self._starting()
 
     def begin_rounds(self, num_rounds: int, sites: Mapping[int, LeaseSite]) -> None:

@@ -88,7 +88,6 @@ def default_policy(strategy: SegmentStrategy, arguments: StartArguments) -> Poli
     )
     return Policy(
         length=strategy.settings.rounds_per_message,
-        grows=strategy.settings.method.uses_speeds,
         by_round=by_round,
         evaluate_every=arguments.evaluate_every,
         pauses=waits or arguments.evaluate_fn is not None,
@@ -271,7 +270,7 @@ def _planner(
     arrivals = Arrivals(
         roster, admits, settings.peer_timeout, relays, folder, check, runtime.prepare, enough
     )
-    scheduler = SegmentScheduler(plan.num_rounds, spec.timeout_s, spec.resumed)
+    scheduler = SegmentScheduler.of(plan, spec.timeout_s, spec.resumed)
     return OrderPlanner(roster, arrivals, runtime, scheduler, Retries(roster), evaluations)
 
 

@@ -40,6 +40,7 @@ from collections.abc import Set
 from dataclasses import dataclass, field, replace
 from statistics import median
 
+from ...server_free.plans import Plan
 from ..run.order import Policy, SegmentOrder
 from .renewal import Renewal
 
@@ -76,9 +77,16 @@ class SegmentScheduler:
     timeout_s: float
     """Deadline for a round. A segment is planned to take at most a quarter of it."""
     resumed: int = 0
+    grows: bool = field(default=False, kw_only=True)
+    """True if the first segments are short, since each brings speeds that the next one uses."""
     seconds_per_round: float | None = None
     _pauses_s: list[float] = field(default_factory=list)
     _newest: tuple[int, float] = (1, 0.0)  # rounds and wall seconds of the newest segment
+
+    @classmethod
+    def of(cls, plan: Plan, timeout_s: float, resumed: int = 0) -> SegmentScheduler:
+        """Return the scheduler for a plan."""
+        return cls(plan.num_rounds, timeout_s, resumed, grows=plan.algorithm.uses_speeds)
 
     def last_round(self, first: int, policy: Policy, *, is_short: bool = False) -> int:
         """Return the last round of the segment that starts with ``first``.
@@ -99,7 +107,7 @@ class SegmentScheduler:
             elif self._stands(policy) and first + length <= self.num_rounds:
                 is_standing = True
                 length = max(length, self._standing_length(self.seconds_per_round))
-        if policy.grows and policy.length is None:
+        if self.grows and policy.length is None:
             length = min(length, max(1, 2 * (first - 1)))
         end = min(self.num_rounds, first + length - 1)
         if every := policy.evaluate_every:

@@ -24,8 +24,6 @@ class Policy:
     """Rounds of a segment; None leaves that to the :class:`.SegmentScheduler`."""
     stands: bool = False
     """True if an order may have spare rounds, since the ServerApp can end its segment early."""
-    grows: bool = False
-    """True if the first segments are short, since each brings speeds that the next one uses."""
     by_round: bool = False
     """True if code of the user configures each round, so that each has an order of its own."""
     evaluate_every: int | None = None

@@ -57,7 +57,7 @@ class SharedPeer(Runtime):
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
         """Register the run with the peer, and give it the initial model."""
         self._open(spec)
-        scheduler = SegmentScheduler(plan.num_rounds, spec.timeout_s, spec.resumed)
+        scheduler = SegmentScheduler.of(plan, spec.timeout_s, spec.resumed)
         self._traffic = DeployedTraffic(spec, self._options.policy, scheduler)
         if self._sums:
             log(INFO, _WITHOUT_MASKS)

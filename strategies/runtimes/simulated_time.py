@@ -161,13 +161,13 @@ class DeploymentSegments:
         self.begun: dict[int, Segment] = {}
         self.needs_initial = True
         self._spec = spec
-        self._scheduler = SegmentScheduler(plan.num_rounds, spec.timeout_s)
+        self._scheduler = SegmentScheduler.of(plan, spec.timeout_s)
         self._network = network
         policy = replace(options.policy, length=spec.settings.rounds_per_message)
         if options.reads_mean:
             policy = replace(policy, pauses=True, fetches_mean=True)
         if not (policy.pauses and network.has_server):  # evaluations alone cost nothing
-            policy = Policy(length=policy.length, grows=policy.grows, by_round=policy.by_round)
+            policy = Policy(length=policy.length, by_round=policy.by_round)
         # If all nodes train, a missing model ends a standing order as early as any other one.
         self._policy = replace(policy, stands=plan.has_idle_nodes and not policy.waits_for_metrics)
         # The leases after each renewal, with the time at which it was asked for.
@@ -178,8 +178,8 @@ class DeploymentSegments:
     @property
     def exist(self) -> bool:
         """False if the whole run is one segment."""
-        policy = self._policy
-        return bool(self._network.has_server or policy.length or policy.grows or policy.by_round)
+        policy, grows = self._policy, self._scheduler.grows
+        return bool(self._network.has_server or policy.length or grows or policy.by_round)
 
     def ends_with(self, round: int) -> bool:
         """Return whether a segment ends with this round."""

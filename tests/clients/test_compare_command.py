@@ -185,6 +185,7 @@ def test_a_trial_has_the_losses_and_the_times_of_flowers_own_run(tmp_path):
         ("serverless", Entrant(mixing=Mixing())),
         ("Gossip", Entrant(mixing=Mixing(topology="base-graph:1", momentum=0.5))),
         ("Teleportation", Entrant(mixing=Mixing(momentum=0.5), active=3)),
+        ("Teleportation.for_devices", Entrant(mixing=Mixing(for_devices=True), active=3)),
     ],
 )
 def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(

@@ -221,7 +221,14 @@ def test_both_sides_get_momentum_and_lower_minimums():
     assert any(one.server_momentum for one in found)
     assert any(one.mixing and one.mixing.momentum for one in found)
     assert all(one.least for one in found if one not in (OWN, CONVERTED))
-    assert len({name_of(one, FEDAVG, NODES) for one in found}) == len(found) == 8
+    assert len({name_of(one, FEDAVG, NODES) for one in found}) == len(found) == 9
+
+
+def test_for_devices_is_tried_on_uneven_lines():
+    (entrant,) = (one for one in entrants() if one.mixing and one.mixing.for_devices)
+
+    assert name_of(entrant, FEDAVG, NODES) == "Teleportation.for_devices (4 active)"
+    assert not any(one.mixing and one.mixing.for_devices for one in entrants(Network.lan()))
 
 
 @pytest.mark.parametrize("facts", [{"has_optimizer": True}, {"kept": {"secure": True}}])

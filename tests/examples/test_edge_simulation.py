@@ -32,7 +32,7 @@ def test_the_commands_give_the_answer_that_the_readme_shows(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["gossip", "teleportation"])
+@pytest.mark.parametrize("strategy", ["gossip", "teleportation", "serverless"])
 def test_the_other_strategies_learn(
     strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,11 +4,23 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from flwr.serverapp.strategy import FedAvg
 
-from common.apps import initial, local_update, over_grpc, peers, play, quadratic_app, to_vector
+from common.apps import (
+    SIZE,
+    initial,
+    local_update,
+    over_grpc,
+    peers,
+    play,
+    quadratic_app,
+    to_record,
+    to_vector,
+)
 from common.reference import by_speed, for_devices
 from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.messages import RECORD
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.server_free.uplinks import with_speeds
@@ -99,3 +111,35 @@ def test_thousands_of_idle_nodes_get_the_same_draws_as_the_server():
     assert not result.failures
     assert not result.missing_models
     assert_is_reference(result)
+
+
+def test_a_projects_strategy_gives_the_slots_and_gets_the_result():
+    fedavg = FedAvg(fraction_train=0.25, fraction_evaluate=0.0)
+    result = train(Teleportation.for_devices(strategy=fedavg), 12, 6, network=UNEVEN)
+    assert result.plan.num_slots == 3
+    assert result.plan.speeds
+    assert_is_reference(result)
+
+
+def test_slow_and_fast_devices_count_alike():
+    """Each training adds 1 to a number of its node. The first half of the nodes is slow."""
+
+    def count(z, node, round):
+        return z + (np.arange(z.size) == node // 6)
+
+    app, ones = quadratic_app(update=count), to_record(np.ones(SIZE), "float64")
+    strategy = Teleportation.for_devices(momentum=0.0, fraction_evaluate=0.0)
+    result = play(strategy, app, 12, 40, ones, grid={"network": UNEVEN})
+    turns = np.bincount([node // 6 for t in range(1, 41) for node in result.plan.active(t)])
+    assert (to_vector(result.arrays)[:2] - 1) * 6 == pytest.approx(turns, rel=0.08)
+
+
+def test_an_order_does_not_grow_with_the_idle_nodes():
+    def bytes_of_an_order(nodes):
+        sizes, app = [], quadratic_app()
+        app.on_message = lambda message: sizes.append(message.content[RECORD].count_bytes())
+        strategy = Teleportation.for_devices(4, fraction_evaluate=0.0)
+        play(strategy, app, nodes, 6, X0, grid={"network": Network.mobile(server_bytes_per_s=1e6)})
+        return max(sizes)
+
+    assert bytes_of_an_order(3000) < 1.2 * bytes_of_an_order(300)

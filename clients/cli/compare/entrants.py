@@ -7,6 +7,8 @@ from math import ceil, exp, inf, sqrt
 
 from msgspec.structs import replace
 
+from ....server_free.algorithms.for_devices import PEER_TIMEOUT_S as DEVICE_TIMEOUT_S
+from ....server_free.algorithms.for_devices import TOPOLOGY, ForDevices, num_slots
 from ....server_free.comparison import (
     COMPLETE,
     CONVERTED,
@@ -34,7 +36,7 @@ _WORTHWHILE = 0.95
 
 
 def first_entrants(forecast: Predictor) -> list[Entrant]:
-    """Return the project's strategy in both forms, two more with a server, and four without.
+    """Return the project's strategy in both forms, two more with a server, and up to five without.
 
     On each side, the favourite comes first.
     """
@@ -61,7 +63,19 @@ def first_entrants(forecast: Predictor) -> list[Entrant]:
         exact,
     ]
     allowed = [one for one in dict.fromkeys(without) if _is_allowed(forecast, one)]
-    return list(dict.fromkeys([OWN, CONVERTED, *with_server, *allowed[:4]]))
+    allowed[1:1] = devices = _for_devices(forecast)
+    return list(dict.fromkeys([OWN, CONVERTED, *with_server, *allowed[: 4 + len(devices)]]))
+
+
+def _for_devices(forecast: Predictor) -> list[Entrant]:
+    """Return ``Teleportation.for_devices`` if the network is one that it is made for."""
+    if forecast.num_nodes < 2 * _FEWEST_ACTIVE or not forecast.has_uneven_devices:
+        return []
+    mixing = Mixing(
+        topology=TOPOLOGY, momentum=ForDevices.beta, peer_timeout=DEVICE_TIMEOUT_S, for_devices=True
+    )
+    entrant = _sampled(forecast, Entrant(mixing=mixing), num_slots(forecast.num_nodes))
+    return [_tuned(forecast, entrant)] if _is_allowed(forecast, entrant) else []
 
 
 def variation(forecast: Predictor, leader: Entrant, tried: Collection[Entrant]) -> Entrant | None:
@@ -125,6 +139,8 @@ def _with_momentum(forecast: Predictor, entrant: Entrant) -> Entrant:
     After t rounds, the option ``momentum`` makes a step 1 + b / (1 - b) (1 - exp(-(1 - b)^2 t))
     times as long, so b is chosen to build up within the run. FedAvgM soon has 1 / (1 - b).
     """
+    if entrant.mixing and entrant.mixing.for_devices:
+        return entrant
     rounds = forecast.own_rounds
     beta = min(0.9, max(0.5, round(1 - 1 / sqrt(rounds), 1)))
     if entrant.mixing:
@@ -163,8 +179,13 @@ def _is_allowed(forecast: Predictor, entrant: Entrant) -> bool:
         return False
     if strategy.kept.get("robust") and (is_sampled or mixing.topology != COMPLETE):
         return False  # it needs more neighbours than these have, and always the same
+    options = mixing.arguments()
+    if mixing.for_devices:
+        if mixing.overlap or strategy.kept.get("robust"):
+            return False
+        options = {"algorithm": ForDevices(), "codec": mixing.codec}
     try:
-        refuse(strategy.kept | mixing.arguments())
+        refuse(strategy.kept | options)
     except PlanError:
         return False
     return forecast.seconds(entrant) < inf

@@ -49,6 +49,8 @@ class Predictor:
         self.message_s = network.message_s
         self._work = work
         self.has_outages = network.availability is not None
+        uplinks = network.rates(np.arange(num_nodes))[0]
+        self.has_uneven_devices = self.has_outages or bool(uplinks.max() > 2 * uplinks.min())
         self._leaving_per_s = _leaving_per_s(network, num_nodes)
         self._network = _without_chance(network, num_nodes, work)
         self._noise_ratio, self._learning_rate = _fitted(work, strategy.num_active, rounds)

@@ -26,7 +26,7 @@ def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
         details = {
             f"{count} active": name != "Gossip",
             mixing.topology: count == num_nodes and "topology" in arguments,
-            "momentum": bool(mixing.momentum),
+            "momentum": bool(mixing.momentum) and not mixing.for_devices,
             mixing.codec.removeprefix("update:"): mixing.codec != "none",
             "overlap": mixing.overlap,
             "wait_for": mixing.wait_for < 1,
@@ -61,7 +61,7 @@ def code_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int, rounds: i
         own = "strategy" if name == "serverless" else "strategy=strategy"
         text = ", ".join([own, *arguments, *strategy.kept_code])
         call = f"strategy = {name}({text})"
-        lines.insert(0, f"from flwr_gossip.strategies import {name}")
+        lines.insert(0, f"from flwr_gossip.strategies import {name.partition('.')[0]}")
         lines += [call] if len(call) <= _WIDTH else [f"strategy = {name}(", f"    {text}", ")"]
     elif entrant.deadline_s and strategy.is_old:
         timeout = f"round_timeout={entrant.deadline_s:g}"

@@ -41,13 +41,18 @@ def choose(name, num_active, seed):
         return Gossip(fraction_evaluate=0.0, evaluate_every=1, seed=seed)
     if name == "teleportation":
         return Teleportation(num_active, fraction_evaluate=0.0, evaluate_every=1, seed=seed)
+    if name == "devices":  # it pauses for each evaluation, so it has fewer of them
+        return Teleportation.for_devices(
+            num_active, fraction_evaluate=0.0, evaluate_every=2, seed=seed
+        )
     # FedAvg takes the larger of fraction and minimum, but with a fraction of 0 it does not train.
     fedavg = FedAvg(fraction_train=1e-9, min_train_nodes=num_active, fraction_evaluate=0.0)
     if name == "serverless":
         return serverless(fedavg)
     if name == "fedavg":
         return fedavg
-    raise ValueError(f"strategy is {name!r}, allowed: fedavg, serverless, teleportation, gossip.")
+    allowed = "fedavg, devices, serverless, teleportation, gossip"
+    raise ValueError(f"strategy is {name!r}, allowed: {allowed}.")
 
 
 def evaluator(width):
