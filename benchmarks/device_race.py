@@ -7,9 +7,9 @@ messages are free, which favours the server.
 
 The servers sample devices, with a deadline that about four in five meet, and evaluate each round
 for free. Teleportation runs for exactly the rounds that it needs, so its time includes the final
-mean. Cells are geometric means of seeds 0 to 4. ``SETTINGS`` are plausible values, which are not
-tuned. ``--tune`` prints better ones, from seeds 10 to 13 on both networks; it changes one value at
-a time for as long as that helps.
+mean. Cells are geometric means of seeds 0 to 4. ``SETTINGS`` come from ``--tune``, which takes seeds
+10 to 13 on both networks, and changes one value at a time for as long as that helps.
+``for_devices`` keeps its default slots and momentum, so only its learning rate is tuned.
 
 ``--shares`` shows how the slowest and the fastest tenth of the uplinks count, with 10 MB and 100
 rounds. Each training adds 1 to a number of its device, so the final model has the shares. Then
@@ -64,17 +64,17 @@ class Setting(NamedTuple):
     momentum: float = 0.0
 
 
-RATES = (0.05, 0.1, 0.14, 0.2, 0.28, 0.4, 0.56, 0.8, 1.1)
-LADDERS = (RATES, (4, 6, 8, 12, 16, 24, 32, 48, 64), (0.5, 0.7, 0.8, 0.9))
+RATES = (0.1, 0.14, 0.2, 0.28, 0.4, 0.56, 0.8, 1.1, 1.6, 2.2)
+LADDERS = (RATES, (4, 6, 8, 12, 16, 24, 32, 48, 64, 100), (0.5, 0.7, 0.8, 0.9))
+_TUNED = {
+    ("digits", 0.3): ((0.8, 32), (0.56, 48, 0.7), (0.56, 16), (0.4, 32)),
+    ("digits", 10.0): ((0.4, 8), (0.56, 12, 0.8), (0.4, 8), (0.4, 32)),
+    ("mnist1d", 0.3): ((1.1, 48), (1.1, 64, 0.8), (0.8, 32), (0.56, 32)),
+    ("mnist1d", 10.0): ((1.1, 6), (0.28, 6, 0.7), (0.8, 8), (0.56, 32)),
+}
 SETTINGS = {
-    (task, mb): {
-        "FedAvg": Setting(0.8 if task == "digits" else 0.4, 32 if mb < 1 else 16),
-        "FedAvgM": Setting(0.4 if task == "digits" else 0.28, 32 if mb < 1 else 16, 0.7),
-        "Teleportation": Setting(0.4 if task == "digits" else 0.28, 16 if mb < 1 else 8),
-        "for_devices": Setting(0.4 if task == "digits" else 0.28, 32),
-    }
-    for task in TARGETS
-    for mb in SERVER_MBITS
+    case: {method: Setting(*one) for method, one in zip(METHODS, row, strict=True)}
+    for case, row in _TUNED.items()
 }
 
 

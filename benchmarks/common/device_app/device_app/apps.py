@@ -19,7 +19,8 @@ NODES, SLOTS, PARAMETERS, TRAIN_S = 12, 6, 250_000, 0.5
 CHECKED = 100
 """The numbers of the final model that are saved."""
 
-client, server = ClientApp(mods=[gossip_mod]), ServerApp()
+client = ClientApp(mods=[gossip_mod])
+server = ServerApp()
 
 
 def initial() -> NDArray[np.float32]:
