@@ -3,7 +3,7 @@
 The data are those of ``device_race.py``, on ``Network.mobile`` with 0.3 MB. All three methods train
 the same number of devices in each of 30 rounds; FedAvg has no network, and misses no update. The
 learning rates are a third of FedAvg's best one, that rate, and three times as much. Cells are the
-final accuracy on digits, with a "!" if the run has warned that it does not converge.
+final accuracy on digits, with a "!" if the run has warned that its loss does not fall.
 
     python benchmarks/device_stress.py [--cases batchnorm adam] [--seeds 3]
 """
@@ -132,7 +132,7 @@ def main() -> None:
     """Print the table."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
-    parser.add_argument("--seeds", type=int, default=2)
+    parser.add_argument("--seeds", type=int, default=1)
     options = parser.parse_args()
     table = Table("case", "rate", *METHODS)
     with ProcessPoolExecutor() as pool:

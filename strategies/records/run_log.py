@@ -41,6 +41,7 @@ from ...server_free.support.logs import counted, log, size_text
 from ..results import GossipResult, SearchResult, lateness, storable
 from ..run.outcome import Outcome
 from ..run.state import RunState
+from .stalled_loss import CHECKED_AFTER, warn_if_stalled
 
 SILENCE_S = 60.0
 """Longest time without a row in seconds, if the nodes report more often."""
@@ -70,6 +71,7 @@ class RunLog:
         self._earlier_passes_s = 0.0  # the simulated time of a search before its current pass
         self._evaluates_early = False  # before the last round
         self._last = 0  # the round of the newest row
+        self._done = 0  # the latest round with all metrics
         self._before = (0, 0.0, 0)  # round, seconds and bytes of the previous report
         self._advice = ""  # that of a simulated clock
         self._shows_evaluations = True
@@ -224,6 +226,9 @@ class RunLog:
             cells = training_cells(state.result.train_metrics_clientapp.get(done, {}))
             self._add_row(done, cells, now, is_evaluation=False)
         self._before = now
+        if state.plan.algorithm.uses_speeds and self._done < CHECKED_AFTER <= done:
+            warn_if_stalled(state.result.train_metrics_clientapp)
+        self._done = done
 
     def _add_row(
         self, round: int, cells: Cells, now: tuple[int, float, int], is_evaluation: bool = True

@@ -1,0 +1,33 @@
+"""Warns if the train loss does not fall in ``Teleportation.for_devices``.
+
+At a learning rate with which FedAvg still learns a little, Teleportation may learn nothing at all.
+The loss then stays finite, so nothing else tells.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from logging import WARNING
+from math import nan
+from statistics import fmean
+from typing import Any
+
+from ...server_free.support.logs import brief, log
+
+# Round 1 is left out, since its loss falls even if the training destroys the model.
+_EARLY, _LATE = range(2, 7), range(12, 17)
+CHECKED_AFTER = _LATE[-1]
+
+_STALLED = (
+    "%s was %.3g in rounds 2 to 6, and is %.3g in rounds 12 to 16. If the model does not improve, "
+    "lower the learning rate: for_devices needs about half of FedAvg's."
+)
+
+
+def warn_if_stalled(metrics: Mapping[int, Mapping[str, Any]]) -> None:
+    """Warn if the loss among the train metrics of each round has fallen by less than 5 %."""
+    name = next((one for one in metrics.get(CHECKED_AFTER, ()) if "loss" in one.lower()), "")
+    losses = {round: one[name] for round, one in metrics.items() if type(one.get(name)) is float}
+    early, late = (fmean(losses.get(round, nan) for round in part) for part in (_EARLY, _LATE))
+    if late > 0.95 * early > 0:
+        log(WARNING, _STALLED, brief(name, 40), early, late)
