@@ -122,7 +122,6 @@ def without_server(
 def arrival(method: str, name: str, mb: float, setting: Setting, preset: str, seed: int) -> Arrival:
     """Return when the target is reached."""
     logging.getLogger("flwr").setLevel(logging.CRITICAL)
-    np.seterr(all="ignore")  # some of the rates that are tried diverge
     task = Task(name, seed)
     net = network(preset, 4 * task.size, mb, SERVER_MBITS[mb], seed)
 
@@ -157,6 +156,7 @@ def arrival(method: str, name: str, mb: float, setting: Setting, preset: str, se
 def tuned(case: tuple[str, float, str]) -> Setting:
     """Return a setting that no neighbour on the ladders beats."""
     name, mb, method = case
+    np.seterr(all="ignore")  # some of the rates that are tried diverge
 
     @cache
     def cost(setting: Setting) -> float:

@@ -634,11 +634,15 @@ def _speed_in(speeds: Sequence[tuple[int, float]], round: int) -> float | None:
 
 
 def _speeds_for(plan: Plan, rounds: range) -> dict[int, tuple[tuple[int, float], ...]]:
-    """Return the speeds that these rounds need, or all if they are fewer than the turns."""
-    if len(plan.speeds) <= len(rounds) * plan.num_slots:
-        return dict(plan.speeds)
-    nodes = {node for round in rounds for node in plan.active(round)}
-    return {node: plan.speeds[node] for node in sorted(nodes) if node in plan.speeds}
+    """Return the speeds that these rounds need; of all nodes if they are fewer than the turns."""
+    nodes: Collection[int] = plan.speeds
+    if len(nodes) > len(rounds) * plan.num_slots:
+        nodes = {node for round in rounds for node in plan.active(round)} & plan.speeds.keys()
+    found = {}
+    for node in sorted(nodes):
+        ended = bisect_right(plan.speeds[node], rounds.start, key=itemgetter(0)) - 1
+        found[node] = plan.speeds[node][max(0, ended) :]
+    return found
 
 
 def _num_admitted(plan: Plan, round: int) -> int:

@@ -13,6 +13,7 @@ from typing import Any, TypedDict, TypeVar
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from ..server_free.algorithms import DSGD, Algorithm, Momentum, get_algorithm
+from ..server_free.algorithms.for_devices import ForDevices
 from ..server_free.algorithms.overlap import Overlap
 from ..server_free.arrays.layouts import UNRETURNED
 from ..server_free.arrays.models import check_dtypes
@@ -568,6 +569,8 @@ class _UnknownOption(GossipError, TypeError):
 
 def without_exchange(settings: Settings) -> Settings:
     """Return the settings for nodes that train alone: no model is sent, clipped or compared."""
+    if isinstance(method := settings.method, ForDevices):  # its rule for a node that always trains
+        settings = replace(settings, algorithm=DSGD.name, momentum=method.beta)
     return replace(
         settings,
         codec="none",

@@ -134,8 +134,8 @@ class Teleportation(Decentralized):
         num_active : int, optional
             By default as many as ``strategy`` samples, else half of the nodes, and at most 32.
         strategy, **options
-            As for the class. ``momentum`` is 0.8 by default. ``peer_timeout`` is 2 s, so a model
-            must arrive with at least 1 Mbit/s.
+            As for the class. ``momentum`` is 0.8 by default. ``peer_timeout`` is 2 s, in which
+            256 KiB must reach two readers: raise it for uplinks below 2.1 Mbit/s.
         """
         for name in sorted({"algorithm", "topology"}.intersection(options)):
             raise PlanError(f"for_devices has its own {name}: leave that option out.")

@@ -153,7 +153,8 @@ class Fallback:
                 f"node {node} has joined the run late and got no model of round {round} to "
                 "start from. Check that its peer can reach those of the other nodes."
             )
-        return initial_arrays(self.link, self.timeouts), Replacement(FROM_SCRATCH), heard
+        first = initial_arrays(self.link, without_waiting(self.timeouts))
+        return first, Replacement(FROM_SCRATCH), heard
 
     def _further_away(self, slot: int, round: int) -> Iterator[int]:
         """Yield the live nodes of Gossip outside the row of ``slot``, the nearest first.

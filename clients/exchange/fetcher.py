@@ -35,9 +35,9 @@ def initial_arrays(link: PeerClient, timeouts: FetchTimeouts) -> Model:
     model = link.fetch([INITIAL], timeouts)[0]
     if isinstance(model, Missing):
         raise PeerError(
-            f"this client's own peer does not hold the initial arrays ({model.reason}). A peer "
-            "keeps them over a restart only with the option --store DIR: add it, then start the "
-            "run again. In Teleportation, a node may get them only after this failure."
+            f"this client's own peer does not hold the initial arrays ({model.reason}). A node of "
+            "Teleportation that reaches no other model gets them with its next order. A peer keeps "
+            "them over a restart only with the option --store DIR: add it, then run again."
         )
     return model
 

@@ -8,7 +8,8 @@ With g = 1, this is the formula of :mod:`.momentum`::
 **Fast uplinks send the second models.** In the one-peer exponential graph, each model has two
 readers. The slowest holder passes its second one to the fastest holder, the next slowest to the
 next fastest, and so on, as long as three uploads there take less time than two here. A node
-that was not timed yet counts with the lower quartile of the others' speeds.
+that was not timed yet counts with the lower quartile of the others' speeds. While there are fewer
+live nodes than slots, the graph stays as it is.
 
 **All devices count alike.** A slot's column of W then sums to c = 0.5, 1 or 1.5, so it publishes::
 

@@ -10,9 +10,9 @@ short with ``should_stop`` or an overridden ``aggregate_train``.
 
 A segment also ends where ``evaluate_fn`` or ``should_stop`` is called. The first one has two
 rounds, and so has the one after a node was lost. If the algorithm ``uses_speeds``, segments end
-with rounds 1, 3, 9, 27 and so on at the latest. In Flower's simulation, each has one round. A
-subclass that overrides ``aggregate_train`` gets the replies to whole segments, and its metrics wait
-for them.
+with rounds 1, 3, 9, 27 and so on at the latest, whatever ``rounds_per_message`` is. In Flower's
+simulation, each has one round. A subclass that overrides ``aggregate_train`` gets the replies to
+whole segments, and its metrics wait for them.
 
 If all nodes have leases, metrics arrive as each round ends, those of quick rounds ten times a
 second. A segment then also ends early when a site joins, returns, is removed or was late, or when
@@ -107,7 +107,7 @@ class SegmentScheduler:
             elif self._stands(policy) and first + length <= self.num_rounds:
                 is_standing = True
                 length = max(length, self._standing_length(self.seconds_per_round))
-        if self.grows and policy.length is None:
+        if self.grows:
             length = min(length, max(1, 2 * (first - 1)))
         end = min(self.num_rounds, first + length - 1)
         if every := policy.evaluate_every:

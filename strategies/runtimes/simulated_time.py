@@ -83,12 +83,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from logging import WARNING
 from math import ceil, inf
 
 import numpy as np
 
 from ...server_free import overlap_advice
 from ...server_free.arrays import parts
+from ...server_free.arrays.serialization import CHUNK_BYTES
 from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.compression.codec import NONE
 from ...server_free.errors import NoNodesLeft, NoRoundFits, PlanError
@@ -110,7 +112,7 @@ from ...server_free.simulation.network.replay import replayed_advice
 from ...server_free.simulation.network.secure_sum import evaluation_cost
 from ...server_free.simulation.network.server_clock import warn_of_absent_model, warn_of_waiting
 from ...server_free.simulation.network.timeline import Step
-from ...server_free.support.logs import warn_once
+from ...server_free.support.logs import log, warn_once
 from ..live.terms import LEASE_S
 from ..nodes.messenger import Answers
 from ..planning.codec_choice import CodecChoice
@@ -306,6 +308,8 @@ class RunClock(Timekeeper):
         pin: Callable[[str, frozenset[ModelId]], None],
     ) -> None:
         _check_density(plan, spec.bytes_in_parts)
+        if plan.algorithm.uses_speeds:
+            _warn_of_slow_uplinks(network, spec, plan.num_nodes)
         self.network = network
         self.spec = spec
         self.totals = Totals(is_relayed=bool(network.relay_bytes_per_s))
@@ -658,6 +662,17 @@ def _timeline_maker(spec: RunSpec) -> Callable[..., AppTimeline]:
         timeout_s=spec.settings.peer_timeout,
         max_staleness=spec.settings.max_staleness,
     )
+
+
+def _warn_of_slow_uplinks(network: Network, spec: RunSpec, num_nodes: int) -> None:
+    """Warn of devices whose two readers would give up on a chunk, which the clock ignores."""
+    chunks_s = 2 * min(spec.model_bytes, CHUNK_BYTES) / network.rates(np.arange(num_nodes))[0]
+    if count := np.count_nonzero(chunks_s > spec.settings.peer_timeout):
+        text = (
+            "%d of %d devices upload so slowly that a deployment may drop their models, which this "
+            "simulation does not. There, they need peer_timeout=%d."
+        )
+        log(WARNING, text, count, num_nodes, ceil(chunks_s.max()))
 
 
 def _check_density(plan: Plan, whole_bytes: int) -> None:

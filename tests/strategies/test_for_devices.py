@@ -21,7 +21,7 @@ from common.reference import by_speed, for_devices
 from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.messages import RECORD
-from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.plans import Plan, PlanContent
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.server_free.uplinks import with_speeds
 
@@ -155,3 +155,25 @@ def test_a_loss_that_does_not_fall_is_warned_of(factor, warnings, caplog):
 
     play(Teleportation.for_devices(), quadratic_app(train_mods=[with_loss]), 4, 20, X0)
     assert caplog.text.count("lower the learning rate") == warnings
+
+
+def test_long_segments_do_not_switch_the_speeds_off():
+    assert train(
+        Teleportation.for_devices(rounds_per_message=50), 12, 6, network=UNEVEN
+    ).plan.speeds
+
+
+def test_an_order_has_no_outdated_speeds():
+    speeds = {0: ((2, 1.0), (5, 2.0), (9, 4.0))}
+    plan = replace(Teleportation.for_devices(2).plan(4, 10), speeds=speeds)
+    assert PlanContent.of(plan, range(6, 10)).speeds == {0: ((5, 2.0), (9, 4.0))}
+
+
+def test_the_nodes_can_be_compared_with_training_alone():
+    assert train(Teleportation.for_devices(compare="alone"), 4, 4).alone
+
+
+@pytest.mark.parametrize(("timeout", "is_warned"), [(2.0, True), (9.0, False)])
+def test_the_clock_warns_of_uplinks_that_would_miss_the_timeout(timeout, is_warned, caplog):
+    train(Teleportation.for_devices(peer_timeout=timeout), 12, 1, network=UNEVEN)
+    assert ("they need peer_timeout=9" in caplog.text) == is_warned

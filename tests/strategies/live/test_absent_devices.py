@@ -1,5 +1,7 @@
 """Teleportation over real peers, with nodes that are cut off, return, or have had no turn yet."""
 
+import socket
+from contextlib import ExitStack, suppress
 from types import SimpleNamespace
 
 import msgspec
@@ -10,6 +12,7 @@ from flwr.app import Array, ArrayRecord
 from common.apps import (
     Calls,
     Crash,
+    by_flower,
     deployed,
     initial,
     local_update,
@@ -21,7 +24,10 @@ from common.apps import (
 )
 from common.reference import for_devices
 from flwr_gossip import Teleportation
+from flwr_gossip.clients.exchange import fallback
+from flwr_gossip.server_free.errors import PeerUnreachable
 from flwr_gossip.server_free.leases.lease_messages import Absences
+from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.strategies.live.leases import Leases
 from flwr_gossip.strategies.nodes.arbiter import Arbiter
 
@@ -119,3 +125,29 @@ def test_readers_time_real_uploads_and_a_resumed_run_keeps_speeds_and_momentum(t
     assert all(result.plan.speeds[node][0] == one[0] for node, one in first.plan.speeds.items())
     z = for_devices(result.plan, to_vector(initial("float64")), local_update, 9, 0.8)
     np.testing.assert_allclose(to_vector(result.arrays), z.mean(axis=0), atol=1e-10)
+
+
+@pytest.mark.slow
+def test_a_node_that_reaches_no_model_does_not_wait_for_the_initial_one(monkeypatch):
+    """Without leases, the others would wait with it for two minutes."""
+    waits, initial_arrays = [], fallback.initial_arrays
+
+    def note_the_wait(link, timeouts):
+        waits.append(timeouts.start_s)
+        return initial_arrays(link, timeouts)
+
+    monkeypatch.setattr(fallback, "initial_arrays", note_the_wait)
+    strategy = Teleportation(2, peer_timeout=0.5, fraction_evaluate=0.0)
+    plan = strategy.plan(8, 3)
+    closed = {*plan.active(1), *plan.active(2)}
+    with ExitStack() as stack:
+        hosts = []
+        for node in range(8):
+            bound = stack.enter_context(socket.socket())
+            bound.bind(("127.0.0.1", 0))  # nobody listens
+            address = f"127.0.0.1:{bound.getsockname()[1]}" if node in closed else None
+            hosts.append(stack.enter_context(PeerHost(advertise=address)))
+        with by_flower(), suppress(PeerUnreachable):
+            deployed(strategy, hosts, None, 10)
+    assert waits
+    assert max(waits) < 1
