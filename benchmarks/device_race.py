@@ -7,8 +7,8 @@ messages are free, which favours the server.
 
 The servers sample devices, with a deadline that about four in five meet, and evaluate each round
 for free. Teleportation runs for exactly the rounds that it needs, so its time includes the final
-mean. Cells are geometric means of seeds 0 to 4. ``SETTINGS`` come from ``--tune``, which takes seeds
-10 to 13 on both networks, and changes one value at a time for as long as that helps.
+mean. Cells are geometric means of seeds 0 to 4. ``SETTINGS`` come from ``--tune``, which takes
+seeds 10 to 13 on both networks, and changes one value at a time for as long as that helps.
 ``for_devices`` keeps its default slots and momentum, so only its learning rate is tuned.
 
 ``--shares`` shows how the slowest and the fastest tenth of the uplinks count, with 10 MB and 100
