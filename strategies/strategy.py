@@ -107,7 +107,7 @@ class Decentralized(SegmentStrategy):
         has_own_weights = options.get("mixer") or self._own_rounds
         remedy = "weighting='examples'"
         if self.settings.method.uses_speeds:
-            remedy = f"Teleportation({remedy}) in place of for_devices"
+            remedy = f"Teleportation(..., {remedy}), without the rules for devices"
         self._sizes = SizeCheck("weighting" not in options and not has_own_weights, remedy)
 
     @property

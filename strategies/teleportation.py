@@ -18,7 +18,7 @@ from ..server_free.schedules import Batches, Teleport
 from ..server_free.searches import Search
 from ..server_free.secure.protocol import SMALLEST_GROUP
 from ..server_free.support.logs import log, warn_once
-from ..server_free.support.validation import as_int
+from ..server_free.support.validation import as_int, check_int
 from ..server_free.topologies import Topology, from_spec, resized
 from .loop.contract import HOOKS, overrides
 from .loop.start_arguments import StartArguments
@@ -132,13 +132,14 @@ class Teleportation(Decentralized):
         Parameters
         ----------
         num_active : int, optional
-            By default as many as ``strategy`` samples, else half of the nodes, and at most 32.
+            By default half of the nodes, and at most 32; or the part that ``strategy`` samples.
         strategy, **options
             As for the class. ``momentum`` is 0.8 by default. ``peer_timeout`` is 2 s, in which
             256 KiB must reach two readers: raise it for uplinks below 2.1 Mbit/s.
         """
         for name in sorted({"algorithm", "topology"}.intersection(options)):
             raise PlanError(f"for_devices has its own {name}: leave that option out.")
+        check_int("num_active", num_active, least=1)
         rules = ForDevices(options.pop("momentum", ForDevices.beta))
         given: Options = {"peer_timeout": PEER_TIMEOUT_S, **options, "algorithm": rules}
         return cls(num_active, strategy=strategy, **given)
@@ -218,6 +219,8 @@ class Teleportation(Decentralized):
     def _log_plan(self, plan: Plan) -> None:
         if isinstance(plan.schedule, Batches):
             log(INFO, "With secure=True, the nodes train in %s.", batches_text(plan.schedule))
+        elif self._is_default and self._is_for_devices:
+            log(INFO, "%d of %d nodes are active in each round.", plan.num_slots, plan.num_nodes)
 
     def _why_not_resumable(self) -> str:
         return self._search._why_not_resumable() if self._search else ""

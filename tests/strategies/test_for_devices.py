@@ -86,6 +86,7 @@ def test_claims_are_bounded_and_count_only_from_planned_readers():
     [
         lambda: Teleportation.for_devices(weighting="examples"),
         lambda: Teleportation.for_devices(secure=True),
+        lambda: Teleportation.for_devices("auto"),
         lambda: Teleportation.for_devices(topology="ring"),
         lambda: Gossip("one-peer-exponential", algorithm="for-devices").plan(8, 1),
     ],
