@@ -15,7 +15,7 @@ seeds 10 to 13 on both networks, and changes one value at a time for as long as 
 rounds. Each training adds 1 to a number of its device, so the final model has the shares. Then
 only the slowest tenth has one of the digits.
 
-    python benchmarks/device_race.py [--tasks digits] [--tune] [--shares] [--quick]
+    python benchmarks/device_race.py [--tasks digits] [--tune] [--shares] [--parts] [--quick]
 """
 
 from __future__ import annotations
@@ -27,9 +27,11 @@ import random
 import sys
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from dataclasses import replace
 from functools import cache, partial
 from itertools import product
 from statistics import fmean, geometric_mean
+from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -45,6 +47,7 @@ from rich.table import Table
 from common.device_tasks import RARE, Task, network
 from flwr_gossip import Teleportation, gossip_mod
 from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 
 NODES, MOST_ROUNDS = 100, 150
@@ -175,7 +178,7 @@ def tuned(case: tuple[str, float, str]) -> Setting:
     return best
 
 
-def race(pool: ProcessPoolExecutor, tasks: list[str], num_seeds: int) -> list[str]:
+def race(pool: ProcessPoolExecutor, num_seeds: int, tasks: list[str]) -> list[str]:
     """Print the table, and return the aims that were missed."""
     table, missed = Table("task", "MB", "network", *METHODS, "times FedAvg", "each seed"), []
     for name, mb, preset in product(tasks, SERVER_MBITS, PRESETS):
@@ -246,20 +249,48 @@ def shares(pool: ProcessPoolExecutor, num_seeds: int) -> list[str]:
     return missed
 
 
+def parts_s(preset: str, rounds: int, seed: int) -> list[float]:
+    """Return the seconds of rounds 1 to 3, of the others, of the final mean, and of outages."""
+    logging.getLogger("flwr").setLevel(logging.CRITICAL)
+    task, setting = Task("digits", seed), SETTINGS["digits", 10.0]["for_devices"]
+    net = network(preset, 4 * task.size, 10.0, 100, seed)
+    total = without_server("for_devices", task, net, setting, rounds).simulated_seconds
+    with TemporaryDirectory() as folder:
+        strategy = Teleportation.for_devices(fraction_evaluate=0.0, seed=seed, folder=folder)
+        online = replace(net, availability=None)
+        with InProcessGrid(task.app(setting.rate), NODES, network=online, progress=False) as grid:
+            end = strategy.start(grid, task.initial(), rounds).simulated_seconds
+        ends = [row.simulated_seconds for row in read_run(folder).rounds]
+    return [ends[2], ends[-2] - ends[2], end - ends[-2], total - end]
+
+
+def parts(pool: ProcessPoolExecutor, num_seeds: int) -> list[str]:
+    """Print where the time goes with 10 MB, in the rounds that the race on digits needs."""
+    table = Table("network", "rounds 1 to 3", "later rounds", "last round and mean", "outages")
+    for preset, rounds in (("home", 21), ("mobile", 26)):
+        found = pool.map(partial(parts_s, preset, rounds), range(num_seeds))
+        table.add_row(preset, *(f"{fmean(one):.0f} s" for one in zip(*found, strict=True)))
+    Console().print(table)
+    return []
+
+
 def main() -> None:
     """Run what the flags ask for, and fail if an aim is missed."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--tasks", nargs="+", choices=TARGETS, default=list(TARGETS))
+    parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--tune", action="store_true")
     parser.add_argument("--shares", action="store_true")
+    parser.add_argument("--parts", action="store_true", help="where the time goes with 10 MB")
     parser.add_argument("--quick", action="store_true", help="digits with one seed, and no aims")
     options = parser.parse_args()
-    tasks, num_seeds = (["digits"], 1) if options.quick else (options.tasks, 5)
+    tasks, num_seeds = (["digits"], 1) if options.quick else (options.tasks, options.seeds)
     with ProcessPoolExecutor() as pool:
         if options.tune:
             list(pool.map(tuned, product(tasks, SERVER_MBITS, METHODS)))
             return
-        missed = shares(pool, num_seeds) if options.shares else race(pool, tasks, num_seeds)
+        show = shares if options.shares else parts if options.parts else partial(race, tasks=tasks)
+        missed = show(pool, num_seeds)
     if missed and not options.quick:
         sys.exit(f"Missed: {', '.join(missed)}.")
 
