@@ -63,8 +63,8 @@ def first_entrants(forecast: Predictor) -> list[Entrant]:
         exact,
     ]
     allowed = [one for one in dict.fromkeys(without) if _is_allowed(forecast, one)]
-    allowed[1:1] = devices = _for_devices(forecast)
-    return list(dict.fromkeys([OWN, CONVERTED, *with_server, *allowed[: 4 + len(devices)]]))
+    without = [*allowed[:1], *_for_devices(forecast), *allowed[1:4]]
+    return list(dict.fromkeys([OWN, CONVERTED, *with_server, *without]))
 
 
 def _for_devices(forecast: Predictor) -> list[Entrant]:
@@ -181,7 +181,7 @@ def _is_allowed(forecast: Predictor, entrant: Entrant) -> bool:
         return False  # it needs more neighbours than these have, and always the same
     options = mixing.arguments()
     if mixing.for_devices:
-        if mixing.overlap or strategy.kept.get("robust"):
+        if mixing.overlap:
             return False
         options = {"algorithm": ForDevices(), "codec": mixing.codec}
     try:
