@@ -24,6 +24,7 @@ from ..server_free.compat.members import with_later_fields
 from ..server_free.compression import Codec
 from ..server_free.errors import GossipError, ModelError, PlanError
 from ..server_free.flower_internals import from_record
+from ..server_free.invited import own_coordinator
 from ..server_free.messages import INITIAL_RECORD, RECORD
 from ..server_free.options import Chosen, Place, refuse
 from ..server_free.rules import Mixer, MixerSpec
@@ -174,7 +175,8 @@ class Settings:
         ``"HOST:PORT"`` of a ``flwr-gossip relay``, or several: a list, or separated by commas.
         Pairs of nodes that cannot connect directly exchange their models through it, encrypted from
         end to end. Its token comes from the environment variable ``FLWR_GOSSIP_RELAY_TOKEN``,
-        unless it runs as the same user on the ServerApp's machine. None or "" uses no relay.
+        unless it runs as the same user on the ServerApp's machine. None or "" uses that of
+        ``flwr-gossip coordinator`` if the ServerApp runs there, and otherwise none.
     codec : str (default: "none")
         Compression of the models that clients exchange. "none" sends them unchanged, "fp16" and
         "bf16" use two bytes per number, and "block-int8:lossy" uses one. The last one leaves an
@@ -478,6 +480,14 @@ class Settings:
     def mixer_spec(self) -> MixerSpec | None:
         """The option ``mixer`` as a plan has it."""
         return None if self.mixer is None else MixerSpec.of(self.mixer)
+
+    @property
+    def relays(self) -> tuple[str, ...]:
+        """The relays of a deployment: those of the option ``relay``, or else the coordinator's."""
+        if self.relay or self.unreachable == "forward":
+            return tuple(self.relay or ())
+        coordinator = own_coordinator()
+        return (coordinator.relay,) if coordinator else ()
 
     @property
     def is_linear(self) -> bool:

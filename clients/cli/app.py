@@ -24,6 +24,7 @@ from ...server_free.errors import GossipError
 from ...server_free.support.logs import printable
 from ...server_free.support.tracebacks import is_from_user_code, short_traceback
 from .compare.command import compare_app
+from .deploy.commands import join_coordinator, run_coordinator, show_sites
 from .flags import TopologyOptions
 from .new import new_app
 from .old_flags import OLD_FLAGS, used_flags, with_new_names, with_old_names
@@ -199,12 +200,15 @@ _add_command("Simulate", "topology", topology)
 _add_command("Results", "watch", watch_run)
 _add_command("Results", "report", make_report)
 _add_command("Results", "models", show_models)
-_add_command("Operate", "supernode", run_supernode)
-_add_command("Operate", "peer", run_peer)
-_add_command("Operate", "relay", run_relay)
-_add_command("Operate", "run", run_app)
-_add_command("Operate", "stop", stop_run)
-_add_command("Operate", "remove", remove_node)
+_add_command("Deploy", "coordinator", run_coordinator)
+_add_command("Deploy", "join", join_coordinator)
+_add_command("Deploy", "sites", show_sites)
+_add_command("Deploy", "run", run_app)
+_add_command("Deploy", "stop", stop_run)
+_add_command("Deploy", "remove", remove_node)
+_add_command("Deploy by hand", "supernode", run_supernode)
+_add_command("Deploy by hand", "peer", run_peer)
+_add_command("Deploy by hand", "relay", run_relay)
 
 if __name__ == "__main__":
     app()

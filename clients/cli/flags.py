@@ -18,6 +18,7 @@ from ...server_free.runs.saved_models import default_models_folder
 from ...server_free.support.validation import check_number
 
 UNITS = {"": 1, "K": 10**3, "M": 10**6, "G": 10**9, "KI": 2**10, "MI": 2**20, "GI": 2**30}
+DEFAULT_MAX_MEMORY = "4GiB"
 
 _ENCRYPTION = "Encryption"
 _LOCAL = "Access for this machine's ClientApps"
@@ -80,7 +81,7 @@ class PeerOptions:
     ] = None
     max_memory: Annotated[
         str, typer.Option(metavar="SIZE", help="Memory limit for stored models.")
-    ] = "4GiB"
+    ] = DEFAULT_MAX_MEMORY
     store: Annotated[
         str | None,
         typer.Option(

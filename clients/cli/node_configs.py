@@ -1,20 +1,39 @@
-"""The flag ``--node-config``: the entries that each simulated node gets in its node config."""
+"""Flags with the entries of a config, such as those that each node gets in its node config."""
 
 from __future__ import annotations
 
 import re
+import tomllib
 from collections.abc import Sequence
 from logging import WARNING
+from pathlib import Path
 from typing import Any
 
+from ...server_free.errors import PlanError
+from ...server_free.files import read_text
 from ...server_free.support.logs import log
-from ...server_free.support.validation import CONFIG_PAIR, check_size
+from ...server_free.support.validation import CONFIG_PAIR, check_pairs, check_size
 
 _PLACEHOLDER = re.compile(r"\{\s*[A-Za-z][^{}]*\}")
 _NOT_FILLED = (
     "--node-config has %s, which every node gets as it is. Only {partition-id}, {partition-id+N} "
     "and {num-partitions} are replaced; for other values, give the option once for each node."
 )
+
+
+def read_config(flag: str, texts: Sequence[str]) -> tuple[dict[str, object], str | None]:
+    """Return the entries of a flag, and the content of the TOML file if it names one."""
+    from ...server_free.flower_internals import flatten_dict, parse_config_args
+
+    is_file = len(texts) == 1 and texts[0].endswith(".toml")
+    check_pairs(flag, () if is_file else texts)
+    try:
+        if not is_file:
+            return {**parse_config_args(texts)}, None
+        content = read_text(Path(texts[0]).expanduser())
+        return {**flatten_dict(tomllib.loads(content))}, content
+    except ValueError as error:
+        raise PlanError(f"{flag}: {error}") from None
 
 
 def node_configs(texts: Sequence[str], num_nodes: int) -> list[dict[str, Any]]:

@@ -93,7 +93,7 @@ def run_peer(options: PeerOptions) -> None:
     """
     host = _prepare(options)
     stop = threading.Event()
-    with _on_stop_signal(lambda number: stop.set()), without_repeats(), host:
+    with on_stop_signal(lambda number: stop.set()), without_repeats(), host:
         _print_ready(host)
         # Not without a limit: if the system delivers the signal to another thread, it does not wake
         # this one, which alone runs the handler.
@@ -119,9 +119,9 @@ def run_supernode(
     ```
     """
     host = _prepare(options)
-    program = find_flower_supernode()
+    program = find_program("flower-supernode")
     events: SimpleQueue[int | None] = SimpleQueue()  # numbers of signals; None: the child ended
-    with _on_stop_signal(events.put), without_repeats(), host, closing(TemporaryFolder()) as folder:
+    with on_stop_signal(events.put), without_repeats(), host, closing(TemporaryFolder()) as folder:
         arguments = add_to_node_config(flower_options or [], host.local_address, folder.path)
         _print_ready(host)
         child = _spawn([program, *arguments])
@@ -131,10 +131,10 @@ def run_supernode(
             _terminate(child)
 
 
-def find_flower_supernode() -> str:
-    """Return the path of flower-supernode, preferring the one installed with this Python."""
-    beside = Path(sys.executable).parent / "flower-supernode"
-    found = str(beside) if beside.exists() else shutil.which("flower-supernode")
+def find_program(name: str) -> str:
+    """Return the path of a program, preferring the one installed with this Python."""
+    beside = Path(sys.executable).parent / name
+    found = str(beside) if beside.exists() else shutil.which(name)
     if found is None:
         raise FileNotFoundError(f"{beside} does not exist; install Flower: pip install flwr")
     return found
@@ -168,9 +168,11 @@ def log_to_stderr() -> None:
 
 
 @contextmanager
-def _on_stop_signal(handle: Callable[[int], None]) -> Iterator[None]:
+def on_stop_signal(
+    handle: Callable[[int], None], numbers: Sequence[int] = STOP_SIGNALS
+) -> Iterator[None]:
     """Call ``handle`` with the signal's number on SIGTERM and SIGINT, instead of exiting."""
-    before = {n: signal.signal(n, lambda number, _frame: handle(number)) for n in STOP_SIGNALS}
+    before = {n: signal.signal(n, lambda number, _frame: handle(number)) for n in numbers}
     try:
         yield
     finally:
@@ -178,13 +180,17 @@ def _on_stop_signal(handle: Callable[[int], None]) -> Iterator[None]:
             signal.signal(number, handler)
 
 
+def ending_with_parent(command: Sequence[str]) -> list[str]:
+    """Return a command that gets SIGTERM when the thread that starts it ends (Linux only)."""
+    return [sys.executable, "-P", "-c", _END_WITH_PARENT, str(os.getpid()), *command]
+
+
 def _spawn(command: Sequence[str]) -> subprocess.Popen[bytes]:
     """Start flower-supernode, which ends when this process does."""
-    starter = [sys.executable, "-c", _END_WITH_PARENT, str(os.getpid()), *command]
     # Flower starts further programs by name: let it find those of this Python environment first.
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
     return subprocess.Popen(
-        starter,
+        ending_with_parent(command),
         stdin=subprocess.DEVNULL,
         # In a process group of its own, it gets a Ctrl-C once, from us, and not from the terminal
         # too. A second signal would interrupt Flower's shutdown.

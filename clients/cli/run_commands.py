@@ -36,6 +36,8 @@ from ...server_free.runs.rows import EndRow
 from ...server_free.runs.saved_models import list_models, sites_folder
 from ...server_free.runs.writer import RUNS_VARIABLE, is_held
 from ...server_free.support.logs import brief, listed, printable, time_text
+from .deploy.commands import revoke_site
+from .deploy.sites import has_coordinator
 
 POLL_S = 0.5
 
@@ -221,16 +223,30 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
 def remove_node(
     site: Annotated[str, typer.Argument(metavar="SITE")],
     run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None,
+    revoke: Annotated[
+        bool,
+        typer.Option(
+            "--revoke", help="Revoke its invitation, and remove it from all runs."
+        ),
+    ] = False,
 ) -> None:
-    """Remove a site from a run for good.
+    """Remove a site from a run for good, or from the deployment.
 
-    SITE is its peer-name or, if the sites have none, its partition-id. RUN is as for the command
-    stop.
+    SITE is its name or, if the sites have none, its partition-id. RUN is as for the command stop.
 
     The site finishes the rounds that it is working on. After these it trains no more, the other
     peers refuse it, and it does not get the final model.
     """
-    folder, config = _active_run(run)
+    if revoke:
+        if run is not None:
+            raise RunError("--revoke removes the site from all runs. Leave RUN out.")
+        revoke_site(site)
+        return
+    try:
+        folder, config = _active_run(run)
+    except RunError as error:
+        advice = " To remove the site from the deployment, add --revoke." * has_coordinator()
+        raise RunError(f"{error}{advice}") from None
     if not config.plan_json or not config.nodes:
         raise RunError(f"the run in {folder} has no peers, so no site can be removed from it.")
     named = {f"peer-name {site!r}", f"partition-id {site}"}.intersection(config.nodes)

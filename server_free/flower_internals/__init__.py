@@ -13,13 +13,15 @@ feature looks up what it needs when it runs (:mod:`.lookup`), and fails alone if
   or their successors in ``flwr.compat``.
 - ``flwr-gossip simulate`` knows the routine lines of Flower's log, and shows any that it does not.
 - ``InProcessGrid`` needs ``TaskIdentity`` and the id of a message.
+- ``flwr-gossip join`` uses a SuperNode's client to notice a revoked invitation at once. Without
+  it, that takes a minute.
 - Traffic counts and the handling of broken uploads need the records' ``deflate`` and the grid's
   client. Only these warn instead of failing.
 
 Some files also depend on how Flower behaves: ``strategies/nodes/replies.py``,
 ``strategies/nodes/client_errors.py`` and ``server_free/flower_strategies.py`` recognise its error
 texts and mods, ``clients/user/adapters.py`` knows the records of ``client_fn``, and
-``clients/cli/peer.py`` starts ``flower-supernode``.
+``clients/cli/peer.py`` and ``clients/cli/deploy/`` start Flower's programs.
 """
 
 from __future__ import annotations
@@ -57,6 +59,7 @@ from .old_server import (
 )
 from .packed_messages import pack, unpack, unpack_reply
 from .record_contents import content_of, from_record, metrics_of, record_with, to_record
+from .registration import refuses_key
 from .run_config import flatten_dict, parse_config_args
 from .scripts import start_functions
 from .sizes import content_bytes
@@ -104,6 +107,7 @@ __all__ = [
     "pack",
     "parse_config_args",
     "record_with",
+    "refuses_key",
     "running_server",
     "set_message_id",
     "set_task_identity",

@@ -63,6 +63,9 @@ PLACES: dict[str, tuple[str, ...]] = {
     "start_simulation": ("flwr.simulation",),
     "build_fab_from_files": ("flwr.cli.build",),
     "collect_files": ("flwr.cli.build", "flwr.cli.utils"),
+    "FleetHttpClient": ("flwr.supernode.fleet_http_client",),
+    "NodeAuthHttpInterceptor": ("flwr.supernode.node_auth_http_interceptor",),
+    "GetRunRequest": ("flwr.proto.run_pb2",),
 }
 """Each internal name that this package uses -> the modules that may have it, in order."""
 

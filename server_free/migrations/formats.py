@@ -125,6 +125,8 @@ SITE_CLAIM = Format("site claim", 1, PeerError)
 PRIVACY_COUNT = Format("privacy count", 1, PeerError, unnumbered=_first)
 SUM_LEDGER = Format("ledger of secure sums", 2, PeerError, {1: dict})  # 1 has no conditions
 SAVED_STATE = Format("saved state", 1, PeerError)
+COORDINATOR = Format("coordinator", 1, RunError)
+INVITATION = Format("invitation", 1, RunError)
 # These three state their number only from format 2 on. In a history it would be a new column for
 # users' own programs, and checkpoints identify a topology by the digest of its bytes.
 HISTORY = Format("history", 1, PlanError, unnumbered=_first)

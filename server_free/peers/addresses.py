@@ -41,6 +41,12 @@ class HostPort:
         except ValueError:
             return self.host == "localhost"
 
+    def for_listening(self) -> HostPort:
+        """Return the address to listen on. Behind a NAT, this machine does not have this one."""
+        if self.is_loopback:
+            return self
+        return HostPort("::" if ":" in self.host else "0.0.0.0", self.port)
+
 
 def parse_host_port(text: str, field: str) -> HostPort:
     """Parse ``text``; a ``ValueError`` names ``field``, the value and what is allowed."""

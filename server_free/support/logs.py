@@ -33,6 +33,11 @@ def printable(text: object, keep: str = "") -> str:
     return _CONTROL.sub(lambda c: c[0] if c[0] in keep else ascii(c[0])[1:-1], str(text))
 
 
+def without_colour(text: str) -> str:
+    """Return the output of a program without its codes for colours."""
+    return re.sub(r"\x1b\[[0-9;]*m", "", text)
+
+
 def log(level: int, text: str, *args: object, exc_info: BaseException | None = None) -> None:
     """Write to Flower's log, as in ``log(logging.INFO, "%d nodes", 8)``; see :func:`printable`."""
     logger = logging.getLogger(LOGGER)

@@ -262,7 +262,7 @@ def _planner(
 ) -> OrderPlanner:
     settings = spec.settings
     admits = _admits(settings, kind)
-    relays = tuple(settings.relay or ()) if runtime.deployed else ()
+    relays = settings.relays if runtime.deployed else ()
     admits = admits and not settings.rehearsal
     check = partial(check_members, settings)
     has_spares = plan.has_idle_nodes and runtime.deployed and not spec.orders_models

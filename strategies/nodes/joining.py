@@ -17,10 +17,11 @@ from flwr.serverapp import Grid
 
 from ...server_free.errors import GossipError, ModError, RosterError
 from ...server_free.flower_internals import ErrorCode, is_simulation
+from ...server_free.invited import invited_sites
 from ...server_free.messages import RECORD, JoinReply, JoinRequest, read
 from ...server_free.peers.addresses import parse_host_port
 from ...server_free.peers.own_keys import name_of
-from ...server_free.support.logs import WaitLog, brief, log, node_list
+from ...server_free.support.logs import WaitLog, brief, listed, log, node_list
 from ..live.terms import LEASE_S
 from .client_errors import NO_MOD, at_first_contact
 from .pending_messages import PendingMessages
@@ -155,14 +156,16 @@ def assemble(
     """Wait for enough nodes and return them in the order of their identities.
 
     Enough are ``minimum``, by default the larger of ``least`` and the nodes' ``num-partitions``,
-    else 2. ``usual`` stands in for a ``num-partitions`` that no node has. Raises ``RosterError`` if
-    there are too few nodes after ``timeout_s`` seconds, or earlier if no more can connect, and if
-    identities are missing, duplicate or not contiguous. Raises ``ModError`` for a client without
-    the mod.
+    else 2. ``usual`` stands in for a ``num-partitions`` that no node has, and revoked sites do not
+    count. Raises ``RosterError`` if there are too few nodes after ``timeout_s`` seconds, or earlier
+    if no more can connect, and if identities are missing, duplicate or not contiguous. Raises
+    ``ModError`` for a client without the mod.
     """
+    revoked = [site.partition for site in invited_sites().values() if site.is_revoked]
 
     def required(members: Collection[Member]) -> int:
         announced = max((m.join_reply.num_partitions for m in members), default=-1)
+        announced -= sum(partition < announced for partition in revoked)
         return minimum or max(announced if announced > 0 else usual, least) or _DEFAULT_MINIMUM
 
     members, silent = _gather(grid, timeout_s, lambda found: required(found) - len(found))
@@ -178,8 +181,9 @@ def assemble(
         )
     raise RosterError(
         f"{len(members)} node(s) were ready after join_timeout={timeout_s:g} s, {needed} are "
-        f"needed (min_available_nodes); connected but silent: {_describe_silent(silent)}. Start "
-        "more SuperNodes, lower min_available_nodes or raise join_timeout."
+        f"needed (min_available_nodes); connected but silent: {_describe_silent(silent)}"
+        f"{_missing_sites(members)}. Start more SuperNodes, lower min_available_nodes or raise "
+        "join_timeout."
     )
 
 
@@ -280,6 +284,7 @@ def _gather(
             began = time.monotonic()
         limit_s = longest_s if 0 < missing <= len(silent) else timeout_s
         names = f"; no reply yet from Flower node(s) {silent[:8]}" if silent else ""
+        names = _missing_sites(members.values()) or names
         required = len(members) + max(missing, len(silent))
         waiting.update(f"{len(members)} of {required} nodes are ready{names}: still waiting")
     return list(members.values()), silent_nodes()
@@ -288,6 +293,14 @@ def _gather(
 def _describe_silent(node_ids: Collection[int]) -> str:
     """Describe the connected nodes that did not reply, for an error message."""
     return f"{list(node_ids)}{_WHY_SILENT}" if node_ids else "none"
+
+
+def _missing_sites(members: Iterable[Member]) -> str:
+    """Name the invited sites that are not among the members, as the end of a sentence."""
+    ready = {member.node_id for member in members}
+    sites = invited_sites().items()
+    names = [name for name, site in sites if not site.is_revoked and site.node_id not in ready]
+    return f"; no reply yet from {listed(names)}" if names else ""
 
 
 def _num_simulated(grid: Grid, members: Iterable[Member]) -> int | None:
@@ -306,6 +319,8 @@ def ordered(members: Sequence[Member]) -> list[Member]:
             "none; give all a peer-name, or none (then partition-id counts)."
         )
     _check_unique(members)
+    if named and invited_sites():  # in the order of the invitations, so as in a simulation
+        return sorted(members, key=lambda one: (one.join_reply.partition, one.join_reply.name))
     if named:
         return sorted(members, key=lambda member: member.join_reply.name)
     nameless = [member.node_id for member in members if member.join_reply.partition < 0]

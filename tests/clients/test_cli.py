@@ -59,7 +59,7 @@ import sys
 from flwr_gossip.clients.cli import peer as supernode
 from flwr_gossip.clients.cli.flags import PeerOptions
 supernode.GRACE_S = 1.0 if sys.argv[2] == "stubborn" else 200.0
-supernode.find_flower_supernode = lambda: sys.executable
+supernode.find_program = lambda name: sys.executable
 options = PeerOptions("127.0.0.1:0", insecure=True)
 sys.exit(supernode.run_supernode(options, ["-c", *sys.argv[1:3], "--node-config", "a=1"]))
 """
@@ -401,7 +401,7 @@ def test_help_fills_the_lines_of_a_narrow_terminal(
 def test_help_begins_with_at_most_eight_options_and_has_the_commands_in_panels() -> None:
     commands = get_command(app).commands
     panels = [panel for panel, _ in groupby(one.rich_help_panel for one in commands.values())]
-    assert panels == ["Start", "Simulate", "Results", "Operate"]
+    assert panels == ["Start", "Simulate", "Results", "Deploy", "Deploy by hand"]
     for name, command in commands.items():
         options = [one for one in command.params if one.param_type_name == "option"]
         first = [one for one in options if not one.hidden and not one.rich_help_panel]

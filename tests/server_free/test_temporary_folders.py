@@ -25,7 +25,7 @@ import sys, tempfile
 from flwr_gossip.clients.cli import flags, peer
 from flwr_gossip.server_free.peers import shared_memory
 shared_memory.MEMORY = tempfile.gettempdir()
-peer.find_flower_supernode = lambda: sys.executable
+peer.find_program = lambda name: sys.executable
 options = flags.PeerOptions("127.0.0.1:0", insecure=True)
 peer.run_supernode(options, ["-c", "import time; time.sleep(1000)"])
 """

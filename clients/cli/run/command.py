@@ -28,11 +28,10 @@ from __future__ import annotations
 
 import hashlib
 import json
-import re
 import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TextIO
@@ -40,14 +39,17 @@ from typing import TYPE_CHECKING, Annotated, TextIO
 import typer
 
 from ....server_free.errors import PlanError
-from ....server_free.files import TemporaryFolder, read_text
-from ....server_free.support.logs import printable
+from ....server_free.files import TemporaryFolder
+from ....server_free.support.logs import printable, without_colour
+from ..deploy.programs import flower_variables
+from ..deploy.sites import CONNECTION, has_coordinator
+from ..node_configs import node_configs, read_config
 
 if TYPE_CHECKING:
     from .submission import SubmissionFile
     from .supervisor import Supervisor
 
-_COLOUR = re.compile(r"\x1b\[[0-9;]*m")
+_MOST_LOCAL = 64
 _SIGNALLED = 128
 
 
@@ -70,12 +72,21 @@ def run_app(
     as_json: Annotated[
         bool, typer.Option("--json", help="Print the outcome as JSON; logs go to stderr.")
     ] = False,
+    local: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="Deploy N sites on this machine, only for this run."),
+    ] = None,
+    node_config: Annotated[
+        list[str] | None,
+        typer.Option(help="With --local: entries for the sites, as for the command simulate."),
+    ] = None,
 ) -> int:
     """Run an app as flwr run does, and resume it if its ServerApp or SuperLink dies.
 
-    APP is the app's folder, and SUPERLINK the name of a connection in Flower's configuration. The
-    app's runs get a checkpoint, which is deleted when they have finished. A resume calls its main
-    function again, so that should append to its files, and keep the names of its folders.
+    APP is the app's folder, and SUPERLINK the name of a connection in Flower's configuration. By
+    default it is this machine's coordinator, or else Flower's default. The app's runs get a
+    checkpoint, which is deleted when they have finished. A resume calls its main function again,
+    so that should append to its files, and keep the names of its folders.
 
     Ctrl-C stops the run and keeps the model. After SIGTERM or a reboot, the same command
     continues the run, unless the app's files or the options have changed.
@@ -85,15 +96,25 @@ def run_app(
     from .app_copy import App
     from .flwr_cli import Flwr
     from .submission import TrainingKey, open_submission
-    from .supervisor import Submitted, Supervisor, Terminal
+    from .supervisor import AGAIN, Submitted, Supervisor, Terminal
 
     if app.startswith("@"):
         raise PlanError(f"{app} is not on this machine. Download it first: flwr new {app}")
+    if local is None and node_config:
+        raise PlanError("--node-config needs --local. A real site gives it to flwr-gossip join.")
+    if local is not None and (superlink or federation or federation_config):
+        raise PlanError("--local starts its own SuperLink. Leave out SUPERLINK and the federation.")
     folder = Path(app).expanduser().resolve()
     files = App.read(folder)
     if not files.uses_plugin:
         _say("No file of the app mentions flwr_gossip. Only its strategies get a checkpoint.")
-    with closing(TemporaryFolder(prefix="flwr-gossip-run-")) as temporary:
+
+    def say(text: str) -> None:
+        # The sites of --local are deleted with their models.
+        _say(text if local is None else text.replace(f" {AGAIN}", ""))
+
+    with ExitStack() as stack:
+        temporary = stack.enter_context(closing(TemporaryFolder(prefix="flwr-gossip-run-")))
         given = {"--run-config": run_config, "--federation-config": federation_config}
         options = [f"--federation={federation}"] if federation else []
         described: list[object] = [federation]
@@ -104,44 +125,64 @@ def run_app(
             options += own
             described.append(values)
         digest = hashlib.sha256(json.dumps(described, sort_keys=True).encode()).hexdigest()
-        request = TrainingKey(str(folder), superlink, files.digest, digest)
-        with open_submission(request) as record, _signals() as interrupts:
-            _introduce(record)
-            copy = temporary.path / "app"
-            job = Submitted(copy, files.write_copy(copy, record.content.training), options)
-            show = partial(_show, sys.stderr if as_json else sys.stdout)
-            supervisor = Supervisor(Flwr(superlink), job, record, Terminal(show, _say, interrupts))
-            status, code = _outcome(supervisor)
-            if status == "failed":
-                _say(
-                    "Its checkpoints, if it has any, stay until it is continued, or until you "
-                    f"delete gossip/trainings/{record.content.training} in the ServerApp's Flower "
-                    "home."
-                )
+        interrupts = stack.enter_context(_signals())
+        try:
+            connection = stack.enter_context(_connection(superlink, local, node_config, interrupts))
+        except KeyboardInterrupt:
+            return _SIGNALLED + signal.SIGINT
+        except _Terminated as ended:
+            return _SIGNALLED + int(ended.args[0])
+        request = TrainingKey(str(folder), connection, files.digest, digest)
+        record = stack.enter_context(open_submission(request))
+        _introduce(record)
+        copy = temporary.path / "app"
+        job = Submitted(copy, files.write_copy(copy, record.content.training), options)
+        show = partial(_show, sys.stderr if as_json else sys.stdout)
+        supervisor = Supervisor(Flwr(connection), job, record, Terminal(show, say, interrupts))
+        status, code = _outcome(supervisor, say, outlives=local is None)
+        if status == "failed" and local is None:
+            _say(
+                "Its checkpoints, if it has any, stay until it is continued, or until you "
+                f"delete gossip/trainings/{record.content.training} in the ServerApp's Flower "
+                "home."
+            )
     if as_json:
         print(json.dumps({"success": code == 0, "run-id": supervisor.run_id, "status": status}))
     return code
 
 
+@contextmanager
+def _connection(
+    named: str, num_local: int | None, texts: Sequence[str] | None, interrupts: Callable[[], int]
+) -> Iterator[str]:
+    """Yield the name of the connection to the SuperLink; with ``num_local``, start that first."""
+    if num_local is not None:
+        from ..deploy.local import local_deployment
+
+        if not 1 <= num_local <= _MOST_LOCAL:
+            raise PlanError(
+                f"--local is {num_local}, allowed is 1 to {_MOST_LOCAL}, since each site takes "
+                "half a gigabyte. For more nodes, use flwr-gossip simulate."
+            )
+        configs = node_configs(texts, num_local) if texts else [{}] * num_local
+        with local_deployment(configs, _say, interrupts):
+            yield CONNECTION
+    elif named in ("", CONNECTION) and has_coordinator():
+        _say(f"Using this machine's coordinator (the connection {CONNECTION}).")
+        with flower_variables():
+            yield CONNECTION
+    else:
+        yield named
+
+
 def _fixed(flag: str, texts: Sequence[str], folder: Path) -> tuple[list[str], dict[str, object]]:
     """Return an option for ``flwr run`` and its values. A file is copied, since it may change."""
-    import tomllib
-
-    from ....server_free.flower_internals import flatten_dict, parse_config_args
-    from ....server_free.support.validation import check_pairs
-
-    is_file = len(texts) == 1 and texts[0].endswith(".toml")
-    check_pairs(flag, () if is_file else texts)
-    try:
-        if not is_file:
-            return [f"{flag}={text}" for text in texts], {**parse_config_args(texts)}
-        content = read_text(Path(texts[0]).expanduser())
-        values = flatten_dict(tomllib.loads(content))
-    except ValueError as error:
-        raise PlanError(f"{flag}: {error}") from None
+    values, content = read_config(flag, texts)
+    if content is None:
+        return [f"{flag}={text}" for text in texts], values
     copy = folder / f"{flag.lstrip('-')}.toml"
     copy.write_text(content, encoding="utf-8")
-    return [f"{flag}={copy}"], {**values}
+    return [f"{flag}={copy}"], values
 
 
 def _introduce(record: SubmissionFile) -> None:
@@ -166,29 +207,34 @@ def _introduce(record: SubmissionFile) -> None:
         )
 
 
-def _outcome(supervisor: Supervisor) -> tuple[str, int]:
-    """Supervise the training; say how it has ended, and return that with the exit code."""
+def _outcome(supervisor: Supervisor, say: Callable[[str], None], outlives: bool) -> tuple[str, int]:
+    """Supervise the training; say how it has ended, and return that with the exit code.
+
+    ``outlives`` is False if the run cannot go on without this command.
+    """
     from .supervisor import AGAIN, GaveUp
 
     try:
         ending = supervisor.supervise()
     except GaveUp as error:
-        _say(f"Giving up: {error}")
+        say(f"Giving up: {error}")
         return "failed", 1
     except KeyboardInterrupt:
-        _say("Left without waiting for the end of the run. The same command tells how it ended.")
+        if outlives:
+            say("Left without waiting for the end of the run. The same command tells how it ended.")
         return "left", _SIGNALLED + signal.SIGINT
     except _Terminated as ended:
-        _say(f"Ended by a signal; the run is left alone. {AGAIN}")
+        if outlives:
+            say(f"Ended by a signal; the run is left alone. {AGAIN}")
         return "left", _SIGNALLED + ended.args[0]
     if ending.kind == "failed":
-        _say(f"Run {supervisor.run_id} has failed, and is not submitted again: {ending.reason}")
+        say(f"Run {supervisor.run_id} has failed, and is not submitted again: {ending.reason}")
         return "failed", 1
     if ending.kind == "aborted":
-        _say(f"The run was stopped before it could report a model. {AGAIN}")
+        say(f"The run was stopped before it could report a model. {AGAIN}")
         return "aborted", _SIGNALLED + signal.SIGINT
     where = " Look for its model in the run's folder." if ending.kind == "stopped" else ""
-    _say(f"Run {supervisor.run_id} was {ending.kind}.{where} {ending.reason}".rstrip())
+    say(f"Run {supervisor.run_id} was {ending.kind}.{where} {ending.reason}".rstrip())
     return ending.kind, 0
 
 
@@ -221,7 +267,7 @@ def _signals() -> Iterator[Callable[[], int]]:
 
 def _show(file: TextIO, line: str) -> None:
     with suppress(OSError):  # a closed terminal or pipe must not end the supervision
-        print(printable(_COLOUR.sub("", line), "\t"), file=file, flush=True)
+        print(printable(without_colour(line), "\t"), file=file, flush=True)
 
 
 def _say(text: str) -> None:

@@ -8,6 +8,7 @@ import subprocess
 import sysconfig
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -46,11 +47,18 @@ class FlowerRun(msgspec.Struct, frozen=True, rename="kebab"):
         return not self.status.startswith("finished")
 
 
+class _Node(msgspec.Struct, rename="kebab"):
+    node_id: str
+    status: str
+
+
 class _Reply(msgspec.Struct, rename="kebab"):
     success: bool
     error_message: str = ""
     run_id: str = ""
     runs: list[FlowerRun] = []
+    node_id: int | str = 0
+    nodes: list[_Node] = []
 
 
 class LogStream:
@@ -106,6 +114,23 @@ class Flwr:
     def stop(self, run_id: str) -> None:
         """Stop a run."""
         self._ask(["stop", run_id])
+
+    def register(self, public_key: Path) -> int:
+        """Register the key of a SuperNode, and return its Flower node id."""
+        return int(self._ask(["supernode", "register", str(public_key)]).node_id)
+
+    def unregister(self, node_id: int) -> None:
+        """Make the SuperLink refuse a SuperNode for good."""
+        self._ask(["supernode", "unregister", str(node_id)])
+
+    def node_states(self) -> dict[int, str]:
+        """Return Flower node id -> "registered", "online", "offline" or "unregistered"."""
+        return {int(one.node_id): one.status for one in self._ask(["supernode", "list"]).nodes}
+
+    def create_config(self) -> None:
+        """Have Flower write its default config.toml, if there is none."""
+        with suppress(FlwrError):  # its answer has another form
+            self._ask(["config", "list"])
 
     def log(self, run_id: str, on_line: Callable[[str], None]) -> LogStream:
         """Follow the log of a run from its first line."""

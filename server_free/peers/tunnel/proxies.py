@@ -58,7 +58,7 @@ class Proxy:
         if response.status_code >= 300:
             raise TunnelError(
                 f"the proxy cannot or may not connect to it (status {response.status_code}). Many "
-                "proxies, such as Squid, allow only port 443: let the relay listen there"
+                "proxies, such as Squid, allow only port 443: have this one allowed, or use that"
             )
 
 
@@ -88,7 +88,7 @@ def find_proxy(target: HostPort) -> Proxy | None:
             return Proxy(HostPort(parts.hostname, parts.port or 80), unquote_to_bytes(login))
     raise TunnelError(
         f"{variable} must be http://HOST:PORT or http://USER:PASSWORD@HOST:PORT, with special "
-        "characters percent-encoded. To use no proxy for the relay, add its host to no_proxy"
+        "characters percent-encoded. To reach a host without it, add that host to no_proxy"
     )
 
 
