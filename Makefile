@@ -39,7 +39,7 @@ FLOWER := .venv/flower-$(VERSION)
 WITHOUT_FLOWER := $(addprefix tests/clients/test_, all_reduce.py live_page.py topology_command.py \
     watch_command.py)
 FLOWER_TESTS := $(addprefix tests/integration/test_, deployment.py simulation.py secure_deployment.py \
-    small_deployment.py) tests/strategies tests/clients tests/test_likely_mistakes.py \
+    small_deployment.py commands.py) tests/strategies tests/clients tests/test_likely_mistakes.py \
     $(addprefix tests/secure/test_, convert_secagg.py shared_noise.py) \
     $(addprefix tests/platforms/test_, flower_internals.py flower_releases.py no_patches.py) \
     $(addprefix tests/server_free/simulation/test_, in_process.py app_folder.py) \
@@ -66,7 +66,8 @@ demo: $(DEMO_STAMP)
 	@OMP_NUM_THREADS=1 $(BIN)/python examples/demo.py $(ARGS)
 
 deploy-demo: $(STAMP)
-	@$(BIN)/python examples/deploy_demo.py $(ARGS)
+	@$(BIN)/flwr-gossip run examples/quickstart --local 4 \
+	    --run-config 'num-nodes=4 num-active=2 local-updates=200 evaluations=2' $(ARGS)
 
 test: $(STAMP)
 	@OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --quick $(ARGS)

@@ -33,7 +33,6 @@ from flwr_gossip.server_free.runs import MODEL, Run, read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from harness import demo_app, demo_fedavg
 from harness.demo_peers import Peer, fetches_served, peers
-from harness.demo_report import console, say
 from harness.local_processes import LocalError, program_path
 
 NUM_NODES = 12
@@ -67,7 +66,9 @@ def main() -> None:
         logging.getLogger("flwr").setLevel(logging.WARNING)
     runs = Path(os.environ.get("FLWR_GOSSIP_RUNS") or "runs").expanduser()
     folder = runs / time.strftime("demo-%Y-%m-%d-%H%M%S")
-    output = console()
+    output = Console()
+    if not output.is_terminal:
+        output = Console(width=132)
     say(
         output,
         f"{NUM_NODES} nodes learn handwritten digits, of which each has only a few kinds.\n"
@@ -82,6 +83,11 @@ def main() -> None:
     if (done := subprocess.run(command, capture_output=True, text=True)).returncode:
         raise LocalError(done.stderr)
     say(output, f"\nThe report, for your browser: {page.resolve()}")
+
+
+def say(output: Console, text: str) -> None:
+    """Print text without line breaks of our own; the terminal wraps long lines."""
+    output.print(text, highlight=False, soft_wrap=True)
 
 
 def compare(folder: Path, output: Console) -> list[Outcome]:

@@ -247,6 +247,22 @@ def write_home(home):
     claimed(home, node_id=7)
 
 
+def write_coordinator(folder):
+    """Write the record of a coordinator, and the invitation of its second site."""
+    from flwr_gossip.clients.cli.deploy import certificates, invitations
+    from flwr_gossip.server_free.invited import CoordinatorRecord, InvitedSite
+
+    folder.mkdir()
+    certificates.create_authority(folder)
+    addresses = "10.0.0.1:8000", "10.0.0.1:9443"
+    sites = {"a": InvitedSite(0, 7, is_revoked=True), "b": InvitedSite(1, 8)}
+    CoordinatorRecord(*addresses, sites).write(folder / "coordinator.json")
+    key, ca = invitations.new_key()[0], (folder / "ca.pem").read_text()
+    (folder / "b.invite").write_text(
+        invitations.Invitation("b", 1, 2, 8, key, *addresses, ca).text()
+    )
+
+
 def missing_of(result):
     return result.missing_models
 
@@ -297,6 +313,7 @@ def write_samples():
         folder = f"runs/{name}" if name in ("default", "failure", "crash", "deployed-ring") else ""
         results[name] = about_result(train(name, f"finished/{name}", folder=folder))
     write_home(Path("home").absolute())
+    write_coordinator(Path("coordinator"))
     with insisting_sites(Path("ledger")) as num_summed:
         assert num_summed(NODES, start=7.0) == NODES
     x = torch.arange(32.0).reshape(16, 2) / 32

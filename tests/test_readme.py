@@ -150,8 +150,7 @@ def test_the_supernode_command_starts_a_peer_with_mutual_tls(tmp_path: Path) -> 
     ca = trustme.CA()
     ca.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
     local = command.replace("0.0.0.0:9400", "127.0.0.1:0").replace("10.0.0.1:8000", "127.0.0.1:1")
-    for left_out in ("--advertise 10.0.0.3:9400", "/etc/flower/", "/var/lib/flower/"):
-        local = local.replace(left_out, "")
+    local = local.replace("--advertise 10.0.0.3:9400", "")
     arguments = shlex.split(local)
     program = str(Path(sys.executable).parent / arguments[0])
     log = tmp_path / "log"

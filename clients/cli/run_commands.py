@@ -225,9 +225,7 @@ def remove_node(
     run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None,
     revoke: Annotated[
         bool,
-        typer.Option(
-            "--revoke", help="Revoke its invitation, and remove it from all runs."
-        ),
+        typer.Option("--revoke", help="Revoke its invitation, and remove it from all runs."),
     ] = False,
 ) -> None:
     """Remove a site from a run for good, or from the deployment.

@@ -121,11 +121,6 @@ class Services:
         )
         return [NGINX, "-p", str(home), "-c", "nginx.conf"]
 
-    def relay(self) -> Program:
-        """Start the relay's unit in the SuperLink's folder, where the ServerApp finds the token."""
-        command, env = unit("flwr-gossip-relay", {})
-        return self._start("relay", command, env, "The relay listens", self.link.log.parent)
-
     def register(self, name: str) -> int:
         """Register the SuperNode of a site, and return its Flower node id."""
         return register(self.link, self.keys / f"{name}.auth.pub")
@@ -153,20 +148,6 @@ class Services:
         command = [*command[:split], *peer_options, *command[split:], *flower_options]
         return self._start(name, command, env, "SuperNode ID:")
 
-    def stock_site(
-        self, name: str, partition: int, num_partitions: int, peer: str, env: Mapping[str, str]
-    ) -> Program:
-        """Start the unit of a stock SuperNode, with ``peer`` as its ``gossip-peer``."""
-        variables = {
-            "SUPERLINK": self.public,
-            "NAME": name,
-            "PARTITION": str(partition),
-            "PARTITIONS": str(num_partitions),
-        }
-        command, env = unit("flower-supernode", {**variables, **env})
-        command = [word.replace('"auto"', f'"{peer}"') for word in command]
-        return self._start(name, command, env, "SuperNode ID:")
-
     def moved(
         self, command: Sequence[str], env: Mapping[str, str], home: Path
     ) -> tuple[list[str], dict[str, str]]:
@@ -183,14 +164,9 @@ class Services:
         return [move(word) for word in command], variables
 
     def _start(
-        self,
-        name: str,
-        command: Sequence[str],
-        env: Mapping[str, str],
-        ready_text: str,
-        home: Path | None = None,
+        self, name: str, command: Sequence[str], env: Mapping[str, str], ready_text: str
     ) -> Program:
-        home = home or self.folder / name
+        home = self.folder / name
         command, variables = self.moved(command, env, home)
         program = start(name, command, home, variables, cwd=home)
         try:

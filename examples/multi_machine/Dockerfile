@@ -6,4 +6,5 @@ COPY . /source
 # The image has no other Python packages, so it can use the versions that CI tests.
 RUN pip install --no-cache-dir --constraint /source/constraints.txt "/source[torch]" \
     flwr-datasets scikit-learn
-ENV FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION=1
+ENV FLWR_HOME=/data
+WORKDIR /data

@@ -1,24 +1,23 @@
 """Rehearse a deployment whose sites accept no connections, in network namespaces.
 
-The coordinator is as in docs/coordinator.md: a SuperLink with TLS and node authentication behind
-nginx, and a relay. Site 0 has an open port, sites 1 and 2 are behind a NAT, and site 3 reaches the
-world only through an HTTP proxy with a password. Each runs a stock flower-supernode. Every run is
-recomputed, and the relay's link is searched for a marker that is in every model. At the end, and
-after Ctrl-C, everything is stopped and removed. Needs root, iproute2, nftables, tinyproxy, nginx,
-openssl and ssh-keygen.
+One machine runs ``flwr-gossip coordinator``, and each site ``flwr-gossip join``. Site 0 has an open
+port, sites 1 and 2 are behind a NAT, and site 3 reaches the world only through an HTTP proxy with a
+password. Every run is recomputed, and the relay's link is searched for a marker that is in every
+model. At the end, and after Ctrl-C, everything is stopped and removed. Needs root, iproute2,
+nftables, tinyproxy and nginx.
 
-With ``--starts 4``, also with ``--all-closed``, ``--delay-ms 50`` and ``--events``, the sites miss
-no model and get the result of a loop in numpy, and no model is readable on the relay's link.
+Also with ``--all-closed``, ``--delay-ms 50`` and ``--events``, the sites miss no model and get the
+result of a loop in numpy, and no model is readable on the relay's link.
 """
 
 from __future__ import annotations
 
 import argparse
-import fcntl
 import json
+import os
 import shutil
+import signal
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping
@@ -32,18 +31,16 @@ import numpy as np
 from app.marked_models import MARKER, SIZE, model, step
 from flwr_gossip.server_free.plans import Plan
 from harness import firewalls
-from harness.local_flower import LocalError, Program, Value, run_app
-from harness.local_processes import private_folder, program_path, read, start, wait_until
-from harness.local_servers import ONE_PORT, READY_S, environment
-from harness.machines import Link, Machine, NoNamespaces, as_script, machines
-from harness.services import Services, create_auth_key, issue
-from harness.sites import PEER_PORT
+from harness.commands import ONLINE, READY, READY_S, Operator, place_site, wait_for
+from harness.local_processes import LocalError, Program, private_folder, read, wait_until
+from harness.local_servers import Value, pairs
+from harness.machines import Link, NoNamespaces, as_script, machines
+from harness.sites import RELAY_PORT
 
 HERE = Path(__file__).resolve().parent
 STRATEGIES = ("gossip", "teleportation")
-PUBLIC_PORT, RELAY_PORT = 8000, 9443
 BEHIND_PROXY, REMOVED, LATE = 3, 1, 4
-LIMIT_S = 600.0
+NAMES = [f"site-{number}" for number in range(LATE + 1)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,84 +76,68 @@ class Outcome:
 
 
 class Deployment:
-    """The machines and their programs, which exist until ``stack`` ends."""
+    """The machines and their commands, which exist until ``stack`` ends."""
 
     def __init__(self, stack: ExitStack, all_closed: bool, delay_s: float = 0.0) -> None:
         if reason := firewalls.why_not():
             raise NoNamespaces(reason)
-        self.stack, self.all_closed = stack, all_closed
-        names = ["superlink", *(f"site-{n}" for n in range(5))]
-        network = stack.enter_context(machines(names, Link(delay_s=delay_s)))
+        self.stack = stack
+        self.kinds = ["nat" if all_closed else "open", "nat", "nat", "proxy", "nat"]
+        network = stack.enter_context(machines(["coordinator", *NAMES], Link(delay_s=delay_s)))
         self.folder = stack.enter_context(private_folder())
         self.results = self.folder / "results"  # of the latest run
-        self.coordinator, *self.routers = network.all
-        self.services = Services(self.folder, f"{self.coordinator.address}:{PUBLIC_PORT}")
-        self.link = self.services.link
-        issue(self.services.keys, "superlink", self.coordinator.address, "localhost", "127.0.0.1")
-        with self.coordinator.inside():
-            if ONE_PORT:
-                stack.enter_context(self.services.proxy())
-            stack.enter_context(self.services.superlink())
-        self.relay_address = f"{self.coordinator.address}:{RELAY_PORT}"
-        self.relay = self._start_relay()
-        self.open_peer = stack.enter_context(ExitStack())
-        with ThreadPoolExecutor() as pool:
-            self.sites = list(pool.map(self._start_site, range(4)))
-
-    def new_peers(self) -> None:
-        """End all peers and delete their keys. The closed sites start new ones by themselves."""
-        folders = list(self.link.home.glob("site-*/gossip/peers/*"))
-        for folder in folders:
-            (folder / "ready").unlink(missing_ok=True)
-        if not wait_until(lambda: not any(map(_has_peer, folders)), READY_S):
-            raise LocalError(f"a peer in {folders} does not end")
-        for folder in folders:
-            shutil.rmtree(folder)
-        self.open_peer.close()
-        if not self.all_closed:
-            home = self.folder / "peer"
-            self.open_peer.callback(shutil.rmtree, home)
-            options = ["--listen", f"{self.routers[0].address}:{PEER_PORT}"]
-            options += ["--local", f"unix:{home}/socket"]
-            self.open_peer.enter_context(_start_peer(self.routers[0], home, *options))
+        self.machine, *self.routers = network.all
+        self.coordinator = Operator(self.folder / "coordinator", self.machine)
+        words = ["coordinator", self.machine.address, "--sites", ",".join(NAMES[:LATE])]
+        wait_for(stack.enter_context(self.coordinator.start(*words)), READY)
+        self.sites: list[Operator] = []
+        self.joins: list[Program] = []
+        for number in range(LATE):
+            self._join(number)
+        for command in self.joins:
+            wait_for(command, ONLINE)
 
     def restart_relay(self) -> None:
-        """Kill the relay, and start it again."""
-        self.relay.process.kill()
-        self.relay.process.wait()
-        self.relay = self._start_relay()
+        """Kill the relay, which the coordinator starts again."""
+        log = self.coordinator.folder / "gossip/coordinator/running/relay.log"
+        starts = read(log).count("The relay listens")
+        (pid,) = self.coordinator.processes("relay")
+        os.kill(pid, signal.SIGKILL)
+        if not wait_until(lambda: read(log).count("The relay listens") > starts, READY_S):
+            raise LocalError("the relay was not started again")
 
     def add_site(self) -> None:
-        """Start a fifth site."""
-        self.sites.append(self._start_site(LATE))
+        """Invite and start a fifth site."""
+        self.call("sites", "--add", NAMES[LATE])
+        wait_for(self._join(LATE), ONLINE)
 
     def remove_site(self) -> None:
-        """Remove a site from the run, as its operator would."""
-        command = [program_path("flwr-gossip"), "remove", str(REMOVED), str(self.results / "run")]
-        subprocess.run(command, timeout=READY_S, check=True)
+        """Remove a site from the run."""
+        self.call("remove", NAMES[REMOVED], str(self.results / "run"))
+
+    def call(self, *words: str, on_line: Callable[[str], None] = print) -> str:
+        """Run a command of the coordinator's operator, and return its output."""
+        code, output = self.coordinator.call(*words, on_line=on_line)
+        if code:
+            raise LocalError(f"flwr-gossip {words[0]} ended with code {code}.\n{output[-3000:]}")
+        return output
 
     def train(self, strategy: str, events: bool, on_line: Callable[[str], None]) -> Outcome:
-        """Run the app with new peers. For an event, one site pauses in the middle of a segment."""
-        self.new_peers()
+        """Run the app. For an event, one site pauses in the middle of a segment."""
         shutil.rmtree(self.results, ignore_errors=True)
         self.results.mkdir()
-        config: dict[str, Value] = {"strategy": strategy, "relay": self.relay_address}
-        config["folder"] = str(self.results)
+        config: dict[str, Value] = {"strategy": strategy, "folder": str(self.results)}
         actions: Mapping[int, Callable[[], None]] = {}
         if events:
             config |= {"num-rounds": 12, "rounds-per-message": 4}
             actions = {2: self.add_site, 3: self.restart_relay, 7: self.remove_site}
         for round in actions:
             (self.results / f"pause-{round}").touch()
-
-        def run_to_end() -> None:
-            with self.coordinator.inside():
-                run_app(HERE / "app", self.link, config, timeout_s=LIMIT_S, on_line=on_line)
-
-        with firewalls.capture(self.coordinator, RELAY_PORT) as packets:
+        words = ["run", str(HERE / "app"), "--run-config", pairs(config)]
+        with firewalls.capture(self.machine, RELAY_PORT) as packets:
             pool = ThreadPoolExecutor(1)
-            run = pool.submit(run_to_end)
-            pool.shutdown(wait=False)  # after Ctrl-C, the run ends with its SuperLink
+            run = pool.submit(self.call, *words, on_line=on_line)
+            pool.shutdown(wait=False)  # after Ctrl-C, the run ends with its coordinator
             for round, action in actions.items():
                 paused = self.results / f"paused-{round}"
                 while not paused.exists():
@@ -172,53 +153,22 @@ class Deployment:
     def markers_in_plain_text(self) -> int:
         """Send the start of a model to the relay without TLS, and count the captured markers."""
         with (
-            firewalls.capture(self.coordinator, RELAY_PORT) as packets,
-            self.sites[1].inside(),
-            socket.create_connection((self.coordinator.address, RELAY_PORT), READY_S) as line,
+            firewalls.capture(self.machine, RELAY_PORT) as packets,
+            self.routers[1].inside(),
+            socket.create_connection((self.machine.address, RELAY_PORT), READY_S) as line,
         ):
             line.sendall(model(np.zeros(SIZE))["markers"].data[:1000])
             wait_until(lambda: MARKER in packets, READY_S)
         return packets.count(MARKER)
 
-    def _start_relay(self) -> Program:
-        with self.coordinator.inside():
-            return self.stack.enter_context(self.services.relay())
-
-    def _start_site(self, number: int) -> Machine:
-        place, peer, env = self.routers[number], "auto", {}
-        if number == 0 and not self.all_closed:
-            peer = f"unix:{self.folder}/peer/socket"
-        elif number == BEHIND_PROXY:
-            place = self.stack.enter_context(firewalls.behind(place, self.folder / "proxy"))
-            env = {"https_proxy": firewalls.PROXY, "no_proxy": "127.0.0.1,localhost"}
-        else:
-            place = self.stack.enter_context(firewalls.behind(place))
-        create_auth_key(self.services.keys, place.name)
-        with self.coordinator.inside():
-            self.services.register(place.name)
-        with place.inside():
-            node = self.services.stock_site(place.name, number, max(4, number + 1), peer, env)
-            self.stack.enter_context(node)
-        return place
-
-
-def _has_peer(folder: Path) -> bool:
-    """Return whether a peer still runs in its folder, in which it locks a file."""
-    with (folder / ".lock").open() as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-    return False
-
-
-def _start_peer(place: Machine, home: Path, *options: str) -> Program:
-    """Start a peer on a machine, and wait until it is ready."""
-    with place.inside():
-        command = [program_path("flwr-gossip"), "peer", *options]
-        program = start("peer", command, home, environment(home))
-    program.wait_ready(lambda: "peer ready" in read(program.log), READY_S)
-    return program
+    def _join(self, number: int) -> Program:
+        kind, router, name = self.kinds[number], self.routers[number], NAMES[number]
+        machine, variables, options = place_site(kind, router, self.folder, self.stack)
+        site = Operator(self.folder / name, machine, variables)
+        command = site.start("join", site.receive(name, self.coordinator), *options)
+        self.sites.append(site)
+        self.joins.append(self.stack.enter_context(command))
+        return command
 
 
 def recomputed(plan: Plan) -> np.ndarray:
@@ -253,23 +203,20 @@ def main() -> bool:
     parser.add_argument("--strategy", choices=STRATEGIES, help="default: both in turn")
     delay = "delay of each link; a round trip between two machines takes four times as long"
     parser.add_argument("--delay-ms", type=float, default=0.0, help=delay)
-    runs = parser.add_mutually_exclusive_group()
-    runs.add_argument("--starts", type=int, default=1, help="number of runs, each with new peers")
-    events = "during the run, add a site, kill and restart the relay, and remove a site"
-    runs.add_argument("--events", action="store_true", help=events)
+    events = "during one run, add a site, kill the relay, and remove a site"
+    parser.add_argument("--events", action="store_true", help=events)
     options = parser.parse_args()
-    right = 0
+    strategies = [options.strategy] if options.strategy else STRATEGIES
     with ExitStack() as stack:
         deployment = Deployment(stack, options.all_closed, options.delay_ms / 1000)
         found = deployment.markers_in_plain_text()
         print(f"In 1,000 bytes of a model in plain text, the capture finds {found} markers.")
-        for number in range(options.starts):
-            strategy = options.strategy or STRATEGIES[number % 2]
+        is_right = found > 0
+        for strategy in strategies[:1] if options.events else strategies:
             outcome = deployment.train(strategy, options.events, print)
-            right += outcome.is_right
-            print(f"Start {number + 1}, {strategy}: {outcome}.", flush=True)
-    print(f"{right} of {options.starts} starts were right.")
-    return found > 0 and right == options.starts
+            is_right &= outcome.is_right
+            print(f"{strategy}: {outcome}.", flush=True)
+    return is_right
 
 
 if __name__ == "__main__":

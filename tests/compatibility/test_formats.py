@@ -1,5 +1,6 @@
 """No format or protocol changes without a new number, a migration and a new version."""
 
+import base64
 import json
 import re
 import zlib
@@ -67,6 +68,8 @@ def records_in(file):
         ]
     if file.parent.parent.name in ("trainings", "submissions"):
         return "supervised training", [content]
+    if file.suffix == ".invite":
+        return "invitation", [base64.b64decode(content.split(b"-----")[2])[:-4]]
     if file.suffix == ".safetensors":
         with safe_open(file, "numpy") as opened:
             return "saved model", [json.dumps(opened.metadata())]
@@ -81,6 +84,7 @@ def records_in(file):
         "metrics": ("run folder", content.splitlines()),
         "history": ("history", content.splitlines()),
         "run": ("checkpoint", [line[9:] for line in content.splitlines()]),
+        "coordinator": ("coordinator", [content]),
         "site": ("site claim", [content]),
         "training": ("store", [after_first_line]),
     }[file.stem if file.suffix.startswith(".json") else file.suffix]

@@ -15,9 +15,12 @@ from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
 from flwr_gossip.clients.cli.app import app
+from flwr_gossip.clients.cli.deploy import certificates
+from flwr_gossip.clients.cli.deploy.invitations import read_invitation
 from flwr_gossip.server_free import simulation, topologies
 from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.arrays.serialization import encode
+from flwr_gossip.server_free.invited import InvitedSite, read_record
 from flwr_gossip.server_free.peers.late_models import AwaitedModel
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
@@ -127,6 +130,18 @@ def test_a_supervised_training_goes_on(version, tmp_path, caplog):
         assert (submission.is_new, submission.content.run_id) == (False, "12")
         check_result(train("default", tmp_path), right)
     assert f"Resuming after round {SAVED}" in caplog.text
+
+
+@pytest.mark.parametrize("version", [v for v in VERSIONS if "invitation" in VERSIONS[v]["formats"]])
+def test_a_coordinator_keeps_its_sites_and_their_invitations_hold(version, tmp_path):
+    unpack(version, tmp_path, "coordinator")
+    folder = tmp_path / "coordinator"
+    sites = read_record(folder / "coordinator.json").sites
+    assert sites == {"a": InvitedSite(0, 7, True), "b": InvitedSite(1, 8, False)}
+    invitation = read_invitation(folder / "b.invite")
+    assert (invitation.name, invitation.partition, invitation.node_id) == ("b", 1, 8)
+    assert invitation.ca == (folder / certificates.CA).read_text()
+    assert certificates.renew(folder, "10.0.0.1", certificates.LIFETIME)
 
 
 @pytest.mark.parametrize("version", WITH_SITES)

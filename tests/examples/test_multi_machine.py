@@ -33,12 +33,6 @@ def in_guide(page: str, start: str) -> str:
 
 def commands() -> Iterator[tuple[str, str]]:
     """Yield (file, command) for each peer that the example starts, with its variables replaced."""
-    for name in HOSPITALS:
-        service = COMPOSE["services"][name]
-        command = service["entrypoint"][2].removeprefix("exec ")
-        for variable, value in service["environment"].items():
-            command = command.replace(f"$${variable}", value)
-        yield f"compose.yaml, {name}", command
     text = (HERE / "systemd" / "flwr-gossip.service").read_text()
     variables = dict(re.findall(r"^#   (\w+)=(.*)$", text, re.MULTILINE))
     yield "flwr-gossip.service", shlex.join(unit("flwr-gossip", variables)[0])
@@ -77,47 +71,45 @@ def test_a_reboot_starts_only_an_unfinished_training(tmp_path, status: str, is_d
     assert (tmp_path / marker).exists() == is_done
 
 
-def test_the_guide_for_a_site_fills_in_its_unit() -> None:
-    (values,) = (one.code for one in blocks_of(DOCS / "site.md") if "SUPERLINK=" in one.code)
-    command, env = unit("flower-supernode", dict(line.split("=") for line in values.split()))
-    assert command[1:] == shlex.split(in_guide("site.md", "flower-supernode"))[1:]
-    exported = dict(pair.split("=") for pair in in_guide("site.md", "export").split()[1:])
-    assert exported.items() <= env.items()
-    assert (env["FLWR_TELEMETRY_ENABLED"], env["FLWR_DISABLE_UPDATE_CHECK"]) == ("0", "1")
-
-
 def test_the_relay_may_listen_on_the_port_that_proxies_allow() -> None:
     lines = (HERE / "systemd" / "flwr-gossip-relay.service").read_text().splitlines()
     assert "User=flower" in lines and "AmbientCapabilities=CAP_NET_BIND_SERVICE" in lines
 
 
-def test_superlinks_listen_on_loopback_and_authenticate_supernodes() -> None:
+def test_the_unit_of_a_stock_supernode_has_the_variables_of_its_header() -> None:
+    text = (HERE / "systemd" / "flower-supernode.service").read_text()
+    command, env = unit("flower-supernode", dict(re.findall(r"^#   (\w+)=(.*)$", text, re.M)))
+    assert command[-1] == 'partition-id=1 num-partitions=3 gossip-peer="auto"'
+    assert (env["FLWR_TELEMETRY_ENABLED"], env["FLWR_DISABLE_UPDATE_CHECK"]) == ("0", "1")
+
+
+def test_the_superlink_listens_on_loopback_and_authenticates_supernodes() -> None:
     from flwr.superlink.cli.flower_superlink import _parse_args_run_superlink  # takes seconds
 
-    service = COMPOSE["services"]["superlink"]
     operator = tomllib.loads((HERE / "config.toml").read_text())["superlink"]["hospitals"]
     assert f"server {operator['address']};" in (HERE / "nginx.conf").read_text()
-    for command in (
-        service["entrypoint"] + service["command"],
-        unit("flower-superlink", {})[0],
-        shlex.split(in_guide("coordinator.md", "flower-superlink").removesuffix("&")),
-    ):
-        assert Path(command[0]).name == "flower-superlink"
-        options = _parse_args_run_superlink().parse_args(command[1:])
-        assert options.ssl_certfile and options.ssl_keyfile and options.ssl_ca_certfile
-        assert f"{options.host}:{options.port}" == operator["address"] == "127.0.0.1:8001"
-        assert options.enable_supernode_auth
-        assert options.database == "/var/lib/flower/superlink.db"
+    command = unit("flower-superlink", {})[0]
+    assert Path(command[0]).name == "flower-superlink"
+    options = _parse_args_run_superlink().parse_args(command[1:])
+    assert options.ssl_certfile and options.ssl_keyfile and options.ssl_ca_certfile
+    assert f"{options.host}:{options.port}" == operator["address"] == "127.0.0.1:8001"
+    assert options.enable_supernode_auth
+    assert options.database == "/var/lib/flower/superlink.db"
 
 
-def test_containers_publish_only_the_proxy_which_alone_shares_the_superlinks_loopback() -> None:
-    def having(key: str) -> dict[str, Any]:
-        return {name: one[key] for name, one in COMPOSE["services"].items() if key in one}
-
-    assert having("ports") == {"coordinator": ["8000:8000"]}
-    assert having("network_mode") == {"superlink": "service:coordinator"}
-    needed = set(re.findall(r"/etc/flower/[\w.]+", (HERE / "nginx.conf").read_text()))
-    assert {secret["target"] for secret in having("secrets")["coordinator"]} == needed
+@pytest.mark.parametrize("name", COMPOSE["services"])
+def test_a_container_runs_one_command_and_gets_only_its_own_invitation(name: str) -> None:
+    service = COMPOSE["services"][name]
+    _, verb, *arguments = shlex.split(service["command"])
+    command = typer.main.get_command(app).commands[verb]  # type: ignore[attr-defined]
+    given = command.make_context(verb, arguments).params
+    if name == "coordinator":
+        assert (given["host"], given["names"]) == (name, ",".join(HOSPITALS))
+    else:
+        assert (str(given["file"]), given["advertise"]) == (f"/run/secrets/{name}", f"{name}:9400")
+        assert service["secrets"] == [name]
+        assert COMPOSE["secrets"][name]["file"] == f"invitations/{name}.invite"
+    assert service["volumes"][0] == f"{name}:/data"
 
 
 def test_a_renewed_certificate_leaves_the_registered_key_as_it_is(tmp_path: Path) -> None:
@@ -139,23 +131,6 @@ def test_the_manual_states_how_far_flower_lets_clocks_differ() -> None:
     assert f" {SYSTEM_TIME_TOLERANCE + TIMESTAMP_TOLERANCE} seconds behind" in page
 
 
-@pytest.mark.parametrize("name", COMPOSE["services"])
-def test_a_container_gets_its_own_key_and_no_other(name: str) -> None:
-    service = COMPOSE["services"][name]
-    secrets = [one if isinstance(one, str) else one["source"] for one in service["secrets"]]
-    own = ["superlink.pem", "superlink.key"]
-    if name in HOSPITALS:
-        own = [f"{name}.pem", f"{name}.key", f"{name}.auth"]
-    if name == "superlink":
-        own += [f"{hospital}.auth.pub" for hospital in HOSPITALS]
-    assert secrets == ["ca.pem", *own]
-    for secret in secrets:
-        assert COMPOSE["secrets"][secret]["file"] == f"certificates/{secret}"
-    assert all(
-        ":/" in volume and "certificates" not in volume for volume in service.get("volumes", [])
-    )
-
-
 def test_no_key_gets_into_an_image_or_into_git() -> None:
     root = HERE.parents[1]
     ignored = (root / ".dockerignore").read_text().splitlines()
@@ -163,4 +138,5 @@ def test_no_key_gets_into_an_image_or_into_git() -> None:
     assert rules[0] == "*"
     wanted = {line[1:] for line in rules if line.startswith("!")}
     assert "examples" not in wanted and all((root / name).exists() for name in wanted)
-    assert "examples/multi_machine/certificates/" in (root / ".gitignore").read_text().splitlines()
+    in_git = (root / ".gitignore").read_text().splitlines()
+    assert "examples/multi_machine/certificates/" in in_git and "*.invite" in in_git

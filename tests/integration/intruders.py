@@ -1,7 +1,7 @@
 """Ask the peers of an ended run for a model under several identities, and print the answers.
 
-``test_closed_sites.py`` starts this on a site's machine, with the folders of the SuperNodes and the
-socket of the open site's peer. Every reader is given the run's key, which is the worst case. The
+``test_closed_sites.py`` starts this on a site's machine, with the folders of the machines and the
+sockets of two peers. Every reader is given the run's key, which is the worst case. The
 output has three answers for each: of the relay, of the open peer, and of a closed peer.
 """
 
@@ -20,7 +20,6 @@ from unittest.mock import patch
 import msgspec
 
 from flwr_gossip.server_free.membership import Membership
-from flwr_gossip.server_free.peers.client.auto import READY
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.own_keys import KEY_FILE
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -36,16 +35,15 @@ OPEN, REMOVED, CLOSED, VICTIM, MEMBER = range(5)
 TIMEOUTS = FetchTimeouts(silence_s=60.0, start_s=3.0)
 
 
-def main(homes: Path, open_peer: str, relay: str, last_round: int) -> None:
+def main(homes: Path, open_peer: str, closed_peer: str, relay: str, last_round: int) -> None:
     def peer_folder(site: int) -> Path:
-        (folder,) = homes.glob(f"site-{site}/gossip/peers/*")
+        (folder,) = homes.glob(f"site-{site}/gossip/sites/*")
         return folder
 
     (record,) = peer_folder(CLOSED).glob(f"store/*/{RECORD}")
     stored = _read_record(record)
     run = RunContext(stored.name, stored.key, 0, "", stored.addresses, members=stored.members)
-    token = Token.read(homes / "superlink" / "gossip-relay")
-    closed_peer = (peer_folder(CLOSED) / READY).read_text().partition(" ")[2]
+    token = Token.read(homes / "coordinator" / "gossip-relay")
 
     def as_node(node: int, certificate: str, ticket: Ticket) -> RunContext:
         certificates = list(run.members.certificates)
@@ -102,4 +100,4 @@ def main(homes: Path, open_peer: str, relay: str, last_round: int) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2], sys.argv[3], int(sys.argv[4]))
+    main(Path(sys.argv[1]), *sys.argv[2:5], int(sys.argv[5]))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -15,8 +16,8 @@ from app.marked_models import SIZE, step
 from closed_sites import BEHIND_PROXY, LATE, REMOVED, Deployment
 from common.reference import dense
 from harness import firewalls
-from harness.local_processes import LocalError
-from harness.services import create_auth_key
+from harness.local_processes import read
+from harness.sites import RELAY_PORT
 from needs_nginx import require_nginx
 
 REASON = firewalls.why_not()
@@ -51,16 +52,14 @@ def test_closed_sites_train_exactly_through_changes_and_serve_only_members() -> 
 
     with ExitStack() as stack:
         sites = Deployment(stack, all_closed=False)
-        create_auth_key(sites.services.keys, "unregistered")
-        with sites.routers[LATE].inside(), pytest.raises(LocalError, match="Failed to activate"):
-            sites.services.stock_site("unregistered", LATE, LATE + 1, "auto", {})
         assert sites.markers_in_plain_text() > 100
         outcome = sites.train("gossip", events=True, on_line=note)
         plan, last = outcome.plan, outcome.plan.num_rounds
         command = [sys.executable, str(Path(__file__).with_name("intruders.py"))]
-        command += [str(sites.link.home), f"unix:{sites.folder}/peer/socket"]
-        with sites.sites[REMOVED].inside():
-            said = subprocess.check_output([*command, sites.relay_address, str(last)], timeout=300)
+        peers = [re.search(r"local=(\S+)", read(sites.joins[site].log))[1] for site in (0, 2)]
+        command += [str(sites.folder), *peers, f"{sites.machine.address}:{RELAY_PORT}", str(last)]
+        with sites.sites[REMOVED].machine.inside():
+            said = subprocess.check_output(command, timeout=300)
 
     print(said.decode())  # pytest shows it when the test fails
     assert outcome.is_right, str(outcome)

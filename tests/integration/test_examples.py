@@ -125,9 +125,9 @@ def test_a_forgotten_mod_is_named_in_one_line(link: SuperLink, tmp_path: Path) -
 
 
 def commands() -> list[list[str]]:
-    """Return a site's commands that open a port, with relative paths, as a shell splits them."""
+    """Return a site's commands that open a port, as a shell splits them."""
     blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/site.md").read_text(), re.DOTALL)
-    text = re.sub("/(etc|var/lib)/flower/", "", "\n".join(blocks)).replace("\\\n", " ")
+    text = "\n".join(blocks).replace("\\\n", " ")
     start = "flwr-gossip supernode --listen 0.0.0.0:9400 "
     return [shlex.split(line) for line in text.splitlines() if line.startswith(start)]
 

@@ -125,15 +125,16 @@ def read_invitation(path: Path) -> Invitation:
     """Return the invitation in a file; raise ``RunError``, which never shows the content."""
     advice = "Ask the coordinator for the file NAME.invite."
     try:
-        marked = _MARKED.findall(read_saved_text(path, _MOST_BYTES))
+        text = read_saved_text(path, _MOST_BYTES)
     except PlanError as error:
         reason = error if not path.is_file() else f"{path} is no invitation, or cannot be read."
         raise RunError(f"{reason} {advice}") from None
+    # Bytes that are not UTF-8, such as a no-break space from Windows, were read as escapes.
+    marked = _MARKED.findall(re.sub(r"\\x..", " ", text))
     if len(marked) != 1:
         found = f"{len(marked)} invitations, not one" if marked else "no whole invitation"
         raise RunError(f"{path} has {found}. {advice}")
-    # A no-break space that is not in UTF-8 was read as an escape.
-    encoded = re.sub(r"\\x..|[^A-Za-z0-9+/]", "", marked[0])
+    encoded = re.sub(r"[^A-Za-z0-9+/]", "", marked[0])
     try:
         decoded = base64.b64decode(f"{encoded}==")
         content, checksum = decoded[:-4], decoded[-4:]

@@ -94,9 +94,7 @@ class Site:
                 if stop.is_set():
                     return
                 if output.has(_WRONG_CLOCK):
-                    raise RunError(
-                        f"the SuperLink refuses this clock. {preflight.SET_CLOCK}"
-                    )
+                    raise RunError(f"the SuperLink refuses this clock. {preflight.SET_CLOCK}")
                 if output.has(_REFUSED):
                     refused_at = self._note_refusal(began, refused_at)
                 elif was_online or output.is_online:

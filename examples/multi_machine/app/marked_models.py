@@ -52,7 +52,6 @@ def main(grid: Grid, context: Context) -> None:
     folder = Path(str(config["folder"]))
     options = {
         "folder": folder / "run",
-        "relay": config["relay"],
         "admit_new_nodes": True,
         "rounds_per_message": config["rounds-per-message"],
         "fraction_evaluate": 0.0,

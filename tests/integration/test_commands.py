@@ -1,0 +1,83 @@
+"""``flwr-gossip coordinator``, ``join``, ``sites``, ``remove`` and ``run --local``, on loopback."""
+
+import re
+import signal
+import ssl
+import tomllib
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from http.client import HTTPSConnection
+
+import pytest
+
+from harness.commands import ONLINE, READY, Operator, wait_for
+from harness.local_processes import free_port, private_folder, read
+from harness.local_servers import ONE_PORT
+from needs_nginx import require_nginx
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+def digest(code, log):
+    assert code == 0
+    (found,) = re.findall(r"has the digest (\w+)", log)
+    return found
+
+
+def test_the_app_of_new_runs_on_local_sites_as_in_a_simulation():
+    with private_folder() as folder:
+        (folder / "tmp").mkdir()
+        user = Operator(folder, variables={"TMPDIR": str(folder / "tmp")})
+        user.call("new", "my-app", "--strategy", "teleportation")
+        code, log = user.call("run", "my-app", "--local", "3")
+        assert "3 nodes, runtime: deployment" in log and "WARNING" not in log
+        assert user.processes() == []
+        assert list((folder / "tmp").glob("flwr-gossip*")) == []
+        assert sorted(one.name for one in folder.iterdir()) == ["my-app", "runs", "tmp"]
+        assert digest(code, log) == digest(*user.call("simulate", "my-app", "--nodes", "3"))
+
+
+@pytest.mark.skipif(not ONE_PORT, reason="a revocation takes this Flower a minute to show")
+def test_a_coordinator_outlives_a_crash_and_keeps_its_sites_and_revocations():
+    require_nginx()
+    with ExitStack() as stack:
+        folder = stack.enter_context(private_folder())
+        hub = Operator(folder / 'the $hub; "1"')
+        address = f"127.0.0.1:{free_port()}"
+        words = ["coordinator", address, f"--relay=127.0.0.1:{free_port()}", "--sites=paris,berlin"]
+        wait_for(stack.enter_context(hub.start(*words)), READY)
+        site = replace(hub, folder=folder / "site")
+        join = stack.enter_context(site.start("join", site.receive("berlin", hub)))
+        wait_for(join, ONLINE)
+
+        own = hub.folder / "gossip/coordinator"
+        context = ssl.create_default_context(cafile=own / "ca.pem")
+        with closing(HTTPSConnection(address, timeout=100, context=context)) as connection:
+            connection.request("POST", "/v1/control/start-run")
+            assert connection.getresponse().status == 403
+        secrets = [own, *own.glob("*.pem"), *hub.folder.glob("*.invite")]
+        assert {path.stat().st_mode & 0o077 for path in secrets} == {0}
+        config = tomllib.loads((hub.folder / "config.toml").read_text())["superlink"]
+        assert config["default"] == "local" and "local" in config
+
+        assert "running already" in hub.call(*words)[1]
+        assert "running already" in site.call("join", "berlin.invite")[1]
+        assert hub.call("remove", "paris", "--revoke")[0] == 0
+        assert "(partition-id 2)" in hub.call("sites", "--add", "oslo")[1]
+
+        hub.crash()
+        (own / "server-key.pem").unlink()  # as good as expired
+        coordinator = wait_for(stack.enter_context(hub.start(*words)), READY)
+        assert "paris stays revoked" in read(coordinator.log)
+        rows = [line.split()[:3] for line in hub.call("sites")[1].splitlines()[1:]]
+        assert rows[0] == ["paris", "0", "revoked"] and rows[2] == ["oslo", "2", "invited"]
+        assert rows[1][:2] == ["berlin", "1"]
+        code, said = site.call("join", site.receive("paris", hub))
+        assert code == 2 and "the invitation of paris was revoked" in said
+
+        assert hub.call("remove", "berlin", "--revoke")[0] == 0
+        assert join.process.wait(300) == 2
+        assert "the invitation of berlin was revoked" in read(join.log)
+        coordinator.process.send_signal(signal.SIGINT)
+        assert coordinator.process.wait(300) == 0
+        assert hub.processes() == site.processes() == []
