@@ -21,11 +21,13 @@ from typing import TYPE_CHECKING, TextIO
 
 from ..support.logs import counted, printable, size_text
 from ..support.logs import time_text as time_text
+from .events import Event
 from .log_table import metric_text, metric_texts, weighted
 from .reader import RunConfig
 from .rows import (
     EndRow,
     EvaluationRow,
+    EventRow,
     Metrics,
     RoundRow,
     Row,
@@ -61,6 +63,8 @@ class RunProgress:
     simulated_seconds: float | None = None
     live: int = 0
     active: int = 0
+    away: set[int] = field(default_factory=set)
+    """The nodes that are absent or removed, by the events so far."""
     train: Metrics = field(default_factory=dict)
     evaluated: Metrics = field(default_factory=dict)
     evaluated_after: int = 0
@@ -93,6 +97,8 @@ class RunProgress:
                 self.on_server = row
             elif isinstance(row, SimulatedRow):
                 self._simulated(row.record)
+            elif isinstance(row, EventRow):
+                self._event(row.event)
             elif isinstance(row, EndRow):
                 self.seconds, self.end = row.seconds, row
 
@@ -107,11 +113,27 @@ class RunProgress:
             self.active = row.active
             self._count_live(max(self.live, row.active))
 
+    def _event(self, event: Event) -> None:
+        """Count the nodes that come or go. The next row of a segment may be minutes away."""
+        if event.kind in ("absence", "removal"):
+            self.away.update(event.nodes)
+        elif event.kind in ("return", "join"):
+            self.away.difference_update(event.nodes)
+            self.missing = {n: why for n, why in self.missing.items() if n not in event.nodes}
+            self._grow_to(max(event.nodes, default=0) + 1)
+        else:
+            return
+        self.live = self.config.num_nodes - len(self.away)
+        self.active = min(self.active, self.live)
+
     def _count_live(self, live: int) -> None:
         self.live = live
-        if live > (before := self.config).num_nodes:  # nodes have joined
-            slots = live if before.num_slots == before.num_nodes else before.num_slots
-            self.config = replace(before, num_nodes=live, num_slots=slots)
+        self._grow_to(live)
+
+    def _grow_to(self, num_nodes: int) -> None:
+        if num_nodes > (before := self.config).num_nodes:  # nodes have joined
+            slots = num_nodes if before.num_slots == before.num_nodes else before.num_slots
+            self.config = replace(before, num_nodes=num_nodes, num_slots=slots)
 
     def _segment(self, row: SegmentRow) -> None:
         self.round, self.seconds = row.last, row.seconds

@@ -319,7 +319,10 @@ class _Inbox:
         except GossipError as error:
             self._roster.record_failure(node, f"interim report: {_one_line(str(error))}")
             return
-        if report and report.returned is not None:
+        if report is None:
+            return
+        self._roster.add_trainings(node, report.rounds)
+        if report.returned is not None:
             self._holds_back = False
             self._accept_held()
 
@@ -383,6 +386,7 @@ class _Inbox:
             self._roster.record_examples(reported)
             evaluating = isinstance(reported.request, EvaluationRequest)
             self._add_failures(node, reported.report, evaluating)
+            self._roster.add_trainings(node, reported.report.rounds)
         self._held = []
 
     def _add_failures(self, node: int, report: Report, evaluating: bool) -> None:

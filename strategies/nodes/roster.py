@@ -7,7 +7,7 @@ that were live in each segment.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
 from typing import NoReturn
@@ -71,6 +71,8 @@ class Roster:
     _unnamed: dict[str, set[int]] = field(default_factory=dict)  # failure -> nodes not logged yet
     _unserved: dict[int, str] = field(default_factory=dict)
     _logged_absent: set[int] = field(default_factory=set)
+    _back_since: dict[int, int] = field(default_factory=dict)
+    """Node that was let in again -> the first round that it has trained since, or 0."""
     _replied: set[int] = field(default_factory=set)  # nodes that replied in this exchange
     _unreached: dict[int, str] = field(default_factory=dict)  # node -> failed probe, this exchange
 
@@ -185,6 +187,8 @@ class Roster:
         self.former_ids -= self._nodes.keys()
         self.live.add(node)
         self.cut_off.discard(node)
+        if node in self._logged_absent:
+            self._back_since[node] = 0
         if member.join_reply.evaluates:
             self.evaluating.add(node)
         self.connections.forget(node)
@@ -213,6 +217,16 @@ class Roster:
             where = f"node {one.holder}'s peer at {one.address}"
             self._unreached.setdefault(one.holder, f"{where} is unreachable now, {one.why}")
 
+    def add_trainings(self, node: int, rounds: Sequence[int]) -> None:
+        """Log that a node is back when it first reports ``rounds`` after it was let in again.
+
+        A node that has stayed live trains all the time, even while its models are missing.
+        """
+        if rounds and node in self.live and self._back_since.get(node) == 0:
+            self._back_since[node] = rounds[0]
+            if node in self._logged_absent:
+                self._log_back(node)
+
     def reported_dead(self) -> dict[int, str]:
         """Return node -> reason for the nodes that others report as dead in this exchange."""
         silent = {one.holder: one.reason for one in self.missing if self._means_dead(one)}
@@ -235,15 +249,19 @@ class Roster:
         """Log which nodes failed in this exchange, which are back, and the pairs that are new.
 
         A node that fails whenever it is asked is absent all the time, so it is logged once. It
-        is back when it has replied, and nobody is missing its models.
+        is back when it has replied, and nobody is missing its models, or by :meth:`add_trainings`.
         """
         for kind, nodes in self._unnamed.items():
             reason = brief(" ".join(self.failures[min(nodes)][-1].split()), _MAX_REASON)
             log(WARNING, "the same on %s: %s", node_list(nodes), reason)
             self._named[kind] |= nodes
         self._unnamed.clear()
+        current = (
+            one
+            for one in self.missing
+            if one.round >= max(self._first_read, self._back_since.get(one.holder, 0))
+        )
         # A node whose training has failed says so itself, as does one that stays out of a sum.
-        current = (one for one in self.missing if one.round >= self._first_read)
         missing = {
             one.holder: one
             for one in current
@@ -253,11 +271,14 @@ class Roster:
             log(WARNING, "models of node %d are missing: %s", holder, missing[holder].reason)
         self._logged_absent |= missing.keys()
         for node in sorted((self._logged_absent & self._replied & self.live) - missing.keys()):
-            log(INFO, "node %d (%s) is back.", node, self.members[node].identity)
-            self._logged_absent.remove(node)
-            for nodes in self._named.values():
-                nodes.discard(node)
+            self._log_back(node)
         self.connections.log_changes(self.live)
+
+    def _log_back(self, node: int) -> None:
+        log(INFO, "node %d (%s) is back.", node, self.members[node].identity)
+        self._logged_absent.remove(node)
+        for nodes in self._named.values():
+            nodes.discard(node)
 
 
 def _check_actors(absent: Mapping[int, str], num_nodes: int) -> None:

@@ -10,8 +10,10 @@ from dataclasses import replace
 import pytest
 
 from flwr_gossip.server_free.runs.display import RunProgress, line_printer, run_display
+from flwr_gossip.server_free.runs.events import Event, Kind
 from flwr_gossip.server_free.runs.rows import (
     EvaluationRow,
+    EventRow,
     RoundRow,
     SegmentRow,
     ServerEvaluationRow,
@@ -45,6 +47,24 @@ def test_the_metrics_are_those_of_the_latest_rows() -> None:
         "time": "2 s, about 6 s left, 6 local updates/s",
     }
     assert progress.line().startswith("round 3/12, active: 4 of 8 nodes, 1 absent, train loss")
+
+
+def test_the_nodes_follow_the_events_between_the_rows_of_segments() -> None:
+    progress = RunProgress(sample_config())
+
+    def after(kind: Kind, *nodes: int) -> str:
+        progress.update([EventRow(Event.now(kind, 4, nodes)), RoundRow(4, 3.0, {}, active=4)])
+        return shown(progress)["active"]
+
+    assert after("absence", 5, 6, 7) == "4 of 8 nodes, 3 absent"
+    progress.update([SegmentRow(1, 3, 2.0, 5, {6: "gone", 7: "gone"})])
+    assert after("return", 7) == "4 of 8 nodes, 2 absent"
+    assert shown(progress)["missing"] == "node 6 (gone)"
+    assert after("return", 0) == "4 of 8 nodes, 2 absent"  # it has restarted, and nobody missed it
+    assert after("removal", 6) == "4 of 8 nodes, 2 absent"
+    assert after("join", 8) == "4 of 9 nodes, 2 absent"
+    assert after("removal", 1) == "4 of 9 nodes, 3 absent"
+    assert after("outage", 2) == "4 of 9 nodes, 3 absent"
 
 
 def test_the_largest_epsilon_of_each_mechanism_is_shown() -> None:

@@ -162,6 +162,25 @@ def test_a_pair_that_connected_before_shows_that_the_holder_is_gone(roster: Rost
     assert list(roster.reported_dead()) == [SLOW]
 
 
+def test_a_node_that_trains_but_whose_models_stay_missing_is_not_back_in_each_segment(
+    roster: Roster, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "flwr")
+    roster.mark_absent(SLOW, "killed")
+    roster.enter(SLOW, roster.members[SLOW])
+    caplog.clear()
+    for first in (5, 7, 9):
+        roster.start_exchange(first_read=first - 1)
+        roster.add_trainings(SLOW, [first])
+        roster.add_report(SLOW, [], Probed())
+        roster.add_report(REPORTER, [replace(OF_SLOW, round=first)], Probed())
+        roster.log_exchange()
+    assert caplog.messages == [
+        "node 2 (partition-id 2) is back.",
+        "models of node 2 are missing: no sign of life",
+    ]
+
+
 class ActorDiedError(Exception):
     """Ray's error, by its name."""
 

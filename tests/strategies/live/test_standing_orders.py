@@ -243,9 +243,43 @@ def test_a_crashed_node_keeps_its_metrics_and_returns_at_once(
         progress.update([row])
         shown.append(dict(progress.lines())["active"])
     changes = [now for before, now in pairwise(["", *shown]) if now != before]
-    first, absent = ["3 of 3 nodes"], ["2 of 3 nodes, 1 absent", "3 of 3 nodes"]
+    first, absent = ["3 of 3 nodes"], ["2 of 3 nodes, 1 absent", "2 of 3 nodes", "3 of 3 nodes"]
     # Rounds that are written after the replies lack the node before it is known to be absent.
     assert changes in ([*first, *absent], [*first, "2 of 3 nodes", *absent])
+
+
+@pytest.mark.slow
+def test_a_node_is_shown_as_back_while_its_segment_runs(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With an idle node, the number of those that train does not tell who is absent."""
+    caplog.set_level("INFO", "flwr")
+    strategy = Teleportation(2, "ring", folder=tmp_path, **ONE_SEGMENT)
+    victim, poll, seen = strategy.plan(NODES, ROUNDS).active(ROUNDS)[0], arrivals.Arrivals.poll, []
+
+    def when_it_is_ready(self: arrivals.Arrivals, plan: Any, first: int | None) -> Any:
+        if first == ROUNDS + 1:
+            wait_until(self.has_changes)
+        return poll(self, plan, first)
+
+    def crash_and_look(node: int, round: int) -> None:
+        if (node, round) == (victim, ROUNDS):
+            raise Crash("killed")
+        if round == 2 * ROUNDS:
+            wait_until(lambda: read_run(tmp_path).last_round == round - 1)
+            progress = RunProgress(read_run(tmp_path).config)
+            progress.update(Tail(tmp_path / METRICS).read())
+            lines = dict(progress.lines())
+            seen.append((lines["active"], lines.get("missing"), caplog.text.count("is back")))
+
+    monkeypatch.setattr(arrivals.Arrivals, "poll", when_it_is_ready)
+    result = train(strategy, crash_and_look, num_rounds=2 * ROUNDS)
+    assert segments(tmp_path) == [(1, ROUNDS), (ROUNDS + 1, 2 * ROUNDS)]
+    assert any(victim in result.plan.active(t) for t in range(ROUNDS + 1, 2 * ROUNDS))
+    assert seen == [("2 of 3 nodes", None, 1)] * 2
+    # The next segment has missed its model of the round in which it crashed, which is no news.
+    assert {(one.holder, one.round) for one in result.missing_models} == {(victim, ROUNDS)}
+    assert (caplog.text.count("is back"), caplog.text.count("are missing")) == (1, 0)
 
 
 @pytest.mark.slow
