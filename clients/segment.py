@@ -117,7 +117,7 @@ def _work(
     """Run all rounds and the last mixing; also return the model for the ServerApp, if any."""
     session, request = node.session, told.request
     began = time.monotonic()
-    rounds: list[RoundOutcome] = []
+    rounds: list[RoundOutcome] = saved.replayed if saved else []
     progress = Progress(request.run.layout, request.backoff or Backoff())
     last_mixing, collected, fault = LastMixing(), None, None
     reporter = InterimReporter(request, node.code.metadata, session.exchange, saved)
@@ -125,11 +125,9 @@ def _work(
     failed_round = 0
     save = saved.before_publishing if saved else unsaved
     try:
-        for outcome in saved.replayed if saved else ():
-            rounds.append(outcome)
-            progress = outcome.progress
-            reporter.add(outcome)
         if rounds:
+            progress = rounds[-1].progress
+            reporter.replay(rounds)
             _stand_by_replayed(node, request)
         for round, slot in _turns(session, request):
             if round > progress.published:  # else this node has skipped it

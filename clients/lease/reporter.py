@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
 
 INTERVAL_S = 0.1
 """Least time between two reports. Quicker rounds are reported together."""
+
+_MAX_SINGLE = 1_000
+"""If more rounds are replayed, they were quick ones, and as many reports would delay the run."""
 
 
 class InterimReporter:
@@ -63,6 +67,13 @@ class InterimReporter:
             elif self._timer is None:  # the next round may take long, or be another node's
                 self._timer = threading.Timer(wait_s, self.flush)
                 self._timer.start()
+
+    def replay(self, outcomes: Sequence[RoundOutcome]) -> None:
+        """Report the rounds of an earlier run one by one, so that each keeps its own traffic."""
+        for outcome in outcomes:
+            self.add(outcome)
+            if len(outcomes) <= _MAX_SINGLE:
+                self.flush()
 
     def flush(self) -> None:
         """Report the rounds that are waiting."""

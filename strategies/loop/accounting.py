@@ -70,6 +70,7 @@ class Accounting:
         return replace(
             moved,
             last=answers.last if trains else None,
+            exchanged=state.exchanged(answers.bytes_fetched),
             failures=failures,
             events=events + summed.events,
             secure_sums=summed.secure_sums,

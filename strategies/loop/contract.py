@@ -171,7 +171,7 @@ class SegmentStrategy(Strategy):
         is_first = not run.state.result.train_metrics_clientapp
         by_round = {}
         for round, records in trained.items():
-            if round <= run.state.reached.round:  # it was added when it ended
+            if round <= run.state.reached:  # it was added when it ended
                 continue
             by_round[round] = self._train_metrics(records)
             if not self.settings.train_metrics_aggr_fn:

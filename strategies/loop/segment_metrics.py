@@ -9,7 +9,7 @@ from ...server_free.arrays.sketches import estimate
 from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers
 from ..run.order import SegmentOrder
-from ..run.outcome import Outcome, Reached
+from ..run.outcome import Outcome
 from .contract import SegmentStrategy, reads_trainings
 from .evaluating import Evaluated, add_evaluation, evaluated_within
 from .training_run import TrainingRun
@@ -53,8 +53,7 @@ class SegmentMetrics:
             else:  # only the replies at the end say why
                 self._failed.append(evaluated)
         distances = {t: estimate(list(one.values())) for t, one in ended.sketches.items()}
-        num_bytes = run.state.result.traffic.bytes_between_clients + ended.bytes_fetched
-        run.apply(Outcome(reached=Reached(rounds[-1], num_bytes), consensus_distance=distances))
+        run.apply(Outcome(reached=rounds[-1], consensus_distance=distances))
 
     def add_trainings(self, answers: Answers) -> None:
         """Add the trainings of the remaining rounds, after the segment."""
@@ -63,7 +62,7 @@ class SegmentMetrics:
     def add_evaluations(self, answers: Answers) -> list[Evaluated]:
         """Add the remaining evaluations, and return all that were part of the segment."""
         run, state = self.run, self.run.state
-        rounds = range(max(self.order.first, state.reached.round + 1), state.last + 1)
+        rounds = range(max(self.order.first, state.reached + 1), state.last + 1)
         found = run.metrics_by_round(answers.replies.values(), evaluating=True)
         rest = evaluated_within(run, rounds, self._due(rounds), found, answers.replies)
         for evaluated in [*self._failed, *rest]:

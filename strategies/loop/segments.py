@@ -298,6 +298,7 @@ class SegmentLoop:
     def _add_rounds(self, metrics: SegmentMetrics, ended: EndedRounds) -> None:
         """Record and show rounds of the segment that is running."""
         self.run.apply(self._provenance.add_rounds(self.run.spec, ended))
+        self.run.apply(Outcome(exchanged=self.run.state.exchanged(ended.bytes_fetched)))
         if ended.sums:
             self.run.apply(self.run.accounting.sums.trainings(self.run.state.result, ended.sums))
         if not takes_single_rounds(self.strategy):

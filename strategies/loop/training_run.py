@@ -269,7 +269,7 @@ class TrainingRun:
 
     def record_outages(self, is_last: bool = False) -> None:
         """Pass on the outages; see :meth:`.OutageHistory.take_events`."""
-        leases, round = self.runtime.leases, max(self.state.last, self.state.reached.round) + 1
+        leases, round = self.runtime.leases, self.state.newest + 1
         self._add_events(leases.contact.outages.take_events(round, is_last) if leases else ())
 
     def follow_outage(self) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -36,8 +37,8 @@ class EndedRounds:
     sketches: dict[int, dict[int, NDArray[Any]]]
     replies: Mapping[int, Message]
     """Node -> its latest interim reply."""
-    bytes_fetched: int
-    """By all nodes in this segment so far."""
+    bytes_fetched: dict[int, int]
+    """Round -> those of all nodes in this segment up to that round. Some nodes may be further."""
     model_bytes: int = 0
     """The size of the largest model that a node has published in it."""
     sums: Mapping[int, Mapping[int, SumReport]] = field(default_factory=dict)
@@ -74,7 +75,9 @@ class Interims:
         self._asked: dict[int, Asked] = {}
         self._distrusted: set[int] = set()
         self._replies: dict[int, Message] = {}
-        self._bytes: dict[int, int] = {}
+        self._bytes: dict[int, int] = {}  # node -> those in its latest report
+        self._round_bytes: Counter[int] = Counter()  # of the rounds that have not been taken
+        self._taken_bytes = 0
         self._model_bytes = 0
         self._trained: ByRound = {}
         self._evaluated: ByRound = {}
@@ -129,7 +132,7 @@ class Interims:
             self._sums.setdefault(round, {})[node] = summed
         self._reached[node] = report.reached
         self._replies[node] = reply
-        self._bytes[node] = report.bytes_fetched
+        self._add_bytes(node, report)
         self._model_bytes = max(self._model_bytes, report.published[0])
         late = (one for one in reported.missing if one.kind == "late")
         if any(one.round >= self._rounds.start for one in late):
@@ -156,13 +159,17 @@ class Interims:
         if self._ended < first:
             return None
         rounds, before = range(first, self._ended + 1), range(first - 1, self._ended)
+        bytes_fetched = {}
+        for round in rounds:
+            self._taken_bytes += self._round_bytes.pop(round, 0)
+            bytes_fetched[round] = self._taken_bytes
         return EndedRounds(
             rounds=rounds,
             trained=_popped(self._trained, rounds),
             evaluated=_popped(self._evaluated, before),
             sketches=_popped(self._sketches, before),
             replies=dict(self._replies),
-            bytes_fetched=sum(self._bytes.values()),
+            bytes_fetched=bytes_fetched,
             model_bytes=self._model_bytes,
             sums=_popped(self._sums, rounds),
         )
@@ -179,6 +186,14 @@ class Interims:
         is_paused = not self._pauses.keys().isdisjoint(silent)
         began_at = self._paused_at + outages.OUTAGE_S if is_paused else self._news_at
         return began_at + num_rounds * timeout_s
+
+    def _add_bytes(self, node: int, report: Report) -> None:
+        """Count the node's new bytes; quick rounds that it reports together get equal shares."""
+        turns = {*report.rounds, report.reached}
+        share, rest = divmod(report.bytes_fetched - self._bytes.get(node, 0), len(turns))
+        self._round_bytes.update(dict.fromkeys(turns, share))
+        self._round_bytes[report.reached] += rest
+        self._bytes[node] = report.bytes_fetched
 
     def _add_pause(self, node: int, pause: PauseState | None) -> None:
         if pause is None:

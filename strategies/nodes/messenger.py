@@ -87,6 +87,8 @@ class Answers:
     bytes_through_server: int = 0
     order_bytes: int = 0
     """The part of these that went to the nodes."""
+    bytes_fetched: dict[int, int] = field(default_factory=dict)
+    """As in :class:`.EndedRounds`, for the rounds whose interim reports came with the replies."""
     shapes: Signature = ()
     """Those of the first training, if they are not the initial ones. No report counts then."""
     working: StillWorking = field(default_factory=StillWorking)
@@ -163,6 +165,7 @@ class Messenger:
             else:
                 roster.mark_absent(node, reason)
         roster.log_exchange()
+        rest = interims.take(inbox.last)
         return Answers(
             last=inbox.last,
             asked=tuple(asked),
@@ -172,6 +175,7 @@ class Messenger:
             missing=tuple(roster.missing),
             bytes_through_server=sent_bytes + inbox.num_bytes,
             order_bytes=sent_bytes,
+            bytes_fetched=rest.bytes_fetched if rest else {},
             shapes=shapes,
             working=working,
         )

@@ -130,7 +130,7 @@ class RunRecorder:
         if outcome.events:
             self._write_events(outcome.events)
         if outcome.reached:
-            self._write_reached(outcome.reached.round)
+            self._write_reached(outcome.reached)
         if outcome.last is not None:
             self._withdraw_announcement()
         if outcome.is_trained:
@@ -149,7 +149,7 @@ class RunRecorder:
         self._emit([*rows, totals.devices] if totals.devices else rows)
         is_early = error is None and totals.plan.num_rounds < self._planned_rounds
         row = end_row(
-            totals.newest.round,
+            totals.newest,
             self._seconds(),
             error,
             missing_left_out=max(0, self._num_missing - MAX_MISSING_ROWS),
@@ -180,7 +180,7 @@ class RunRecorder:
     def _begin_segment(self, order: SegmentOrder) -> None:
         """Announce a long segment, unless the nodes have reported the rounds of the last one."""
         self._is_due = order.pauses or bool(order.evaluated)
-        is_silent = self._totals.reached.round < self._order_first or order.first == order.last
+        is_silent = self._totals.reached < self._order_first or order.first == order.last
         self._order_first = order.first
         if self._writer and is_silent and order.expected_s >= _LONG_S:
             pending = PendingSegment(order.first, order.last, time.time(), order.expected_s)

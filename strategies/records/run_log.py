@@ -72,7 +72,8 @@ class RunLog:
         self._evaluates_early = False  # before the last round
         self._last = 0  # the round of the newest row
         self._done = 0  # the latest round with all metrics
-        self._before = (0, 0.0, 0)  # round, seconds and bytes of the previous report
+        self._before = (0, 0.0)  # round and seconds of the previous report
+        self._exchanged: dict[int, int] = {}  # recent round -> bytes until then, where measured
         self._advice = ""  # that of a simulated clock
         self._shows_evaluations = True
         self._counts_idle = False
@@ -114,7 +115,8 @@ class RunLog:
         self._state = RunState(plan, GossipResult())
         self._state.apply(earlier)
         # Traffic counts from the first round of the training, and time from the resume.
-        self._before = (self._resumed, 0.0, self._state.result.traffic.bytes_between_clients)
+        self._before = (self._resumed, 0.0)
+        self._exchanged = {self._resumed: self._state.result.traffic.bytes_between_clients}
         if self._resumed:
             result = self._state.result
             evaluated = {*result.evaluate_metrics_clientapp, *result.evaluate_metrics_serverapp}
@@ -125,6 +127,7 @@ class RunLog:
         """Take the outcome of a step, and add rows once its rounds are evaluated."""
         self._state.apply(outcome)
         self._note_played(outcome)
+        self._exchanged |= outcome.exchanged
         if outcome.advice is not None:
             self._advice = outcome.advice
         # As in the run folder, the time of the evaluation comes later.
@@ -202,10 +205,12 @@ class RunLog:
 
     def _add_rows(self, done: int) -> None:
         """Add the evaluations up to round ``done``, or else a sign of life if one is due."""
-        state, newest = self._state, self._state.newest
+        state = self._state
         nodes = state.result.evaluate_metrics_clientapp
         server = state.result.evaluate_metrics_serverapp
-        now = (newest.round, self._trained_s or 0.0, newest.bytes_between_clients)
+        now = (state.newest, self._trained_s or 0.0)
+        if state.newest == state.last:  # the segment has ended
+            self._exchanged[state.last] = state.result.traffic.bytes_between_clients
         evaluated: list[int] = []
         num_silent = 0
         if self._shows_evaluations:
@@ -226,20 +231,22 @@ class RunLog:
             cells = training_cells(state.result.train_metrics_clientapp.get(done, {}))
             self._add_row(done, cells, now, is_evaluation=False)
         self._before = now
+        self._exchanged = {t: size for t, size in self._exchanged.items() if t >= done}
         if state.plan.algorithm.uses_speeds and self._done < CHECKED_AFTER <= done:
             warn_if_stalled(state.result.train_metrics_clientapp)
         self._done = done
 
     def _add_row(
-        self, round: int, cells: Cells, now: tuple[int, float, int], is_evaluation: bool = True
+        self, round: int, cells: Cells, now: tuple[int, float], is_evaluation: bool = True
     ) -> None:
         """Add a row with the traffic and time until the end of its round."""
         self._last, self._written = round, time.monotonic()
         if self._simulated:
             self._held.append((round, cells, is_evaluation))
             return
-        rounds, seconds, traffic = zip(self._before, now, strict=True)
-        cost = {"exchanged": size_text(float(np.interp(round, rounds, traffic)))}
+        measured, traffic = zip(*sorted(self._exchanged.items()), strict=True)
+        cost = {"exchanged": size_text(float(np.interp(round, measured, traffic)))}
+        rounds, seconds = zip(self._before, now, strict=True)
         cost |= time_cell(float(np.interp(round, rounds, seconds)), is_simulated=False)
         self._table.add(round, cells | cost, is_evaluation)
 

@@ -94,15 +94,6 @@ class SimulatedRound:
 
 
 @dataclass(frozen=True, slots=True)
-class Reached:
-    """The latest round that all its nodes have reported while their segment is still running."""
-
-    round: int
-    bytes_between_clients: int
-    """Since the start of the run."""
-
-
-@dataclass(frozen=True, slots=True)
 class SegmentEnd:
     """The state of the nodes when all work on a segment is done."""
 
@@ -125,8 +116,8 @@ class Outcome:
     plan: Plan | None = None
     order: SegmentOrder | None = None
     """That of the next segment, before any node gets it."""
-    reached: Reached | None = None
-    """Given once the rounds up to it have their metrics."""
+    reached: int | None = None
+    """The latest round of a running segment that all its nodes have reported, with its metrics."""
     last: int | None = None
     """The last round of the latest segment that was trained."""
     is_trained: bool | None = None
@@ -202,6 +193,8 @@ class Outcome:
 
     # Costs
     traffic: TrafficTotal | None = None
+    exchanged: dict[int, int] = field(default_factory=dict)
+    """Round within a segment -> the bytes between clients from the start of the run to its end."""
     fetched: tuple[tuple[int, int], ...] = ()
     relayed: tuple[tuple[int, int, int], ...] = ()
     """Reader, holder and the further bytes."""

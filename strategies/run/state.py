@@ -16,7 +16,7 @@ from ...server_free.rules import NodeStatus
 from ...server_free.runs.rows import DevicesRow
 from ...server_free.schedules import AllActive, Chosen
 from ..results import GossipResult, SearchResult
-from .outcome import Contributions, Members, Outcome, Reached, ServedModel
+from .outcome import Contributions, Members, Outcome, ServedModel
 from .participation import Participation
 from .spec import Reshaped, RunSpec
 
@@ -30,7 +30,7 @@ class RunState:
     result: GossipResult
     last: int = 0
     """The last round of the latest segment that was trained."""
-    reached: Reached = field(default_factory=lambda: Reached(0, 0))
+    reached: int = 0
     members: Members = field(default_factory=Members)
     absent: tuple[int, ...] = ()
     """As in the latest :class:`.SegmentEnd`."""
@@ -56,11 +56,14 @@ class RunState:
         return self.last == self.plan.num_rounds
 
     @property
-    def newest(self) -> Reached:
+    def newest(self) -> int:
         """The latest round that the nodes have reported, also in the middle of a segment."""
-        if self.reached.round > self.last:
-            return self.reached
-        return Reached(self.last, self.result.traffic.bytes_between_clients)
+        return max(self.last, self.reached)
+
+    def exchanged(self, fetched: Mapping[int, int]) -> dict[int, int]:
+        """Return round -> bytes since the start of the run, given those of the running segment."""
+        before = self.result.traffic.bytes_between_clients
+        return {round: before + num_bytes for round, num_bytes in fetched.items()}
 
     def layout(self, spec: RunSpec) -> ArrayLayout:
         """Return the form in which the user's code gets a model now."""

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache
+from itertools import accumulate
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,7 +17,7 @@ import pytest
 from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import Crash, initial
+from common.apps import Crash, initial, to_vector
 from flwr_gossip.clients import privacy
 from flwr_gossip.clients.saved import saved_rounds
 from flwr_gossip.server_free.arrays import parts
@@ -25,6 +26,7 @@ from flwr_gossip.server_free.peers.client.stop import Recall
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.runs.reader import REMOVED
+from flwr_gossip.server_free.support.logs import size_text
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.live.contact import Stopwatch
 from flwr_gossip.strategies.loop import preparation
@@ -113,6 +115,36 @@ def test_the_log_has_the_traffic_of_adopted_rounds(
     assert list(kilobytes) == [4, 6, 8]
     # All rounds but the first fetch the same amount, so the ratio is at least 5 to 3.
     assert 1.65 * kilobytes[4] < kilobytes[6] < kilobytes[8]
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_each_adopted_round_has_its_own_traffic_in_the_log(
+    is_finished: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The nodes replay their turns at once, and these have fetched different amounts."""
+
+    def make(**options: Any) -> Teleportation:
+        return Teleportation(2, "ring", evaluate_every=1, rounds_per_message=ROUNDS, **options)
+
+    plan = make().plan(NODES, ROUNDS)
+    with deployed_sites(NODES) as sites:
+        if is_finished:
+            with mortal(lambda step: step == "after training 1"), pytest.raises(Killed):
+                sites.start(make(checkpoint=tmp_path), ROUNDS)
+        else:
+            sites.blackout(make(checkpoint=tmp_path), ROUNDS, plan.active(7)[0], 7)
+        caplog.clear()
+        with caplog.at_level("INFO", "flwr"):
+            sites.start(make(resume=tmp_path), ROUNDS)
+    assert "Adopting what the sites have finished" in caplog.text
+    fetches = [
+        sum(reader != holder for reader in plan.active(t) for holder in plan.active(t - 1))
+        for t in range(2, 7)
+    ]
+    assert len(set(fetches)) > 1
+    size = to_vector(initial("float64")).nbytes
+    expected = [size_text(size * count) for count in accumulate([0, *fetches])]
+    assert re.findall(r" [1-6]/8 .* ([\d.]+ k?B) ", caplog.text) == expected
 
 
 def test_a_resumed_run_may_die_in_the_same_order(tmp_path: Path) -> None:
