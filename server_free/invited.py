@@ -20,9 +20,10 @@ RECORD_VARIABLE = "FLWR_GOSSIP_COORDINATOR"
 
 
 class InvitedSite(msgspec.Struct, frozen=True):
-    """A site's ``partition-id``, and the Flower node id under which its key is registered."""
+    """A site's ``partition-id`` and ``num-partitions``, and the Flower node id of its key."""
 
     partition: int
+    num_partitions: int
     node_id: int
     is_revoked: bool = False
 
@@ -60,3 +61,8 @@ def invited_sites() -> dict[str, InvitedSite]:
     """Return the sites of :func:`own_coordinator`, including revoked ones."""
     record = own_coordinator()
     return record.sites if record else {}
+
+
+def revoked_identities() -> set[str]:
+    """Return the revoked sites as a roster names them."""
+    return {f"peer-name {name!r}" for name, site in invited_sites().items() if site.is_revoked}

@@ -58,6 +58,7 @@ LANES = {
         [
             "test_secure_deployment",
             "test_machines",
+            "test_commands",
             "test_formulas",
             "test_dependencies",
             "test_unattended",

@@ -255,7 +255,7 @@ def write_coordinator(folder):
     folder.mkdir()
     certificates.create_authority(folder)
     addresses = "10.0.0.1:8000", "10.0.0.1:9443"
-    sites = {"a": InvitedSite(0, 7, is_revoked=True), "b": InvitedSite(1, 8)}
+    sites = {"a": InvitedSite(0, 2, 7, is_revoked=True), "b": InvitedSite(1, 2, 8)}
     CoordinatorRecord(*addresses, sites).write(folder / "coordinator.json")
     key, ca = invitations.new_key()[0], (folder / "ca.pem").read_text()
     (folder / "b.invite").write_text(

@@ -67,7 +67,7 @@ def new_app(
         project=package.replace("_", "-"), package=package, framework=framework
     )
     texts = with_dependency(project) | {
-        ".gitignore": "__pycache__/\nruns/\nreport.html\n",
+        ".gitignore": "__pycache__/\nruns/\nreport.html\n*.invite\n",
         f"{package}/__init__.py": "",
         f"{package}/client_app.py": _template("client_app.py"),
         f"{package}/server_app.py": Template(_template("server_app.py")).substitute(

@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import subprocess
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field
@@ -59,6 +60,8 @@ class Operator:
                 cwd=self.folder,
                 text=True,
             )
+        # Flower's children end, and close the pipe, only once their parent was waited for.
+        threading.Thread(target=process.wait, daemon=True).start()
         try:
             for line in process.stdout or ():
                 lines.append(line)

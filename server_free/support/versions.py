@@ -22,6 +22,7 @@ def plugin_version() -> str:
         return "unknown"
 
 
+@lru_cache(maxsize=1)
 def flower_version() -> str:
     """Return the installed version of Flower."""
     for name in ("flwr", "flwr-nightly"):

@@ -59,7 +59,7 @@ from flwr.app import Message
 from msgspec.structs import replace
 
 from ...server_free.errors import GossipError, RosterError
-from ...server_free.invited import invited_sites
+from ...server_free.invited import revoked_identities
 from ...server_free.plans import Plan
 from ...server_free.runs.reader import REMOVED
 from ...server_free.support.logs import WaitLog, brief, log, node_list, warn_once
@@ -242,8 +242,7 @@ class Arrivals:
 
     def leaving(self) -> set[int]:
         """Return the nodes that the operator has named, but that still finish their last round."""
-        sites = invited_sites().items()
-        named = {f"peer-name {name!r}" for name, site in sites if site.is_revoked}
+        named = revoked_identities()
         if self.folder:
             with suppress(OSError):  # usually there is no such file
                 named.update((self.folder / REMOVED).read_text("utf-8", "replace").splitlines())

@@ -171,6 +171,8 @@ def assemble(
     members, silent = _gather(grid, timeout_s, lambda found: required(found) - len(found))
     needed = required(members)
     if len(members) >= needed:
+        if missing := _missing_sites(members):
+            log(INFO, "The run begins with %d sites%s.", len(members), missing)
         return ordered(members)
     if len(members) == _num_simulated(grid, members):
         raise RosterError(
@@ -284,7 +286,7 @@ def _gather(
             began = time.monotonic()
         limit_s = longest_s if 0 < missing <= len(silent) else timeout_s
         names = f"; no reply yet from Flower node(s) {silent[:8]}" if silent else ""
-        names = _missing_sites(members.values()) or names
+        names = _missing_sites(members.values()) + names
         required = len(members) + max(missing, len(silent))
         waiting.update(f"{len(members)} of {required} nodes are ready{names}: still waiting")
     return list(members.values()), silent_nodes()
@@ -300,7 +302,7 @@ def _missing_sites(members: Iterable[Member]) -> str:
     ready = {member.node_id for member in members}
     sites = invited_sites().items()
     names = [name for name, site in sites if not site.is_revoked and site.node_id not in ready]
-    return f"; no reply yet from {listed(names)}" if names else ""
+    return f"; not ready: {listed(names)}" if names else ""
 
 
 def _num_simulated(grid: Grid, members: Iterable[Member]) -> int | None:

@@ -104,7 +104,7 @@ class Provenance:
         if (one := next(blocked, None)) is None:
             return ""
         check = "--listen, --advertise, certificates and firewalls"
-        if spec.settings.relay:
+        if spec.settings.relays:
             check = "that the option relay has the relay's address, and that the sites can reach it"
         return (
             f"Node {one.reader} got none from node {one.holder}: {brief(one.reason, MAX_TEXT)}. "

@@ -20,6 +20,7 @@ from ...server_free.decisions import Decision
 from ...server_free.errors import CheckpointError, ModelError, PeerError, WireError
 from ...server_free.files import Record
 from ...server_free.flower_internals import from_record, to_record
+from ...server_free.invited import revoked_identities
 from ...server_free.plans import Plan, with_turns
 from ...server_free.secure.orders import SharedNoise
 from ...server_free.support.logs import log
@@ -140,10 +141,13 @@ class SavedRun:
             log(INFO, text, self.unfinished.last)
         before, removed = self.head.roster + state.members.newcomers, set(state.members.removed)
         live = state.plan.live_in(state.last + 1)
-        awaited = set(range(len(before)) if live is None else live) - removed
+        # A site that was revoked since cannot come. The run removes it before its first round.
+        revoked = revoked_identities()
+        gone = removed | {n for n, one in enumerate(before) if Member(-1, one).identity in revoked}
+        awaited = set(range(len(before)) if live is None else live) - gone
         needed = awaited.difference(state.absent)
         if self.adoptable:  # with the nodes that have returned or joined for it
-            needed = set(self.adoptable.live) - removed
+            needed = set(self.adoptable.live) - gone
         weights = weights_of(needed, self.examples)
         patient_until = time.monotonic() + (outages.OUTAGE_S if is_unattended else 0.0)
         with ending_order(self.caller, self.unfinished, settings, timeout_s) as is_at_work:

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 from cryptography import x509
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 from typer.testing import CliRunner
 
 from flwr_gossip.clients.cli.app import app
@@ -130,6 +130,9 @@ def test_a_bad_invitation_gets_one_line_and_creates_nothing(invitation, home, sp
         (["coordinator", "127.0.0.1"], "there are no sites yet"),
         (["coordinator", "0.0.0.0", "--sites=a"], "at which other machines reach"),
         (["coordinator", "a;b", "--sites=a"], "HOST is 'a;b'"),
+        (["coordinator", "10.0.0.1:", "--sites=a"], "HOST is"),
+        (["coordinator", "10.0.0.256", "--sites=a"], "HOST is"),
+        (["coordinator", "a..b", "--sites=a"], "HOST is"),
         (["coordinator", "https://a", "--sites=a"], "HOST is"),
         (["coordinator", "127.0.0.1:9443", "--sites=a"], "different ports"),
         (["coordinator", "127.0.0.1", "--sites=a,../b"], "name is '../b'"),
@@ -163,10 +166,12 @@ def test_without_nginx_the_superlink_is_not_exposed_instead(monkeypatch):
 
 def test_invited_sites_keep_the_coordinator_at_its_address():
     folder = authority(sites.coordinator_folder())
-    record = CoordinatorRecord("127.0.0.1:1", "127.0.0.1:2", {"a": InvitedSite(0, 5)})
+    record = CoordinatorRecord("127.0.0.1:1", "127.0.0.1:2", {"a": InvitedSite(0, 1, 5)})
     record.write(folder / sites.RECORD)
     before = (folder / certificates.CA).read_bytes()
     assert "were invited to 127.0.0.1:1" in refusal("coordinator", "127.0.0.1")
+    (folder / sites.RECORD).unlink()
+    assert "Restore it" in refusal("coordinator", "127.0.0.1", "--sites=a")
     assert (folder / certificates.CA).read_bytes() == before
 
 
@@ -194,6 +199,25 @@ def test_flowers_configuration_keeps_its_entries_its_comments_and_its_link(home,
     assert ours == {"address": "127.0.0.1:2", "root-certificates": '/a "b"/ca.pem'}
     assert config == tomllib.loads(text)
     assert set(text.splitlines()) <= set(written.splitlines())
+
+
+def test_a_configuration_that_would_lose_entries_is_left_alone(home):
+    text = 'superlink.default = "a"\nsuperlink.a.address = "x:1"\nother = 1\n'
+    home.mkdir()
+    (home / "config.toml").write_text(text)
+    with pytest.raises(RunError, match="cannot be added"):
+        coordinator._add_connection(HostPort("127.0.0.1", 1), Path("/ca.pem"))
+    assert (home / "config.toml").read_text() == text
+
+
+def test_a_replaced_invitation_keeps_the_sites_share(monkeypatch):
+    folder = authority(sites.coordinator_folder())
+    known = {"a": InvitedSite(0, 2, 5), "b": InvitedSite(1, 2, 6, is_revoked=True)}
+    CoordinatorRecord("127.0.0.1:1", "127.0.0.1:2", known).write(folder / sites.RECORD)
+    monkeypatch.setattr(sites.Flwr, "register", lambda self, key: 7)
+    sites.invite(folder, ["c", "b", "d"], Path())
+    read = [read_invitation(Path(f"{name}.invite")) for name in "bcd"]
+    assert [(one.partition, one.num_partitions) for one in read] == [(1, 2), (2, 4), (3, 4)]
 
 
 def test_a_certificate_is_renewed_before_it_ends_and_after_an_upgrade(keys, monkeypatch):
@@ -409,4 +433,3 @@ def test_a_sites_node_config_has_the_invitations_entries_and_its_own(invitation)
     config = tomllib.loads((folder / "node.toml").read_text())
     assert config == {"peer-name": "Zürich", "partition-id": 1, **own.node_config}
     assert {file.stat().st_mode & 0o077 for file in [folder, *folder.iterdir()]} == {0}
-    assert site.site_folder(replace(invitation, partition=2)) == folder

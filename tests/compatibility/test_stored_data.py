@@ -137,7 +137,7 @@ def test_a_coordinator_keeps_its_sites_and_their_invitations_hold(version, tmp_p
     unpack(version, tmp_path, "coordinator")
     folder = tmp_path / "coordinator"
     sites = read_record(folder / "coordinator.json").sites
-    assert sites == {"a": InvitedSite(0, 7, True), "b": InvitedSite(1, 8, False)}
+    assert sites == {"a": InvitedSite(0, 2, 7, True), "b": InvitedSite(1, 2, 8, False)}
     invitation = read_invitation(folder / "b.invite")
     assert (invitation.name, invitation.partition, invitation.node_id) == ("b", 1, 8)
     assert invitation.ca == (folder / certificates.CA).read_text()

@@ -25,7 +25,7 @@ def record(tmp_path, monkeypatch):
     monkeypatch.setenv(RECORD_VARIABLE, str(tmp_path / "record"))
 
     def write(revoked=(), relay="10.0.0.1:9443", names=NAMES):
-        sites = {name: InvitedSite(n, 100 + n, name in revoked) for n, name in enumerate(names)}
+        sites = {name: InvitedSite(n, 4, n, name in revoked) for n, name in enumerate(names)}
         CoordinatorRecord("10.0.0.1:8000", relay, sites).write(tmp_path / "record")
 
     return write
@@ -71,6 +71,16 @@ def test_a_site_that_is_revoked_during_a_run_leaves_it(record):
     assert result.plan.live_in(2) == (0, 1, 2, 3)
     assert result.plan.live_in(3) == result.plan.live_in(6) == (0, 2, 3)
     assert not result.failures
+
+
+def test_a_resume_does_without_a_site_that_was_revoked_meanwhile(record, tmp_path, caplog):
+    record()
+    app, grid = quadratic_app(), {"node_config": named}
+    play(Gossip("ring", checkpoint=tmp_path / "checkpoint"), app, 4, 2, grid=grid)
+    record(revoked={"berlin", "oslo", "lima"})
+    resumed = Gossip("ring", resume=tmp_path / "checkpoint")
+    assert play(resumed, app, 1, 4, grid=grid).plan.live_in(3) == (0,)
+    assert "node 3 (peer-name 'lima') is removed" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.nodes.joining import Member, assemble, read_join_reply
 from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.runtimes.deployment import Deployment
 
 pytestmark = pytest.mark.usefixtures("whole_segments")
 
@@ -133,7 +134,9 @@ def test_newcomers_change_no_earlier_round(spec):
     ],
 )
 @pytest.mark.slow
-def test_newcomers_join_at_the_next_segment(make, tmp_path):
+def test_newcomers_join_at_the_next_segment(make, tmp_path, monkeypatch):
+    # With spare nodes, Teleportation would first start their ClientApps, which takes rounds.
+    monkeypatch.setattr(Deployment, "prepare", lambda self, member: True)
     with sites(6, {3: 2, 4: 6, 5: 7}, own_key=make is not Gossip) as grid:
         result = make(folder=tmp_path / "run", **ADMIT).start(grid, X0, 14, timeout=60)
     assert result.plan.joined == (5, 9, 9)

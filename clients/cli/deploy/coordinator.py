@@ -9,11 +9,12 @@ import shutil
 import socket
 import threading
 import time
+import tomllib
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from importlib.resources import files
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
@@ -100,8 +101,8 @@ class Coordinator:
             sites.check_new(new, record, self.out)
             servers = self._servers(folder)
             if not record.sites:  # no invitation has the CA or the addresses yet
-                certificates.create_authority(folder)
                 record.write(folder / sites.RECORD)
+                certificates.create_authority(folder)
             certificates.renew(folder, self.address.host, certificates.LIFETIME / 2)
             _add_connection(servers[0].address, folder / certificates.CA)
 
@@ -122,7 +123,9 @@ class Coordinator:
     def _record(self, folder: Path) -> CoordinatorRecord:
         """Return the record of the earlier starts, or a new one."""
         record = CoordinatorRecord(str(self.address), str(self.relay))
-        stored = read_record(folder / sites.RECORD) if sites.has_coordinator() else record
+        # If only the record is lost, a new CA would make all invitations worthless.
+        is_known = sites.has_coordinator() or (folder / certificates.AUTHORITY).exists()
+        stored = read_record(folder / sites.RECORD) if is_known else record
         if not stored.sites:
             if not self.names:
                 raise RunError("there are no sites yet. Name them, as in --sites a,b,c.")
@@ -169,7 +172,7 @@ class Coordinator:
 
     def _start(self, server: _Server, folder: Path) -> Program:
         owner = folder / sites.RUNNING / server.name
-        log = RotatingFileHandler(f"{owner}.log", "a", _LOG_BYTES, 1, "utf-8")
+        log = _log(f"{owner}.log")
         variables = {RECORD_VARIABLE: str(folder / sites.RECORD)}
         # The ServerApp works in the operator's folder, so its runs are there too.
         cwd = owner if server.name == "nginx" else None
@@ -207,6 +210,11 @@ class Coordinator:
                     if stop.wait(RESTART_S):
                         return
                     programs[server.name] = self._start(server, folder)
+
+
+@cache
+def _log(path: str) -> logging.Handler:
+    return RotatingFileHandler(path, "a", _LOG_BYTES, 1, "utf-8")
 
 
 def _close(programs: dict[str, Program]) -> None:
@@ -247,10 +255,15 @@ def _add_connection(address: HostPort, ca: Path) -> None:
     path = (flower_home() / "config.toml").resolve()
     if not path.exists():
         Flwr("").create_config()  # with Flower's own entries, which flwr run needs
+    ours = {"address": str(address), "root-certificates": str(ca)}
+    text = read_text(path)
     try:
-        config = tomlkit.parse(read_text(path))
-        connections = config.setdefault("superlink", tomlkit.table(is_super_table=True))
-        connections[sites.CONNECTION] = {"address": str(address), "root-certificates": str(ca)}
+        expected, config = tomllib.loads(text), tomlkit.parse(text)
+        for one in (expected, config):
+            one.setdefault("superlink", {})[sites.CONNECTION] = ours
+        text = tomlkit.dumps(config)
+        if tomllib.loads(text) != expected:  # tomlkit misplaces a table among dotted keys
+            raise ValueError("its connections are not tables, as in [superlink.NAME]")
     except (ValueError, TypeError) as error:
-        raise RunError(f"{path} is not a valid configuration: {error}. Correct it.") from None
-    write_whole(path, [tomlkit.dumps(config).encode()], durable=True, mode=path.stat().st_mode)
+        raise RunError(f"a connection cannot be added to {path}: {error}. Correct it.") from None
+    write_whole(path, [text.encode()], durable=True, mode=path.stat().st_mode)

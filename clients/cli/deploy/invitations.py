@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import ipaddress
 import re
 import textwrap
 import zlib
@@ -27,7 +28,7 @@ from ....server_free.peers.addresses import HostPort, parse_host_port
 from ....server_free.support.logs import brief
 
 _NAME = re.compile(r"[^\W_][\w.-]{0,39}")
-_HOST = re.compile(r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}|[0-9A-Fa-f:.]{2,45}")
+_HOST_NAME = re.compile(r"(?=.{1,253}$)([A-Za-z0-9][\w-]*\.)*(?!\d+$)[A-Za-z0-9][\w-]*", re.ASCII)
 _MARKED = re.compile(r"BEGIN\W+FLWR\W+GOSSIP\W+INVITATION(.*?)END\W+FLWR\W+GOSSIP", re.DOTALL)
 _MOST_BYTES = 1 << 16
 
@@ -61,7 +62,11 @@ def public_address(text: str, field: str, default_port: int = 0) -> HostPort:
         address = HostPort(text.strip("[]"), default_port)
     else:
         address = parse_host_port(text, field)
-    if not _HOST.fullmatch(address.host) or address.is_wildcard or not address.port:
+    try:
+        is_valid = "%" not in str(ipaddress.ip_address(address.host))  # a zone is this machine's
+    except ValueError:
+        is_valid = bool(_HOST_NAME.fullmatch(address.host))
+    if not is_valid or address.is_wildcard or not address.port:
         raise ValueError(
             f"{field} is {brief(text)!r}; give the name or IP address, and the port, at which "
             "other machines reach this one, such as 10.0.0.1:9400."

@@ -40,15 +40,19 @@ def has_coordinator() -> bool:
     return (coordinator_folder() / RECORD).exists()
 
 
+def is_running() -> bool:
+    """Return whether this user's coordinator is running."""
+    try:
+        FolderLock(coordinator_folder() / RUNNING).release()
+    except OSError as error:
+        return isinstance(error, FolderInUse)
+    return False
+
+
 def running_coordinator() -> Path:
     """Return the folder of the coordinator; raise ``RunError`` unless it is running."""
-    folder = coordinator_folder()
-    try:
-        FolderLock(folder / RUNNING).release()
-    except FolderInUse:
-        return folder
-    except FileNotFoundError:
-        pass
+    if is_running():
+        return coordinator_folder()
     raise RunError(
         f"no coordinator is running in {flower_home()}. Start flwr-gossip coordinator, or work as "
         "its user and with its FLWR_HOME."
@@ -80,24 +84,25 @@ def check_new(names: Sequence[str], record: CoordinatorRecord, out: Path) -> Non
 def invite(folder: Path, names: Sequence[str], out: Path) -> dict[Path, Invitation]:
     """Register new sites, and write their invitations into ``out``; the SuperLink must run.
 
-    The sites get the next free partition-ids in this order. A revoked one gets its own again.
+    The sites get the next free partition-ids in this order. A revoked one gets its numbers again.
     """
     written = {}
     with _locked(folder) as record:
         check_new(names, record, out)
-        numbers = {name: site.partition for name, site in record.sites.items()}
+        places = {name: (one.partition, one.num_partitions) for name, one in record.sites.items()}
+        total = len({*places, *names})
         for name in names:
-            numbers.setdefault(name, len(numbers))
+            places.setdefault(name, (len(places), total))
         for name in names:
             key, public = new_key()
             write_whole(folder / "new-site.pub", [public])
             node_id = Flwr(CONNECTION).register(folder / "new-site.pub")
             ca = (folder / CA).read_text("ascii")
             invitation = Invitation(
-                name, numbers[name], len(numbers), node_id, key, record.address, record.relay, ca
+                name, *places[name], node_id, key, record.address, record.relay, ca
             )
             # The record comes first: after a crash, no key that has left must be without a name.
-            sites = record.sites | {name: InvitedSite(numbers[name], node_id)}
+            sites = record.sites | {name: InvitedSite(*places[name], node_id)}
             record = replace(record, sites=sites)
             record.write(folder / RECORD)
             write_whole(out / f"{name}.invite", [invitation.text().encode()], durable=True)

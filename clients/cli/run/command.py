@@ -42,7 +42,7 @@ from ....server_free.errors import PlanError
 from ....server_free.files import TemporaryFolder
 from ....server_free.support.logs import printable, without_colour
 from ..deploy.programs import flower_variables
-from ..deploy.sites import CONNECTION, has_coordinator
+from ..deploy.sites import CONNECTION, has_coordinator, is_running
 from ..node_configs import node_configs, read_config
 
 if TYPE_CHECKING:
@@ -169,6 +169,8 @@ def _connection(
             yield CONNECTION
     elif named in ("", CONNECTION) and has_coordinator():
         _say(f"Using this machine's coordinator (the connection {CONNECTION}).")
+        if not is_running():
+            _say("It is not running. Start flwr-gossip coordinator, or name another SUPERLINK.")
         with flower_variables():
             yield CONNECTION
     else:
@@ -248,6 +250,7 @@ def _signals() -> Iterator[Callable[[], int]]:
     pressed: list[int] = []
 
     def terminate(number: int, _: object) -> None:
+        signal.signal(number, signal.SIG_IGN)  # a second one must not interrupt the cleaning up
         raise _Terminated(number)
 
     handlers = {
