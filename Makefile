@@ -36,10 +36,11 @@ unexport PYTHONDONTWRITEBYTECODE
 # one in .venv.
 FLOWER := .venv/flower-$(VERSION)
 # The files in WITHOUT_FLOWER test code that exchanges no messages with it.
-WITHOUT_FLOWER := $(addprefix tests/clients/test_, all_reduce.py live_page.py topology_command.py \
-    watch_command.py)
+WITHOUT_FLOWER := tests/clients/test_all_reduce.py tests/tools/report \
+    $(addprefix tests/tools/cli/test_, live_page.py topology_command.py watch_command.py)
 FLOWER_TESTS := $(addprefix tests/integration/test_, deployment.py simulation.py secure_deployment.py \
-    small_deployment.py commands.py) tests/strategies tests/clients tests/test_likely_mistakes.py \
+    small_deployment.py commands.py) tests/strategies tests/clients tests/tools \
+    tests/test_likely_mistakes.py \
     $(addprefix tests/secure/test_, convert_secagg.py shared_noise.py) \
     $(addprefix tests/platforms/test_, flower_internals.py flower_releases.py no_patches.py) \
     $(addprefix tests/server_free/simulation/test_, in_process.py app_folder.py) \
@@ -117,6 +118,7 @@ docs: $(STAMP)
 lint: $(STAMP)
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
+	@$(BIN)/lint-imports --no-cache --no-logo
 	@$(MAKE) --no-print-directory types
 
 format: $(STAMP)

@@ -22,7 +22,8 @@ from rich.console import Console
 from rich.table import Table
 
 from common.workers import Worker
-from flwr_gossip.clients.exchange import Exchange, HalfStep
+from flwr_gossip.clients.assembly import open_exchange
+from flwr_gossip.clients.exchange import HalfStep
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.arrays import models, parts
 from flwr_gossip.server_free.messages import ExchangeOptions
@@ -56,7 +57,7 @@ class Node:
         """Publish the model of ``round`` and mix it; return the bytes that were received."""
         before = self._link.traffic.bytes_fetched
         options = ExchangeOptions(in_parts=in_parts)
-        exchange = Exchange(self._plan, self._link, models.signature(self._model), options)
+        exchange = open_exchange(self._plan, self._link, models.signature(self._model), options)
         exchange.publish(self._node, round, HalfStep(self._model))
         exchange.mix(self._node, round, trains=True)
         if exchange.missing:

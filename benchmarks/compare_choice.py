@@ -35,14 +35,14 @@ from typing import Any
 
 import msgspec
 
-from flwr_gossip.clients.cli.compare.project import AppFlags, copy_project
-from flwr_gossip.clients.cli.compare.runners import LocalRunner, num_cores
-from flwr_gossip.clients.cli.compare.trials import FinishedTrial, Trials
-from flwr_gossip.clients.cli.network_flags import NetworkFlags
-from flwr_gossip.server_free.comparison import OWN, Entrant, Goal, Trial
+from flwr_gossip.tools.cli.network_flags import NetworkFlags
+from flwr_gossip.tools.compare.project import AppFlags, copy_project
+from flwr_gossip.tools.compare.runners import LocalRunner, num_cores
+from flwr_gossip.tools.compare.trials import FinishedTrial, Trials
+from flwr_gossip.tools.compare.values import OWN, Entrant, Goal, Trial
 
 APPS = Path(__file__).parent / "compare_apps"
-COMMAND = [sys.executable, "-m", "flwr_gossip.clients.cli"]
+COMMAND = [sys.executable, "-m", "flwr_gossip.tools.cli"]
 SEEDS = (100, 101, 102)
 NUM_CANDIDATES = 8
 WITHIN = 1.15

@@ -146,7 +146,7 @@ def running_peer(*security: str) -> Iterator[Peer]:
     """
     with tempfile.TemporaryDirectory(prefix="fuzz-", dir="/tmp") as name:
         folder = Path(name)
-        command = [sys.executable, "-B", "-m", "flwr_gossip.clients.cli.app", "peer"]
+        command = [sys.executable, "-B", "-m", "flwr_gossip.tools.cli.app", "peer"]
         command += security or ["--insecure"]
         command += ["--listen", "127.0.0.1:0", "--local", f"unix:{folder}/peer.sock"]
         command += ["--max-memory", str(MAX_MEMORY), "--store", f"{folder}/store"]

@@ -12,7 +12,7 @@ behind an HTTP proxy. The app is that of ``flwr-gossip new`` with Teleportation.
 4. With four open sites, no model passes the relay.
 5. A site that is revoked during a run cannot return, and the next run does without it.
 
-It needs iproute2, nftables, tinyproxy, nginx and the package index, and takes about 15 minutes.
+It needs iproute2, nftables, tinyproxy, nginx and the package index, and takes about 12 minutes.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ ROOT = Path(__file__).resolve().parents[1]
 NOBODY = 65534
 KINDS = {"paris": "open", "berlin": "open", "oslo": "nat", "lima": "proxy"}
 LONG = ("--run-config", "num-server-rounds=60 pause=1.0")
+FEATURES = 25_000  # for a model of 2 MB
 
 
 def install(folder: Path) -> Path:
@@ -115,7 +116,6 @@ class Trial:
         seconds = f"online after {online_s:.0f} s, finished after {time.monotonic() - began:.0f} s"
         _, simulated = self.hub.call("simulate", "my-app", "--nodes", "4", on_line=str)
         ours, theirs = (re.findall(r"has the digest (\w+)", one) for one in (log, simulated))
-        self.expected = theirs
         holds = code == 0 and ours == theirs != []
         self.check("the digest is the simulation's", holds, f"{ours}, {theirs}; {seconds}")
 
@@ -186,9 +186,13 @@ class Trial:
                 subprocess.run(["nft", "flush", "ruleset"], check=True)
             self.options[name] = [f"--advertise={router.address}:{PEER_PORT}"]
             wait_for(self.join(name), ONLINE)
+        # A single model must weigh more than all handshakes and pings on that port.
+        task = self.hub.folder / "my-app/my_app/task.py"
+        task.write_text(task.read_text().replace("CLASSES = 100,", f"CLASSES = {FEATURES},"))
         with firewalls.capture(self.hub.machine, RELAY_PORT) as packets:
             code, log = self.hub.call("run", "my-app", on_line=str)
-        holds = code == 0 and "relay" not in log and self.expected[0] in log
+        task.write_text(task.read_text().replace(f"CLASSES = {FEATURES},", "CLASSES = 100,"))
+        holds = code == 0 and "relay" not in log and len(packets) < 80 * FEATURES
         traffic = "".join(re.findall(r"[\d.]+ .B went between.*", log))
         evidence = f"{traffic} The relay's port had {len(packets):,} bytes with all headers."
         self.check("no model passes the relay", holds, evidence if holds else log)

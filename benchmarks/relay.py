@@ -106,7 +106,7 @@ def relay_process(host: str) -> Iterator[tuple[Relay, int]]:
     """Run ``flwr-gossip relay``; yield it and its process id."""
     with tempfile.TemporaryDirectory() as folder:
         command = ["relay", "--listen", f"{host}:0", "--folder", folder]
-        program = [sys.executable, "-m", "flwr_gossip.clients.cli"]
+        program = [sys.executable, "-m", "flwr_gossip.tools.cli"]
         with subprocess.Popen([*program, *command], stdout=subprocess.PIPE, text=True) as process:
             try:
                 address = process.stdout.readline().split()[-1].rstrip(".")

@@ -45,6 +45,7 @@ from rich.console import Console
 from rich.table import Table
 
 from common.workers import Worker, cpu_s
+from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.arrays import models, parts
 from flwr_gossip.server_free.arrays.serialization import CHUNK_BYTES
@@ -84,7 +85,6 @@ class Node:
     def __init__(
         self, local: str, node: int, addresses: tuple[str, ...], topology: str, parameters: int
     ) -> None:
-        from flwr_gossip.clients.exchange import Exchange
 
         members = Membership(1, server=make_key()[1].decode())  # only a ServerApp can stop a run
         context = RunContext("t", KEY, node, "s", addresses, 1, MAX_ROUNDS, members=members)
@@ -94,7 +94,7 @@ class Node:
         rng = np.random.default_rng(node)
         self._model = {f"layer{i}": rng.random(size, np.float32) for i, size in enumerate(sizes)}
         signature = models.signature(self._model)
-        self._exchange = Exchange(plan, self._link, signature, ExchangeOptions(in_parts=True))
+        self._exchange = open_exchange(plan, self._link, signature, ExchangeOptions(in_parts=True))
         self._node = node
         self._round = 0
 

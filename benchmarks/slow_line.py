@@ -41,7 +41,8 @@ from rich.table import Table
 
 from common.workers import Worker
 from edge_clock import BYTES_PER_MBIT, TOLERANCE
-from flwr_gossip.clients.exchange import Exchange, HalfStep
+from flwr_gossip.clients.assembly import open_exchange
+from flwr_gossip.clients.exchange import HalfStep
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.arrays import models
 from flwr_gossip.server_free.messages import ExchangeOptions, Measured, Report, Sharing
@@ -85,7 +86,7 @@ class Site:
     def average(self, round: int, speeds: dict[int, float]) -> dict[int, float]:
         """Publish and mix a model; return the rates so far."""
         options = ExchangeOptions(in_parts=True, sharing=Sharing(speeds=speeds))
-        exchange = Exchange(self._plan, self._link, models.signature(self._model), options)
+        exchange = open_exchange(self._plan, self._link, models.signature(self._model), options)
         exchange.publish(self._node, round, HalfStep(self._model))
         exchange.mix(self._node, round, trains=True)
         if exchange.missing:

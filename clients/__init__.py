@@ -1,6 +1,6 @@
-"""The client side: ``gossip_mod`` for ClientApps, ``Scripts``, and the command line.
+"""The client side: ``gossip_mod`` for ClientApps, and ``Scripts``.
 
-Both names are imported on first use, so that the command line starts without importing Flower.
+Both names are imported on first use, so an app loads only the one that it needs.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from ..tools.scripts import Scripts
     from .mod import gossip_mod
-    from .scripts import Scripts
 
 __all__ = ["Scripts", "gossip_mod"]
 
@@ -18,7 +18,9 @@ __all__ = ["Scripts", "gossip_mod"]
 def __getattr__(name: str) -> object:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(".scripts" if name == "Scripts" else ".mod", __name__), name)
+    return getattr(
+        import_module("..tools.scripts" if name == "Scripts" else ".mod", __name__), name
+    )
 
 
 def __dir__() -> list[str]:

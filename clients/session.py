@@ -32,6 +32,7 @@ from ..server_free.peers.types import INITIAL, PeerInfo, RunContext, SegmentEnde
 from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
 from ..server_free.support.logs import log
+from .assembly import open_exchange
 from .exchange import Exchange, Mixed, Notes, Ordered
 from .exchange.model_parts import ModelParts
 from .lease.pauses import pausing
@@ -170,7 +171,7 @@ def open_session(request: WorkRequest, msg: Message, ctxt: Context) -> Iterator[
         msg.content = RecordDict()
         # In a simulation all nodes share one terminal, and the ServerApp logs what is missing.
         log_context = "" if run.local else f"run={ctxt.run_id} training={run.training}"
-        exchange = Exchange(
+        exchange = open_exchange(
             plan,
             link,
             run.signature,

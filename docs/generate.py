@@ -24,7 +24,6 @@ from typing import Any, get_args
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from typer.models import ArgumentInfo
 
-from flwr_gossip.clients.cli.app import app
 from flwr_gossip.server_free import compat
 from flwr_gossip.server_free.aggregation import aggregate
 from flwr_gossip.server_free.algorithms import ALGORITHMS
@@ -33,6 +32,7 @@ from flwr_gossip.server_free.options import TABLE, Option, Place, Rule
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.prometheus import PeerMetrics
 from flwr_gossip.strategies import Gossip, Settings, Teleportation, serverless
+from flwr_gossip.tools.cli.app import app
 
 DOCS = Path(__file__).parent
 COMPATIBILITY = DOCS.parent / "tests" / "compatibility"

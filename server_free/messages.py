@@ -538,6 +538,9 @@ class JoinReply(Payload, frozen=True, kw_only=True):
 MAX_TEXT = 500
 """Characters of a reason in a report."""
 
+WITHHELD = "the simulated network has not delivered it"
+"""The reason for a missing model that the ServerApp has named in ``Arrived``."""
+
 FROM_SCRATCH = "initial arrays"
 """Value of ``MissingModel.used`` if no other model was left."""
 

@@ -28,9 +28,9 @@ from typing import NamedTuple
 from .algorithms import DSGD, Momentum
 from .algorithms.overlap import Overlap
 from .errors import PlanError
-from .forecast import WORTHWHILE
 from .options import Chosen, Place, refuse
 from .plans import Plan
+from .run_forecast import WORTHWHILE
 from .schedules import AllActive
 from .support.logs import counted, time_text
 

@@ -773,3 +773,8 @@ def _complement(nodes: Collection[int], num_nodes: int) -> list[int]:
         raise PlanError(f"nodes that are not live are {nodes}, allowed are 0..{num_nodes - 1}.")
     left_out = set(nodes)
     return [node for node in range(num_nodes) if node not in left_out]
+
+
+def holders(plan: Plan, round: int) -> dict[int, int]:
+    """Return node -> slot for the nodes that are active in ``round``."""
+    return {node: slot for slot, node in enumerate(plan.active(round)) if node != VACANT}

@@ -15,10 +15,10 @@ from flwr.serverapp.strategy import Result
 
 from ..server_free.compat.arguments import old_result_fields, old_search_fields
 from ..server_free.compat.members import OldResult
-from ..server_free.forecast import Forecast
 from ..server_free.messages import MissingModel, PrivacySpent, StaleModel
 from ..server_free.plans import Plan
 from ..server_free.reachability import Unreachable, relayed_text
+from ..server_free.run_forecast import Forecast
 from ..server_free.runs.display import epsilon_text, outlier_text
 from ..server_free.runs.lateness import Lateness, by_node
 from ..server_free.runs.rows import Metrics

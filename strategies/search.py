@@ -21,12 +21,12 @@ from ..server_free.options import Place, refuse
 from ..server_free.plans import VACANT, Plan
 from ..server_free.searches import Pass, Search, SearchCandidate
 from ..server_free.support.logs import log
+from .assembly import RunKind, default_policy, open_run
 from .loop.contract import train_metrics
 from .loop.evaluating import evaluate_at_nodes, evaluate_at_server
 from .loop.fetching import collect_mean
 from .loop.segments import run_segments
 from .loop.start_arguments import StartArguments
-from .loop.startup import RunKind, default_policy, open_run
 from .loop.training_run import TrainingRun
 from .nodes.client_errors import NO_EVALUATE, lacks_evaluate
 from .nodes.roster import Roster

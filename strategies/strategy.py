@@ -1,7 +1,7 @@
 """The base class of all decentralized strategies, and what its ``start`` does.
 
-A run is assembled in :mod:`.loop.startup` and trained in :mod:`.loop.segments`, which calls the
-methods of :mod:`.loop.contract`. The search and the runs in :mod:`.trials` use these three as well.
+A run is assembled in :mod:`.assembly` and trained in :mod:`.loop.segments`, which calls the
+methods of :mod:`.loop.contract`. The search and the rehearsal use these three as well.
 """
 
 from __future__ import annotations
@@ -29,18 +29,17 @@ from ..server_free.options import Place, check_run, refuse
 from ..server_free.own_plans import as_data, check_graph, warn_of_dropped
 from ..server_free.plans import Plan
 from ..server_free.schedules import Chosen
-from ..server_free.simulation.baselines.timing import paused_timing
 from ..server_free.support.logs import log
 from ..server_free.support.tracebacks import is_of_project
 from ..server_free.support.validation import check_int
 from ..server_free.topologies.specs import warn_of_seed
+from .assembly import RunKind, default_policy, open_run, rehearse, train_alone, without_server_clock
 from .live.grid import leasing
 from .loop.contract import SegmentStrategy, is_replaced
 from .loop.evaluating import EvaluateFn, evaluate_at_server
 from .loop.flower_stop import surviving_flwr_stop
 from .loop.segments import run_segments
 from .loop.start_arguments import OnRound, ShouldStop, StartArguments
-from .loop.startup import RunKind, default_policy, open_run
 from .loop.stop_requests import stop_requests
 from .loop.training_run import TrainingRun
 from .loop.wrap_up import wrap_up
@@ -57,8 +56,6 @@ from .results import GossipResult
 from .run.initial import InitialModel
 from .settings import Options, Settings, check_arguments
 from .supervised.training import current_training
-from .trials.alone import compare
-from .trials.rehearsal import rehearse
 
 
 class Decentralized(SegmentStrategy):
@@ -242,7 +239,7 @@ class Decentralized(SegmentStrategy):
         recording = Recording(type(self).__name__, settings)
         try:
             with (
-                paused_timing(grid),
+                without_server_clock(grid),
                 closing(recording),
                 self._checkpoint(grid, settings, recording) as checkpoint,
                 surviving_flwr_stop(grid),
@@ -442,7 +439,7 @@ class Decentralized(SegmentStrategy):
     def _compare(self, run: TrainingRun, arguments: StartArguments) -> None:
         """Let each node train alone after the run, if the option ``compare`` asks for it."""
         if self.settings.compare != "none" and run.evaluations.enabled:
-            run.state.apply(compare(run, arguments))
+            run.state.apply(train_alone(run, arguments))
 
     def _evaluate_every(self, num_rounds: int) -> int:
         return self.settings.evaluate_every or max(1, math.ceil(num_rounds / 10))

@@ -43,7 +43,7 @@ LONGEST_FIRST = (
     "strategies/test_resume.py",
     "strategies/test_saved_models.py",
     "strategies/test_over_grpc.py",
-    "strategies/test_rehearsal.py",
+    "tools/rehearsal/test_rehearsal.py",
     "server_free/peers/test_peer_clients.py",
     "server_free/peers/test_grpc.py",
     "test_options.py",
@@ -256,7 +256,7 @@ def _same_log_level() -> Iterator[None]:
 @pytest.fixture(scope="session", autouse=True)
 def _no_package_index() -> Iterator[None]:
     """Keep ``convert`` from asking a package index; test_resolution.py has one of its own."""
-    from flwr_gossip.clients.cli.convert.packaging import resolution
+    from flwr_gossip.tools.convert.packaging import resolution
 
     unknown = resolution.Resolution(None, "this test has no package index.")
     with pytest.MonkeyPatch.context() as patch:
@@ -267,7 +267,7 @@ def _no_package_index() -> Iterator[None]:
 @pytest.fixture(scope="session", autouse=True)
 def _package_zipped_once() -> Iterator[None]:
     """Let all calls of ``convert`` share the copy of this package, which costs most of a call."""
-    from flwr_gossip.clients.cli.convert.packaging import dependency
+    from flwr_gossip.tools.convert.packaging import dependency
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(dependency, "_archive", cache(dependency._archive))

@@ -13,7 +13,6 @@ from typing import Any
 from msgspec.structs import replace as changed
 
 from flwr_gossip.server_free.messages import MissingModel
-from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.runs.devices import DeviceStates
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.runs.reader import RunConfig
@@ -30,6 +29,7 @@ from flwr_gossip.server_free.runs.rows import (
 from flwr_gossip.server_free.runs.verdict import Verdict
 from flwr_gossip.server_free.simulation.network.description import described
 from flwr_gossip.server_free.simulation.network.networks import Network
+from flwr_gossip.tools.report import page, read_all
 from run_samples import sample_config, sample_rows, write_sample
 
 HOSTILE = "<script>alert(1)</script>\"'&\x07\ud800$x_1$]]>"

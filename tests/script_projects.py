@@ -9,8 +9,8 @@ from flwr.common import FitIns, ndarrays_to_parameters
 from flwr.compat.common.recorddict_compat import fitins_to_recorddict, recorddict_to_fitres
 
 from flwr_gossip.clients import Scripts
-from flwr_gossip.clients.scripts import apps
 from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.tools.scripts import apps
 
 SERVER = """
 import os

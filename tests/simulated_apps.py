@@ -8,7 +8,7 @@ from pathlib import Path
 
 from typer.testing import CliRunner
 
-from flwr_gossip.clients.cli.app import app
+from flwr_gossip.tools.cli.app import app
 
 
 def run_app_in_process(folder: Path, num_nodes: int, run_config: str, *flags: str) -> str:

@@ -218,8 +218,8 @@ def insisting_sites(folder):
 @contextmanager
 def submitted(home):
     """Yield the record of a call of ``flwr-gossip run``, and work on its training."""
-    from flwr_gossip.clients.cli.run.submission import TrainingKey, open_submission
     from flwr_gossip.strategies.supervised.training import working_on
+    from flwr_gossip.tools.supervisor.submission import TrainingKey, open_submission
 
     key = TrainingKey("/home/example/app", "hospitals", "files", "options")
     with (
@@ -249,8 +249,8 @@ def write_home(home):
 
 def write_coordinator(folder):
     """Write the record of a coordinator, and the invitation of its second site."""
-    from flwr_gossip.clients.cli.deploy import certificates, invitations
     from flwr_gossip.server_free.invited import CoordinatorRecord, InvitedSite
+    from flwr_gossip.tools.deploy import certificates, invitations
 
     folder.mkdir()
     certificates.create_authority(folder)

@@ -31,12 +31,15 @@ def test_an_excerpt_is_in_its_file(block):
 
 @pytest.mark.parametrize("page", [PAGE, ROOT / "CONTRIBUTING.md"], ids=lambda p: p.name)
 def test_the_files_that_a_page_names_exist(page):
-    named = re.findall(r"`((?:strategies|clients|server_free|tests)/[\w/.]*)`", page.read_text())
+    tops = "strategies|clients|server_free|src|tests|tools"
+    named = re.findall(rf"`((?:{tops})/[\w/.]*)`", page.read_text())
     assert named
-    assert [path for path in named if not (ROOT / path).exists()] == []
+    places = (ROOT, ROOT / "src" / "flwr_gossip")
+    assert [path for path in named if not any((one / path).exists() for one in places)] == []
 
 
 def test_the_tree_has_every_folder():
     tree = next(block.code for block in blocks_of(PAGE) if block.code.startswith("strategies/"))
-    folders = {path.split("/")[1] for path in source_files() if path.count("/") > 1}
-    assert {name for name in folders - {"flwr_gossip"} if f"{name}/" not in tree} == set()
+    paths = [path.removeprefix("src/flwr_gossip/") for path in source_files()]
+    folders = {path.split("/")[1] for path in paths if path.count("/") > 1}
+    assert {name for name in folders if f"{name}/" not in tree} == set()

@@ -1,48 +1,41 @@
-"""The core imports no add-on and no tool, except for the imports in ``layer_exceptions.txt``.
+"""The core stands without the tools. ``.importlinter`` has the rules for single imports."""
 
-That list only shrinks: give a new feature a seam in the core instead of an entry.
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from source_tree import ROOT
+
+PROGRAM = """
+import sys
+import numpy as np
+import flwr_gossip
+from flwr_gossip import Gossip, Teleportation
+
+assert flwr_gossip.__file__.startswith(sys.argv[1]), flwr_gossip.__file__
+loaded = [name for name in sys.modules if name.startswith("flwr_gossip.server_free.simulation")]
+assert not loaded, loaded
+
+from common.apps import deployed, initial, local_update, peers, to_vector
+from common.reference import dense
+
+for strategy in (Gossip("ring"), Teleportation(2)):
+    with peers(3) as hosts:
+        result = deployed(strategy, hosts, None, 3)
+    expected = dense(result.plan, to_vector(initial("float64")), local_update, 3).mean(axis=0)
+    np.testing.assert_allclose(to_vector(result.arrays), expected, atol=1e-12)
+    assert result.traffic.bytes_between_clients > 0
 """
 
-import ast
-from pathlib import Path
 
-from source_tree import ROOT, imported_names, module_name, source_files
-
-OUTSIDE = {
-    "strategies.": "adapted comparison ordered own_state secure supervised trials",
-    "strategies.loop.": "adoption stamps wrap_up",
-    "strategies.nodes.": "late_orders",
-    "strategies.planning.": "batches budgets noise unfinished",
-    "strategies.records.": "checkpoint earlier_order journal resume_advice saved_run weights",
-    "strategies.run.": "participation",
-    "strategies.runtimes.": "deliveries late_answers node_offers ordered_time round_costs "
-    "simulated_time unmasked_",
-    "clients.": "cli noise privacy saved scripts secure unattended_model",
-    "clients.exchange.": "group_mean server_step simulated_link stand_in_link stored_updates "
-    "unmasked_",
-    "server_free.": "algorithms.server_optimizers closing comparison flower_internals.bundles "
-    "flower_internals.scripts flower_strategies forecast migrations.checkpoints ordered_models "
-    "report runs.supervised secure simulation site_progress theory",
-}
-"""The beginnings of the names of add-ons and tools."""
-PREFIXES = tuple(f"flwr_gossip.{at}{name}" for at in OUTSIDE for name in OUTSIDE[at].split())
-ASSEMBLY = ("flwr_gossip", "flwr_gossip.strategies", "flwr_gossip.clients")
-
-
-def imports_by_the_core():
-    files = {module_name(path): path for path in source_files()}
-    found = set()
-    for module, path in files.items():
-        if module.startswith(PREFIXES) or module in ASSEMBLY:
-            continue
-        tree = ast.parse((ROOT / path).read_text())
-        for name in imported_names(tree, module, path.endswith("__init__.py")):
-            target = name if name in files else name.rpartition(".")[0]
-            if target.startswith(PREFIXES):
-                found.add(f"{module} {target}".replace("flwr_gossip.", ""))
-    return sorted(found)
-
-
-def test_the_core_imports_only_the_listed_add_ons():
-    listed = Path(__file__).with_name("layer_exceptions.txt").read_text().splitlines()
-    assert imports_by_the_core() == listed
+@pytest.mark.slow
+def test_gossip_and_teleportation_train_over_real_peers_with_the_tools_deleted(tmp_path):
+    package = tmp_path / "flwr_gossip"
+    shutil.copytree(ROOT / "src" / "flwr_gossip", package)
+    shutil.rmtree(package / "tools")
+    path = os.pathsep.join(map(str, [tmp_path, ROOT / "benchmarks"]))
+    command = [sys.executable, "-c", PROGRAM, str(package)]
+    subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, cwd=tmp_path, check=True)

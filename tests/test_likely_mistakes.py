@@ -2,7 +2,7 @@
 
 Other files test more mistakes: tests/clients/test_bad_input.py has wrong places for the mod and bad
 models, tests/strategies/test_bad_input.py has values of options and rosters, and
-tests/clients/test_cli.py and test_simulate_command.py have command lines. In tests/integration,
+tests/tools/cli/test_cli.py and test_simulate_command.py have command lines. In tests/integration,
 test_examples.py and test_secure_deployment.py check that ``flwr run`` shows the line only once.
 """
 

@@ -10,11 +10,11 @@ import pytest
 from flwr.clientapp import ClientApp
 from typer.testing import CliRunner
 
-from flwr_gossip.clients.cli import topology
-from flwr_gossip.clients.cli.app import app
 from flwr_gossip.server_free import simulation, topologies
 from flwr_gossip.server_free.errors import GossipError, PlanError
 from flwr_gossip.server_free.runs.reader import Tail
+from flwr_gossip.tools.cli import topology
+from flwr_gossip.tools.cli.app import app
 
 
 @pytest.mark.parametrize(

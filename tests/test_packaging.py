@@ -78,7 +78,7 @@ def test_the_wheel_says_what_it_is(wheel: zipfile.ZipFile) -> None:
     assert "\nLicense-Expression: Apache-2.0\n" in metadata
     assert "\nRequires-Python: >=3.11\n" in metadata
     assert (
-        "flwr-gossip = flwr_gossip.clients.cli.app:app"
+        "flwr-gossip = flwr_gossip.tools.cli.app:app"
         in wheel.read(info["entry_points.txt"]).decode()
     )
     assert "LICENSE" in info
@@ -251,7 +251,7 @@ HEAVY = {"matplotlib", "networkx", "pandas", "ray", "scipy", "tensorboardX", "to
         "from flwr_gossip.clients import gossip_mod",
         "from flwr_gossip.server_free import topologies",
         "from flwr_gossip.server_free.simulation import InProcessGrid",
-        "import flwr_gossip.clients.cli.app",
+        "import flwr_gossip.tools.cli.app",
     ],
 )
 @pytest.mark.slow_but_first

@@ -18,11 +18,11 @@ from typer.testing import CliRunner
 
 from code_blocks import blocks_of
 from common.apps import initial, quadratic_app
-from flwr_gossip.clients.cli.app import app
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.reachability import Unreachable, pairs_table
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Teleportation
+from flwr_gossip.tools.cli.app import app
 
 ROOT = Path(__file__).parent.parent
 DEADLINE_S = 250.0
@@ -31,8 +31,10 @@ BY_TESTS = {
     "make test": "conftest.py",
     "make demo": "examples/test_demo.py",
     "pip install ../flwr-gossip": "test_packaging.py",
-    "flwr-gossip convert --apply --strategy teleportation": "clients/test_convert_strategy.py",
-    "flwr-gossip simulate . --nodes 16": "clients/test_new_command.py",
+    "flwr-gossip convert --apply --strategy teleportation": (
+        "tools/convert/test_convert_strategy.py"
+    ),
+    "flwr-gossip simulate . --nodes 16": "tools/cli/test_new_command.py",
 }
 """Commands that other tests run, on small apps and with few nodes -> the file of the test."""
 

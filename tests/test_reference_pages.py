@@ -10,9 +10,9 @@ from importlib.util import module_from_spec, spec_from_file_location
 import pytest
 
 from compatibility import surface
-from flwr_gossip.clients.cli.app import app
 from flwr_gossip.server_free.options import TABLE, Option, Place
 from flwr_gossip.strategies import Settings
+from flwr_gossip.tools.cli.app import app
 from source_tree import ROOT
 
 REFERENCE = ROOT / "docs" / "reference"

@@ -1,1 +1,1 @@
-"""The command line ``flwr-gossip``."""
+"""The former place of the command line, for scripts and installations that name it."""

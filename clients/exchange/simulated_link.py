@@ -7,14 +7,11 @@ from dataclasses import replace
 from typing import Any
 
 from ...server_free.arrays.models import Model, metadata_of
-from ...server_free.messages import Arrived
+from ...server_free.messages import WITHHELD, Arrived
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.client.interface import NO_DESTINATIONS, Destinations
 from ...server_free.peers.types import FAILED, INITIAL, FetchTimeouts, Kind, Missing, ModelId
 from .validator import not_trained
-
-WITHHELD = "the simulated network has not delivered it"
-"""The reason why such a model is missing."""
 
 
 class SimulatedLink:

@@ -21,12 +21,11 @@ feature looks up what it needs when it runs (:mod:`.lookup`), and fails alone if
 Some files also depend on how Flower behaves: ``strategies/nodes/replies.py``,
 ``strategies/nodes/client_errors.py`` and ``server_free/flower_strategies.py`` recognise its error
 texts and mods, ``clients/user/adapters.py`` knows the records of ``client_fn``, and
-``clients/cli/peer.py`` and ``clients/cli/deploy/`` start Flower's programs.
+``tools/cli/peer.py`` and ``tools/deploy/`` start Flower's programs.
 """
 
 from __future__ import annotations
 
-from .bundles import app_files, build_bundle, bundled_names, files_in
 from .endings import is_exit_of_flower, is_flowers_handler, is_from_superlink, is_refusal
 from .error_replies import ErrorCode, unavailable
 from .grids import announced_replies, empty_run, is_simulation, set_message_id, set_task_identity
@@ -61,7 +60,6 @@ from .packed_messages import pack, unpack, unpack_reply
 from .record_contents import content_of, from_record, metrics_of, record_with, to_record
 from .registration import refuses_key
 from .run_config import flatten_dict, parse_config_args
-from .scripts import start_functions
 from .sizes import content_bytes
 
 __all__ = [
@@ -74,13 +72,9 @@ __all__ = [
     "QuietRounds",
     "WorkflowCaller",
     "announced_replies",
-    "app_files",
-    "build_bundle",
-    "bundled_names",
     "content_bytes",
     "content_of",
     "empty_run",
-    "files_in",
     "find_function",
     "find_placement",
     "flatten_dict",
@@ -111,7 +105,6 @@ __all__ = [
     "running_server",
     "set_message_id",
     "set_task_identity",
-    "start_functions",
     "start_grid",
     "to_record",
     "unavailable",

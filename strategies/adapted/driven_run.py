@@ -18,8 +18,8 @@ from ...server_free.flower_internals import QuietRounds
 from ...server_free.plans import VACANT
 from ...server_free.schedules import Teleport
 from ...server_free.support.logs import counted, log, size_text, warn_once
+from ..assembly import RunKind, open_run
 from ..loop.segments import SegmentLoop
-from ..loop.startup import RunKind, open_run
 from ..loop.stop_requests import stop_requests
 from ..loop.training_run import TrainingRun
 from ..results import GossipResult

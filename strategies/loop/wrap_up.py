@@ -9,6 +9,7 @@ from flwr.serverapp import Grid
 
 from ...server_free.errors import GossipError
 from ...server_free.support.logs import log
+from ..assembly import default_policy, description_of, open_run
 from ..records.checkpoint import Checkpoint
 from ..records.recording import Recording
 from ..records.run_log import RunLog
@@ -17,7 +18,6 @@ from ..supervised.release import NOT_RELEASED, WAIT_S
 from ..supervised.training import SupervisedTraining
 from .contract import SegmentStrategy
 from .start_arguments import StartArguments
-from .startup import default_policy, description_of, open_run
 
 
 def wrap_up(

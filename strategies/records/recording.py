@@ -19,7 +19,6 @@ from ...server_free.runs.life_cycle import Ending, recorded_run
 from ...server_free.runs.reader import RunConfig
 from ...server_free.runs.tensorboard import EventFiles, check_installed
 from ...server_free.runs.writer import RunFolder, claim, default_folder, now, recorded_settings
-from ...server_free.simulation.network.description import described
 from ...server_free.support.logs import log
 from ...server_free.support.repeats import without_repeats
 from ...server_free.support.versions import plugin_version
@@ -166,7 +165,7 @@ def run_config(
         flower_run=None if run_id is None else int(run_id),
         runtime=runtime.kind,
         resumed_after=spec.resumed,
-        network=described(runtime.network) if runtime.network else None,
+        network=runtime.network,
         hyperparameters=recorded_settings({**overrides, **spec.train_config}),
     )
 

@@ -26,9 +26,8 @@ from dataclasses import dataclass, field
 from ...server_free.arrays import parts
 from ...server_free.arrays.mean_trees import num_parts
 from ...server_free.arrays.sketches import NUM_BUCKETS
-from ...server_free.forecast import holders
 from ...server_free.ordered_models import COPIES, ModelAtNodes
-from ...server_free.plans import has_repeats
+from ...server_free.plans import has_repeats, holders
 from ..nodes.messenger import Answers
 from ..planning.mean_model import is_common
 from ..planning.scheduler import SegmentScheduler

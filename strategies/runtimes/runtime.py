@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from ...server_free.messages import Sharing, WorkRequest
 from ...server_free.options import Place
 from ...server_free.plans import Plan
-from ...server_free.simulation.network.networks import Network
 from ..nodes.joining import Member
 from ..nodes.messenger import Answers
 from ..results import TrafficTotal
@@ -62,8 +61,8 @@ class Runtime(ABC):
     """True if clients may run one after another."""
     deployed = False
     """True if every node has a peer of its own, on a machine that may fail or be out of reach."""
-    network: Network | None = None
-    """The simulated network, if there is one."""
+    network: dict[str, Any] | None = None
+    """The simulated network, if there is one, as a run folder describes it."""
     leases: Leases | None = None
     """Those of a deployment whose ClientApps can all run at the same time."""
     lease_start_s = 0.0

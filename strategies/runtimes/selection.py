@@ -6,7 +6,6 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from logging import WARNING
 from pathlib import Path
 from typing import Any
 
@@ -14,15 +13,14 @@ from ...server_free.arrays.models import Model, num_bytes
 from ...server_free.errors import PlanError, RosterError
 from ...server_free.peers.client.auto import NO_PEER
 from ...server_free.plans import Plan
-from ...server_free.simulation.network.networks import Network
-from ...server_free.support.logs import brief, listed, log, size_text
+from ...server_free.support.logs import size_text
 from ...server_free.support.platforms import check_peers_can_run, machine_bytes
 from ..nodes.joining import check_keys
 from ..nodes.roster import Roster
+from ..run.order import Policy
 from .deployment import Deployment
 from .runtime import Runtime
-from .shared_peer import OrderedNetwork, SharedPeer, SimulatedNetwork
-from .simulated_time import ClockOptions
+from .shared_peer import SharedPeer
 
 
 @contextmanager
@@ -31,12 +29,14 @@ def open_runtime(
     plan: Plan,
     initial: Model,
     store: Path | None,
-    clock: ClockOptions,
+    policy: Policy,
     may_wait: Callable[[], bool],
+    on_network: Callable[[str, Any], Runtime] | None,
 ) -> Iterator[Runtime]:
     """Open the runtime in which the nodes run; a shared peer also keeps its models in ``store``.
 
-    ``may_wait`` is for a :class:`.Deployment`.
+    ``may_wait`` is for a :class:`.Deployment`. ``on_network`` makes the runtime of a simulated
+    network from the kind and the shared peer.
 
     Raises ``PlanError`` if a shared peer has too little memory for the models of the plan's slots.
     """
@@ -50,30 +50,11 @@ def open_runtime(
     with _shared_peer(grid, kind, store) as host:
         if kind == "sharded":
             _check_memory(plan.num_slots, initial, host.max_bytes)
-        network = getattr(grid, "network", None)
-        if network:
-            _warn_of_order(roster, network)
-        if network and clock.orders_models:
-            yield OrderedNetwork(kind, host, network, clock, roster)
-        elif network:
-            yield SimulatedNetwork(kind, host, network, clock)
+        if on_network:
+            yield on_network(kind, host)
         else:
             concurrent = kind == "in-process" and getattr(grid, "max_workers", 1) >= plan.num_nodes
-            yield SharedPeer(kind, not concurrent, host, clock)
-
-
-def _warn_of_order(roster: Roster, network: Network) -> None:
-    """Warn if named nodes may get other rows of the network than the user expects."""
-    names = [brief(member.join_reply.name) for member in roster.members]
-    ids = [member.node_id for member in roster.members]
-    has_matrix = getattr(network.latency_s, "ndim", 0) == 2
-    if all(names) and (has_matrix or ids != sorted(ids)):
-        text = (
-            "The nodes get the simulated network's devices in alphabetical order: %s. Names in a "
-            "file do not count, and a strategy with a server goes by partition-id. Choose "
-            "peer-names that sort like both, such as site-02."
-        )
-        log(WARNING, text, listed(names))
+            yield SharedPeer(kind, not concurrent, host, policy)
 
 
 def _kind_of(roster: Roster) -> str:

@@ -9,19 +9,15 @@ from typing import TYPE_CHECKING, Any
 from ...server_free.flower_internals import from_record
 from ...server_free.peers.client.connect import describe
 from ...server_free.plans import Plan
-from ...server_free.simulation.network.networks import Network
 from ...server_free.support.logs import log
 from ..nodes.messenger import Answers
-from ..nodes.roster import Roster
 from ..planning.scheduler import SegmentScheduler
-from ..run.order import EvaluationOrder, Order, SegmentOrder, UserRecords
+from ..run.order import Order, Policy, SegmentOrder, UserRecords
 from ..run.outcome import Outcome
 from ..run.spec import RunSpec
 from ..run.state import RunState
 from .deployed_traffic import DeployedTraffic
-from .ordered_time import OrderClock
 from .runtime import START_S, Moved, PeerSetup, Runtime, Send
-from .simulated_time import ClockOptions, RunClock
 from .unmasked_sums import UnmaskedSums
 
 if TYPE_CHECKING:
@@ -30,10 +26,6 @@ if TYPE_CHECKING:
 
 _SEQUENTIAL_START_S = 2.0
 """Seconds that a client may take to start if earlier ones ended before its message was sent."""
-
-_CLOCK_START_S = 0.01
-"""The same with a simulated network, whose offline nodes must not cost real time."""
-
 
 _WITHOUT_MASKS = (
     "The clients of this simulation run in turn, so its secure sums have no masks. The numbers are "
@@ -45,12 +37,12 @@ class SharedPeer(Runtime):
     """A simulation in real time, with the traffic of a deployment."""
 
     def __init__(
-        self, kind: str, sequential: bool, host: InProcessPeer | PeerProcess, options: ClockOptions
+        self, kind: str, sequential: bool, host: InProcessPeer | PeerProcess, policy: Policy
     ) -> None:
         self.kind = kind
         self.sequential = sequential
         self._host = host
-        self._options = options
+        self._policy = policy
         self._failed_writes = 0
         self._sums: UnmaskedSums | None = None
 
@@ -58,7 +50,7 @@ class SharedPeer(Runtime):
         """Register the run with the peer, and give it the initial model."""
         self._open(spec)
         scheduler = SegmentScheduler.of(plan, spec.timeout_s, spec.resumed)
-        self._traffic = DeployedTraffic(spec, self._options.policy, scheduler)
+        self._traffic = DeployedTraffic(spec, self._policy, scheduler)
         if self._sums:
             log(INFO, _WITHOUT_MASKS)
         return Outcome()
@@ -66,7 +58,7 @@ class SharedPeer(Runtime):
     def begin_again(self, spec: RunSpec) -> None:
         """Do the same for the new training."""
         self._open(spec)
-        self._traffic = DeployedTraffic(spec, self._options.policy, self._traffic.scheduler)
+        self._traffic = DeployedTraffic(spec, self._policy, self._traffic.scheduler)
 
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
         """Return the answers, after the secure sum that clients have left to the ServerApp."""
@@ -114,94 +106,3 @@ class SharedPeer(Runtime):
 
     def _start_s(self, spec: RunSpec) -> float:
         return max(_SEQUENTIAL_START_S if self.sequential else START_S, spec.settings.peer_timeout)
-
-
-class SimulatedNetwork(SharedPeer):
-    """A simulation whose times, traffic and offline nodes are those of a :class:`.RunClock`.
-
-    The clock decides on each round anew, so clients get one round at a time.
-    """
-
-    time: RunClock
-
-    def __init__(self, kind: str, host: Any, network: Network, options: ClockOptions) -> None:
-        super().__init__(kind, True, host, options)
-        self.network: Network = network
-        self._pin = host.pin
-
-    def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
-        """Also start the clock."""
-        super().begin(spec, plan)
-        self.time = RunClock(self.network, spec, plan, self.places, self._options, self._pin)
-        return self.time.totals.take()
-
-    def begin_again(self, spec: RunSpec) -> None:
-        """Also tell the clock, since the model has another size now."""
-        super().begin_again(spec)
-        self.time.begin_again(spec)
-
-    def request_fields(
-        self, spec: RunSpec, plan: Plan, order: Order, nodes: Sequence[int], started: set[int]
-    ) -> dict[int, dict[str, Any]]:
-        """Return for each node which models have arrived for the slot that it mixes."""
-        deliveries = self.time.deliveries
-        if deliveries is None:
-            return {}
-        if isinstance(order, EvaluationOrder) or not order.has_rounds:
-            slots: dict[int, int | None] = {node: order.tasks[node].slot for node in nodes}
-        else:
-            slots = {node: plan.slot(node, order.first) for node in nodes}
-        found = {n: deliveries.arrived(s) for n, s in slots.items() if s is not None and s >= 0}
-        if self._sums:  # a node without a slot may be asked for the mean
-            found = {node: self._sums.delivered(found.get(node)) for node in nodes}
-        return {node: {"arrived": arrived} for node, arrived in found.items()}
-
-    def start_segment(self, order: SegmentOrder) -> Outcome:
-        """Return the models that the nodes of this round do without."""
-        return self.time.start_round(order.first)
-
-    def timings(self, answers: Answers) -> dict[int, tuple[float | None, float | None]]:
-        """Return those of the simulated devices."""
-        return self.time.timings(answers.last)
-
-    def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
-        """Return no change: only what the clock has moved counts."""
-        return Outcome()
-
-    def _start_s(self, spec: RunSpec) -> float:
-        return _CLOCK_START_S
-
-
-class OrderedNetwork(SharedPeer):
-    """A simulation on an :class:`.OrderClock`, in which a project's strategy orders each step."""
-
-    time: OrderClock
-
-    def __init__(
-        self, kind: str, host: Any, network: Network, options: ClockOptions, roster: Roster
-    ) -> None:
-        super().__init__(kind, True, host, options)
-        self.network: Network = network
-        self._roster = roster
-
-    def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
-        """Also start the clock."""
-        super().begin(spec, plan)
-        self.time = OrderClock(self.network, spec, self._roster, self._options)
-        return self.time.take()
-
-    def begin_again(self, spec: RunSpec) -> None:
-        """Also tell the clock, since the model has another size now."""
-        super().begin_again(spec)
-        self.time.begin_again(spec)
-
-    def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
-        """Return the answers that arrive on the clock."""
-        return self._pooled(plan, order, self.time.carry_out(plan, order, records, send))
-
-    def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
-        """Return no change: only what the clock has moved counts."""
-        return Outcome()
-
-    def _start_s(self, spec: RunSpec) -> float:
-        return _CLOCK_START_S

@@ -12,7 +12,7 @@ import pytest
 from typer.testing import CliRunner
 
 import typical_app
-from flwr_gossip.clients.cli.app import app as command
+from flwr_gossip.tools.cli.app import app as command
 
 CASE = typical_app.Case(rounds=2, parameters=60, nodes=2, train_s=0.0)
 

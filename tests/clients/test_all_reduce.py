@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
+from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.clients.exchange import Exchange, HalfStep
 from flwr_gossip.clients.exchange.omissions import OmittingLink
 from flwr_gossip.clients.exchange.validator import ModelValidator
@@ -99,7 +100,7 @@ def one_round(
             link = stack.enter_context(connect(hosts[node].local_address, context, timeout_s=120))
             signature = models.signature(model_of(0) if node != foreign else FOREIGN)
             options = ExchangeOptions(codec=codec, in_parts=True, **TIMEOUTS)
-            exchanges[node] = Exchange(plan, link, signature, options)
+            exchanges[node] = open_exchange(plan, link, signature, options)
         for node in live:
             if (slot := plan.slot(node, 1)) is None:
                 continue

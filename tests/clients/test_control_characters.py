@@ -11,12 +11,12 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from flwr_gossip.clients.cli.app import app
 from flwr_gossip.server_free.peers.server.store import _read_or_skip
 from flwr_gossip.server_free.runs.display import run_display
 from flwr_gossip.server_free.runs.rows import EndRow, EvaluationRow, RoundRow, SegmentRow
 from flwr_gossip.server_free.runs.saved_models import ModelInfo, write_model
 from flwr_gossip.server_free.support.logs import log, printable
+from flwr_gossip.tools.cli.app import app
 from run_samples import sample_config, write_sample
 
 SENT = "\x1b]0;title\x07\x9b2J\r\N{RIGHT-TO-LEFT OVERRIDE}"

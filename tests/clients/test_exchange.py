@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
+from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.clients.exchange import Exchange, HalfStep, Mixed, Notes
 from flwr_gossip.clients.exchange.averaging import Averaging, Company
 from flwr_gossip.server_free.arrays.models import metadata_of, signature, with_metadata
@@ -37,7 +38,9 @@ def node() -> Iterator[Any]:
             context = RunContext("t", bytes(32), node, "s", (host.address,) * 3, first=1, last=3)
             link = connect(host.address, context)
             link.publish(INITIAL, model(0), ())
-            return Exchange(plan, link, SIGNATURE, ExchangeOptions(**options), "", True, arrived)
+            return open_exchange(
+                plan, link, SIGNATURE, ExchangeOptions(**options), "", True, arrived
+            )
 
         yield exchange
 
@@ -127,7 +130,7 @@ def test_a_simulated_network_never_withholds_the_initial_arrays(node: Any) -> No
 def test_only_the_averaging_publishes_and_reads_half_step_models(node: Any) -> None:
     exchange = node(0, codec="update:int8")
     start = exchange.mix(0, 0, trains=True)
-    exchange._averaging = averaging = Mock(Averaging)
+    exchange.averaging = averaging = Mock(Averaging)
     averaging.publish.return_value = None, None
     averaging.average.return_value = Mixed(model(1), 2)
     exchange.link.publish = exchange.link.fetch = exchange.link.fetch_each = peer = Mock()

@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from common.workers import anonymous_bytes
-from flwr_gossip.clients.exchange import Exchange, HalfStep, fetcher
+from flwr_gossip.clients.assembly import open_exchange
+from flwr_gossip.clients.exchange import HalfStep, fetcher
 from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.clients.user.records import MIN_COLLECTED_BYTES
 from flwr_gossip.server_free import topologies
@@ -39,7 +40,9 @@ def growth_in_the_mixing() -> int:
             other.publish(ModelId(1, 1, 1), model_of(3), [0])
         with connect(peer.local_address, contexts[0]) as link:
             own = model_of(1)
-            exchange = Exchange(plan, link, models.signature(own), ExchangeOptions(in_parts=False))
+            exchange = open_exchange(
+                plan, link, models.signature(own), ExchangeOptions(in_parts=False)
+            )
             exchange.publish(0, 1, HalfStep(own))
             del own  # the exchange has it
             before = anonymous_bytes(os.getpid())
@@ -78,7 +81,7 @@ def test_the_own_model_is_freed_before_the_next_one_arrives(topology, fault, mon
         for node in range(3):
             context = RunContext("t", b"k" * 32, node, "s", (host.address,) * 3, 1, 1)
             link = stack.enter_context(connect(host.local_address, context))
-            exchanges.append(Exchange(plan, link, signature, options))
+            exchanges.append(open_exchange(plan, link, signature, options))
             if node == 2 and fault:
                 exchanges[node].publish_failure(node, 1, sent.pop(0), "no data")
             else:

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.clients.exchange import Exchange
 from flwr_gossip.clients.exchange.fetcher import initial_arrays
 from flwr_gossip.server_free import topologies
@@ -47,12 +48,12 @@ class Link:
 def exchange(link: Link, expected: models.Model, node: int = 0, **options: Any) -> Exchange:
     plan = Plan(topologies.complete(2), AllActive(2), 3)
     link.context = RunContext("t", b"k" * 32, node, "s", ("a", "b"), first=1, last=8)
-    return Exchange(plan, link, models.signature(expected), ExchangeOptions(**options))
+    return open_exchange(plan, link, models.signature(expected), ExchangeOptions(**options))
 
 
 def fetched(link: Link, expected: models.Model) -> Any:
     id = ModelId(round=1, slot=1, node=1)
-    return exchange(link, expected)._fetcher.fetch(id)
+    return exchange(link, expected).fetcher.fetch(id)
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf])

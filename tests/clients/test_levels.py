@@ -12,6 +12,7 @@ from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAvg
 
 from common import apps
+from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.clients.exchange import Exchange, HalfStep, Notes
 from flwr_gossip.clients.exchange.all_reduce.part_sums import PartSums
 from flwr_gossip.clients.exchange.all_reduce.walk import Walk
@@ -118,7 +119,7 @@ def play(hosts, plan=None, *, dies=None, fails=(), cut=(), closes=False, rounds=
             )
             link = stack.enter_context(connect(hosts[node].local_address, context, timeout_s=120))
             exchange_options = ExchangeOptions(in_parts=True, **options)
-            exchanges[node] = Exchange(plan, link, signature, exchange_options)
+            exchanges[node] = open_exchange(plan, link, signature, exchange_options)
         with ThreadPoolExecutor(NODES) as pool:
             list(pool.map(work, range(NODES)))
     return mixed, exchanges

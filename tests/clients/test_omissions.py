@@ -16,6 +16,7 @@ from flwr.serverapp.strategy import FedAdam
 
 from common.apps import over_grpc, peers, play
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.clients.exchange import Exchange, HalfStep
 from flwr_gossip.clients.exchange.omissions import OMITTED, OmittingLink
 from flwr_gossip.server_free.arrays import models, roles
@@ -30,7 +31,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import INITIAL, Missing, ModelId, RunContext
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.strategies.trials.rehearsal import Rehearsal
+from flwr_gossip.tools.rehearsal.rehearsal import Rehearsal
 
 pytestmark = pytest.mark.usefixtures("early_parts")
 
@@ -201,7 +202,7 @@ def test_a_rehearsal_counts_no_frozen_array(
     links = {(a, b): 100.0 for a in range(NODES) for b in range(NODES) if a != b}
     speed = MeasuredSpeed([1.0] * NODES, [1.0] * NODES, [0.0] * NODES, links)
     monkeypatch.setattr(Rehearsal, "_speed", lambda self: speed)
-    monkeypatch.setattr("flwr_gossip.strategies.trials.rehearsal.MOST_ROUNDS", 1)
+    monkeypatch.setattr("flwr_gossip.tools.rehearsal.rehearsal.MOST_ROUNDS", 1)
     for role, helps in (("weights", True), ("statistics", False)):
         options = {"topology": "ring", "rehearsal": True, "roles": {"head.*": role}}
         savings = run(options, MODEL, **over_grpc(hosts)).forecast.savings
@@ -299,7 +300,9 @@ def pair() -> Iterator[Pair]:
         for node in range(2):
             context = RunContext("t", bytes(32), node, "s", (host.address,) * 2, first=1, last=2)
             nodes.links.append(link := connect(host.address, context))
-            nodes.exchanges.append(Exchange(plan, link, models.signature(MODEL), options, "", True))
+            nodes.exchanges.append(
+                open_exchange(plan, link, models.signature(MODEL), options, "", True)
+            )
         yield nodes
 
 

@@ -11,11 +11,11 @@ from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.clients.cli import run_commands
 from flwr_gossip.server_free.runs.pending import PENDING, PendingSegment, read_pending
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
+from flwr_gossip.tools.cli import run_commands
 
 
 def test_the_round_is_estimated_from_the_time() -> None:

@@ -10,7 +10,8 @@ from flwr.serverapp.strategy import FedAvg
 
 from common.apps import over_grpc, peers, play
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.clients.exchange import Exchange, Notes
+from flwr_gossip.clients.assembly import open_exchange
+from flwr_gossip.clients.exchange import Notes
 from flwr_gossip.clients.exchange.model_parts import ModelParts
 from flwr_gossip.server_free.arrays.models import num_bytes, signature, with_metadata
 from flwr_gossip.server_free.arrays.roles import find_roles
@@ -108,6 +109,6 @@ def test_a_note_cannot_bring_the_infinities_of_a_mask_into_the_weights():
     sent = (in_parts.part(1, slot, of_slot=1).of(model) for slot in range(NODES))
     answers = (notes.attached_to(one, specs) for one in sent)
     link = SimpleNamespace(context=SimpleNamespace(node=0), fetch_each=lambda *_: answers)
-    received = Exchange(plan, link, specs, options)._fetcher.fetch(ModelId(1, 1, 1))
+    received = open_exchange(plan, link, specs, options).fetcher.fetch(ModelId(1, 1, 1))
     assert received.notes == notes
     np.testing.assert_equal(received.model, model)

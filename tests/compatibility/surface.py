@@ -70,7 +70,7 @@ CHANGED_DEFAULTS = {("Gossip", "topology", "'ring'"): "'auto'"}
 
 def surface() -> set[str]:
     """Return the lines of the installed package."""
-    from flwr_gossip.clients.cli.app import app
+    from flwr_gossip.tools.cli.app import app
 
     return {*python_lines(), *command_lines(app), *metric_lines(), *route_lines(), *extras(ROOT)}
 
@@ -191,7 +191,7 @@ def scrape(address: str) -> Iterator[str]:
 
 def route_lines() -> Iterator[str]:
     """Ask the server of ``watch --web`` for each path that its source names."""
-    from flwr_gossip.clients.cli import web
+    from flwr_gossip.tools.cli import web
 
     with web.serve_report(lambda: RECORD.parent / "no-run-yet", port=0) as server:
         Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()

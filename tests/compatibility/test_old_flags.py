@@ -8,8 +8,8 @@ import pytest
 from typer.main import get_command
 from typer.testing import CliRunner, Result
 
-from flwr_gossip.clients.cli.app import app
-from flwr_gossip.clients.cli.old_flags import OLD_FLAGS
+from flwr_gossip.tools.cli.app import app
+from flwr_gossip.tools.cli.old_flags import OLD_FLAGS
 
 NEEDED = {"simulate": ". --nodes 2", "compare": ". --nodes 2", "topology": "", "run": ""}
 

@@ -14,9 +14,6 @@ from flwr import serverapp
 from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
-from flwr_gossip.clients.cli.app import app
-from flwr_gossip.clients.cli.deploy import certificates
-from flwr_gossip.clients.cli.deploy.invitations import read_invitation
 from flwr_gossip.server_free import simulation, topologies
 from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.arrays.serialization import encode
@@ -25,9 +22,12 @@ from flwr_gossip.server_free.peers.late_models import AwaitedModel
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import Kind, ModelId
-from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.saved_models import list_models
+from flwr_gossip.tools.cli.app import app
+from flwr_gossip.tools.deploy import certificates
+from flwr_gossip.tools.deploy.invitations import read_invitation
+from flwr_gossip.tools.report import read_all
 from stored_data import (
     HOME,
     NODES,
@@ -165,7 +165,7 @@ def test_a_peer_lists_the_trainings_in_its_store(tmp_path):
     unpack(FIRST, tmp_path, "deployed-ring/store-0")
     (folder,) = tmp_path.glob("*/store-0/*")
     options = ["--listen", "127.0.0.1:0", "--insecure", "--store", folder.parent]
-    program = [sys.executable, "-m", "flwr_gossip.clients.cli", "peer", *options]
+    program = [sys.executable, "-m", "flwr_gossip.tools.cli", "peer", *options]
     with subprocess.Popen(program, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as peer:
         peer.stdout.readline()
         peer.terminate()

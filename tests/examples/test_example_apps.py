@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from flwr_gossip.clients.cli.convert.packaging import dependency
-from flwr_gossip.clients.cli.convert.planning import plan_conversion
+from flwr_gossip.tools.convert.packaging import dependency
+from flwr_gossip.tools.convert.planning import plan_conversion
 from source_tree import ROOT
 
 EXAMPLES = ROOT / "examples"

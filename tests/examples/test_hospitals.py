@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from flwr_gossip.server_free.report import read_all
-from flwr_gossip.server_free.report.sites import GAINED, overall, sites
-from flwr_gossip.server_free.report.verdicts import remarks, verdict
+from flwr_gossip.tools.report import read_all
+from flwr_gossip.tools.report.sites import GAINED, overall, sites
+from flwr_gossip.tools.report.verdicts import remarks, verdict
 from hospitals import task
 from simulated_apps import run_app_in_process
 from source_tree import ROOT

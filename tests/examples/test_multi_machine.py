@@ -15,7 +15,7 @@ import typer
 import yaml
 
 from code_blocks import blocks_of
-from flwr_gossip.clients.cli.app import app
+from flwr_gossip.tools.cli.app import app
 from harness.services import issue, unit
 
 HERE = Path(__file__).parents[2] / "examples" / "multi_machine"

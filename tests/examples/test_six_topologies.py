@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from flwr_gossip.clients.cli.app import app
+from flwr_gossip.tools.cli.app import app
 
 
 @pytest.mark.slow

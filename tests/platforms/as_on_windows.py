@@ -40,9 +40,9 @@ def main() -> None:
     from typer.testing import CliRunner
 
     from common.apps import play, quadratic_app
-    from flwr_gossip.clients.cli.app import app
     from flwr_gossip.server_free.errors import GossipError
     from flwr_gossip.strategies import Gossip
+    from flwr_gossip.tools.cli.app import app
 
     def outcome(action: Callable[[], object]) -> str:
         try:

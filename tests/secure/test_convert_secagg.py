@@ -18,13 +18,13 @@ from typer.testing import CliRunner
 from common.apps import over_grpc
 from flower_projects import INITIAL, Project, assert_close
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.clients.cli.app import app
-from flwr_gossip.clients.cli.convert.packaging import dependency
-from flwr_gossip.clients.cli.convert.planning import plan_conversion
 from flwr_gossip.server_free.errors import PlanError, RosterError
 from flwr_gossip.server_free.flower_strategies import why_unsupported
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import serverless
+from flwr_gossip.tools.cli.app import app
+from flwr_gossip.tools.convert.packaging import dependency
+from flwr_gossip.tools.convert.planning import plan_conversion
 from script_projects import write
 from secure_sites import tls_peers
 

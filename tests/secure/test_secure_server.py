@@ -41,14 +41,14 @@ from flwr_gossip.server_free.messages import RECORD, Report, read
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import TlsFiles
-from flwr_gossip.server_free.report.faults import failures
-from flwr_gossip.server_free.report.page import page
-from flwr_gossip.server_free.report.reading import read_all
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.secure.orders import SumReport
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.runtimes.deployment import Deployment
+from flwr_gossip.tools.report.faults import failures
+from flwr_gossip.tools.report.page import page
+from flwr_gossip.tools.report.reading import read_all
 from secure_sites import fedavg, tls_peers
 from stateful_sites import Killed, mortal
 

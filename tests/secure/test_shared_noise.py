@@ -22,7 +22,6 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.secure.transport import Purpose
 from flwr_gossip.server_free.errors import CheckpointError, ModError, PlanError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.secure.masks import Vector, added_up, stream_of
 from flwr_gossip.server_free.secure.noise import (
     TAIL,
@@ -35,6 +34,7 @@ from flwr_gossip.server_free.secure.orders import SharedNoise
 from flwr_gossip.server_free.secure.protocol import Step
 from flwr_gossip.server_free.secure.updates import StartModel
 from flwr_gossip.strategies import serverless
+from flwr_gossip.tools.report import page, read_all
 from secure_sites import tls_peers
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")

@@ -26,12 +26,12 @@ from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
 from flwr_gossip.server_free.peers.types import Kind, ModelId, RunContext
-from flwr_gossip.server_free.report.faults import failures
-from flwr_gossip.server_free.report.reading import read_all
 from flwr_gossip.server_free.secure.protocol import OTHER_CONDITIONS, Step
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.loop.carrier import MessageCarrier
+from flwr_gossip.tools.report.faults import failures
+from flwr_gossip.tools.report.reading import read_all
 from secure_sites import fedavg, tls_peers
 from tapped_relay import running
 

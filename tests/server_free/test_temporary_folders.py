@@ -22,7 +22,7 @@ from harness import local_processes
 
 SUPERNODE = """
 import sys, tempfile
-from flwr_gossip.clients.cli import flags, peer
+from flwr_gossip.tools.cli import flags, peer
 from flwr_gossip.server_free.peers import shared_memory
 shared_memory.MEMORY = tempfile.gettempdir()
 peer.find_program = lambda name: sys.executable

@@ -15,7 +15,6 @@ from typer.testing import CliRunner
 
 from common import reference
 from common.apps import Calls, initial, local_update, quadratic_app, to_vector
-from flwr_gossip.clients.cli.app import app as cli
 from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.messages import RECORD, read_request
@@ -29,6 +28,7 @@ from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.nodes.joining import Member, assemble, read_join_reply
 from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.runtimes.deployment import Deployment
+from flwr_gossip.tools.cli.app import app as cli
 
 pytestmark = pytest.mark.usefixtures("whole_segments")
 

@@ -19,7 +19,7 @@ from flwr_gossip.server_free.forecast import Forecast, MeasuredSpeed
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.server_free.simulation import LogNormal, Network, OnOff
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.strategies.trials import rehearsal
+from flwr_gossip.tools.rehearsal import rehearsal
 
 BYTES = 8 * SIZE
 EVEN = Network(compute_s=1.0, upload_bytes_per_s=BYTES)

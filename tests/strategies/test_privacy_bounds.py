@@ -26,10 +26,10 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.privacy import Release, total_epsilon
 from flwr_gossip.server_free.errors import GossipError, NoNodesLeft
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.runtimes.runtime import Runtime
+from flwr_gossip.tools.report import page, read_all
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 

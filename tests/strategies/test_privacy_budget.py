@@ -30,10 +30,10 @@ from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PlanErr
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
-from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.strategy import Decentralized
+from flwr_gossip.tools.report import page, read_all
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 

@@ -43,7 +43,6 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE, Ticket
 from flwr_gossip.server_free.peers.types import RunContext
-from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.live.leases import Leases
@@ -51,6 +50,7 @@ from flwr_gossip.strategies.nodes.joining import Member, assemble
 from flwr_gossip.strategies.nodes.relays import Relays, open_relays
 from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.supervised.training import working_on
+from flwr_gossip.tools.report import page, read_all
 from proxies import Nat, free_port
 from running_clock import RunningClock
 from superlink import hurry, superlink, wait_until

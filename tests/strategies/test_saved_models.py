@@ -37,8 +37,6 @@ from common.apps import (
 )
 from common.reference import dense
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.clients.cli.app import app as cli
-from flwr_gossip.clients.cli.flags import PeerOptions
 from flwr_gossip.clients.exchange.mean import MeanExchange
 from flwr_gossip.server_free.arrays.models import Model, content_digest
 from flwr_gossip.server_free.flower_internals import empty_run
@@ -51,6 +49,8 @@ from flwr_gossip.server_free.simulation import in_process
 from flwr_gossip.server_free.support.repeats import SHOWN
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.strategy import Decentralized
+from flwr_gossip.tools.cli.app import app as cli
+from flwr_gossip.tools.cli.flags import PeerOptions
 from superlink import wait_until
 
 pytestmark = pytest.mark.usefixtures("whole_segments", "running_clock", "patient_probes")

@@ -18,7 +18,7 @@ from flwr_gossip.server_free.peers.types import Missing
 from flwr_gossip.server_free.runs.verdict import Verdict, with_shares
 from flwr_gossip.server_free.simulation import Network, OnlineTrace, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
-from flwr_gossip.strategies.runtimes import deliveries
+from flwr_gossip.strategies.runtimes.simulated_time import deliveries
 
 NODES = 5
 WEIGHTED = {"weighting": "examples"}

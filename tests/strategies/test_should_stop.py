@@ -19,11 +19,11 @@ from flwr.serverapp.strategy import Result
 
 from common.apps import Calls, initial, local_update, play, quadratic_app, to_vector
 from common.reference import dense
-from flwr_gossip.clients.cli.run_commands import stop_run
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
+from flwr_gossip.tools.cli.run_commands import stop_run
 
 NODES, ROUNDS = 5, 12
 

@@ -27,7 +27,6 @@ from flwr_gossip.server_free.errors import CheckpointError, RosterError, RunErro
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import Kind
-from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.runs import writer
 from flwr_gossip.server_free.runs.supervised import NOTE, PROGRESS, Note, read_stored
 from flwr_gossip.server_free.simulation import InProcessGrid
@@ -35,6 +34,7 @@ from flwr_gossip.strategies import Gossip, TeleportationSearch, serverless
 from flwr_gossip.strategies.nodes import joining
 from flwr_gossip.strategies.supervised.server_app import supervised
 from flwr_gossip.strategies.supervised.training import working_on
+from flwr_gossip.tools.report import page, read_all
 
 NODES, ROUNDS = 3, 5
 Main = Callable[[Any], Any]
@@ -148,7 +148,7 @@ def test_the_sites_keep_nothing_for_a_finished_one(
         lab.grid["node_config"] = lambda node: {"gossip-peer": hosts[node].local_address}
         lab.grid["max_workers"] = NODES
         if dies_at_the_end:
-            with patch("flwr_gossip.strategies.loop.startup.release_sites", side_effect=Killed):
+            with patch("flwr_gossip.strategies.assembly.release_sites", side_effect=Killed):
                 lab.attempt(main)
         else:
             lab.attempt(main, dies=3)

@@ -24,8 +24,6 @@ from flwr_gossip.server_free.errors import PeerUnreachable
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import Missing, ModelId
-from flwr_gossip.server_free.report import page, read_all
-from flwr_gossip.server_free.report.verdicts import headline, odd_nodes_text, problems
 from flwr_gossip.server_free.runs.verdict import MissingTally, Verdict
 from flwr_gossip.strategies import (
     Gossip,
@@ -37,6 +35,8 @@ from flwr_gossip.strategies import (
 from flwr_gossip.strategies.records.provenance import Provenance
 from flwr_gossip.strategies.run.outcome import Outcome
 from flwr_gossip.strategies.strategy import Decentralized
+from flwr_gossip.tools.report import page, read_all
+from flwr_gossip.tools.report.verdicts import headline, odd_nodes_text, problems
 from proxies import free_port
 
 NODES = 6

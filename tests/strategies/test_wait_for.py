@@ -29,8 +29,6 @@ from flwr_gossip.server_free.forecast import MeasuredSpeed
 from flwr_gossip.server_free.messages import SegmentRequest
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
-from flwr_gossip.server_free.report.page import page
-from flwr_gossip.server_free.report.reading import read_all
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.lateness import Lateness
 from flwr_gossip.server_free.runs.saved_models import list_models
@@ -39,8 +37,10 @@ from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.nodes.late_orders import ClosingWait, LateOrder
 from flwr_gossip.strategies.ordered import late_sites, ordered_steps
 from flwr_gossip.strategies.results import lateness
-from flwr_gossip.strategies.trials import rehearsal
-from flwr_gossip.strategies.trials.late_forecast import share_without_slow_nodes
+from flwr_gossip.tools.rehearsal import rehearsal
+from flwr_gossip.tools.rehearsal.late_forecast import share_without_slow_nodes
+from flwr_gossip.tools.report.page import page
+from flwr_gossip.tools.report.reading import read_all
 from stateful_sites import Killed, mortal
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes", "early_parts")

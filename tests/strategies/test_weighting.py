@@ -19,9 +19,9 @@ from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.arrays.weighting import SizeCheck, WeightedMixture
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PlanError
 from flwr_gossip.server_free.peers.types import Missing, ModelId
-from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.simulation import NodeData, simulate
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
+from flwr_gossip.tools.report import read_all
 
 pytestmark = pytest.mark.usefixtures("early_parts")
 

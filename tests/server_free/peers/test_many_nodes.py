@@ -55,7 +55,7 @@ def start_peer(tmp_path: Path) -> Iterator[Start]:
 
         def start(max_bytes: int) -> tuple[str, str, int]:
             local = f"unix:{tmp_path}/peer.sock"
-            command = [sys.executable, "-m", "flwr_gossip.clients.cli.app", "peer", "--insecure"]
+            command = [sys.executable, "-m", "flwr_gossip.tools.cli.app", "peer", "--insecure"]
             command += ["--listen", "127.0.0.1:0", "--local", local]
             command += ["--max-memory", str(max_bytes)]
             process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)

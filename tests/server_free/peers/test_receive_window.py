@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.clients.exchange import Exchange
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.arrays import models
@@ -79,7 +80,7 @@ def exchange(link: PeerClient, timeouts: FetchTimeouts) -> Exchange:
     options = ExchangeOptions(
         silence_s=timeouts.silence_s, start_s=timeouts.start_s, ceiling_s=timeouts.ceiling_s
     )
-    return Exchange(plan, link, models.signature(model_of(0)), options)
+    return open_exchange(plan, link, models.signature(model_of(0)), options)
 
 
 def test_of_many_sources_three_are_held_at_most_and_the_mix_is_that_of_all(
@@ -89,7 +90,7 @@ def test_of_many_sources_three_are_held_at_most_and_the_mix_is_that_of_all(
     mixed = exchange(links[0], PATIENT).mix(0, 1).model
     everyone = {node: model_of(node) for node in range(NUM_NODES)}
     weights = {
-        source.slot: source.weight for source in exchange(links[0], PATIENT)._fetcher.plan.row(0, 1)
+        source.slot: source.weight for source in exchange(links[0], PATIENT).fetcher.plan.row(0, 1)
     }
     expected = mix(everyone, weights, own=0)
     assert all(mixed[name].tobytes() == expected[name].tobytes() for name in expected)

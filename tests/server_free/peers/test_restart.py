@@ -35,7 +35,7 @@ from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
 from proxies import free_port
 
-CLI = [sys.executable, "-m", "flwr_gossip.clients.cli.app", "peer", "--insecure"]
+CLI = [sys.executable, "-m", "flwr_gossip.tools.cli.app", "peer", "--insecure"]
 READY_S = 250.0
 """For a process that starts or ends, on a machine that may be busy."""
 KEY = b"k" * 32

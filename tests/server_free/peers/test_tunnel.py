@@ -638,7 +638,7 @@ async def test_sites_pass_a_real_proxy_and_never_show_its_password(
 @pytest.mark.slow
 @in_loop
 async def test_the_command_serves_until_a_signal_and_keeps_its_token_out_of_logs() -> None:
-    command = [sys.executable, "-m", "flwr_gossip.clients.cli", "relay", "--listen", "127.0.0.1:0"]
+    command = [sys.executable, "-m", "flwr_gossip.tools.cli", "relay", "--listen", "127.0.0.1:0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             address = process.stdout.readline().split()[-1].rstrip(".")

@@ -17,9 +17,9 @@ from flwr.serverapp.strategy import FedAvg
 from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
-from flwr_gossip.clients.cli.app import app as command
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
+from flwr_gossip.tools.cli.app import app as command
 
 SIZE = 100_000  # bytes of a model
 TIMEOUT_S = 5

@@ -20,11 +20,11 @@ from flwr.serverapp import ServerApp
 from safetensors.numpy import load_file
 
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.server_free.simulation.baselines.flower_loops import recorded_starts
 from flwr_gossip.strategies import serverless
+from flwr_gossip.tools.report import read_all
 
 NODES = 4
 STEP = 2.0  # the mean of 0, 1, 2 and 3 with the weights 1, 2, 3 and 4

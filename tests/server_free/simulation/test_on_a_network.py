@@ -14,7 +14,6 @@ from torch import Tensor
 from common.reference import weights
 from flwr_gossip.server_free.compression import Codec, Direct
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.report.reading import read_all
 from flwr_gossip.server_free.simulation import (
     LogNormal,
     Network,
@@ -28,6 +27,7 @@ from flwr_gossip.server_free.simulation import (
 from flwr_gossip.server_free.topologies import from_networkx
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
+from flwr_gossip.tools.report.reading import read_all
 from points import Point, half_square
 from report_pages import page_of
 

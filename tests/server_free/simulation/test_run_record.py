@@ -11,10 +11,10 @@ import pytest
 from safetensors.numpy import load_file
 
 from flwr_gossip.server_free.errors import RunError
-from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import Gossip, Teleportation
+from flwr_gossip.tools.report import read_all
 
 pytest.importorskip("torch")
 

@@ -26,13 +26,13 @@ from safetensors.numpy import load_file
 
 from common.apps import initial, quadratic_app, to_vector
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free.report import read_all
-from flwr_gossip.server_free.report.verdicts import remarks
 from flwr_gossip.server_free.runs import Run, read_run
 from flwr_gossip.server_free.runs.writer import is_held
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.simulation.baselines.flower_loops import recorded_starts
 from flwr_gossip.strategies import Gossip, serverless
+from flwr_gossip.tools.report import read_all
+from flwr_gossip.tools.report.verdicts import remarks
 from simulated_apps import run_app_in_process
 from source_tree import ROOT
 

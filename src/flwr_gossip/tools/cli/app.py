@@ -1,0 +1,214 @@
+"""The command line: ``flwr-gossip`` and its commands.
+
+Typer shows the docstrings of the commands as help texts. They also describe the arguments, since
+Typer 0.20 with click 8.5 ignores ``help=`` of an argument. Heavy imports happen when a command
+runs, so that the others start fast.
+"""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import textwrap
+from collections.abc import Callable
+from dataclasses import is_dataclass
+from functools import wraps
+from inspect import Signature, signature
+from pathlib import Path
+from traceback import format_exception
+from typing import Annotated, Any
+
+import typer
+
+from ...server_free.errors import GossipError
+from ...server_free.support.logs import printable
+from ...server_free.support.tracebacks import is_from_user_code, short_traceback
+from ..compare.command import compare_app
+from ..deploy.commands import join_coordinator, run_coordinator, show_sites
+from ..supervisor.command import run_app
+from .flags import TopologyOptions
+from .new import new_app
+from .old_flags import OLD_FLAGS, used_flags, with_new_names, with_old_names
+from .peer import run_peer, run_supernode
+from .relay import run_relay
+from .run_commands import make_report, remove_node, show_models, stop_run, watch_run
+from .simulate import simulate_app
+from .strategy_flag import Choice
+
+MISUSE = 2
+
+app = typer.Typer(
+    name="flwr-gossip",
+    rich_markup_mode="markdown",  # else the line breaks of docstrings end up in the help texts
+    no_args_is_help=True,
+    add_completion=False,
+    pretty_exceptions_enable=False,
+)
+
+
+def _print_version(wanted: bool) -> None:
+    if wanted:
+        from ...server_free.support.versions import plugin_version
+
+        print(f"flwr-gossip {plugin_version()}")
+        raise typer.Exit
+
+
+@app.callback()
+def main(
+    version: Annotated[
+        bool,
+        typer.Option(
+            "--version", callback=_print_version, is_eager=True, help="Show the version and exit."
+        ),
+    ] = False,
+) -> None:
+    """Decentralized training for Flower: clients exchange models directly, not through a server.
+
+    In your Flower project, run `flwr-gossip convert --apply`, then
+    `flwr-gossip simulate . --nodes 8`. Without a project, begin with `flwr-gossip new my-app`.
+    """
+
+
+def convert(
+    app_dir: Annotated[Path, typer.Argument(metavar="[APP_DIR]")] = Path(),
+    apply: Annotated[bool, typer.Option("--apply", help="Write the changes to the files.")] = False,
+    check: Annotated[
+        bool, typer.Option("--check", help="Only report what stands in the way; no diff.")
+    ] = False,
+    server: Annotated[
+        str | None,
+        typer.Option(
+            metavar="COMMAND",
+            help="The script with start_server or start_simulation, and its arguments.",
+        ),
+    ] = None,
+    client: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="COMMAND",
+            help='The script with start_client, as in "client.py --id {partition-id}". '
+            "Give it once, or once for each node.",
+        ),
+    ] = None,
+    strategy: Annotated[
+        Choice | None,
+        typer.Option(
+            case_sensitive=False,
+            help="What to write around your strategy. By default serverless, which keeps its "
+            "result; a converted project keeps its choice.",
+        ),
+    ] = None,
+) -> int:
+    """Make a Flower app decentralized: show the changes as a diff, or apply them.
+
+    APP_DIR is the folder with the app's pyproject.toml or one above it, by default the current one.
+    The app is only read, not run.
+
+    The exit code is 0 if the app can be converted or already is, and 1 if something stands in the
+    way. The command then says what, where, and what to write instead.
+    """
+    from ..convert.command import convert_app
+
+    return convert_app(
+        app_dir, check, apply, server, client or (), strategy.name if strategy else None
+    )
+
+
+def topology(options: TopologyOptions) -> None:
+    """Recommend a topology, or describe one.
+
+    Without SPEC, ranks Gossip and Teleportation on all topologies by the rounds and the traffic
+    that theory predicts for N nodes. Candidates above the given limits are left out.
+
+    With SPEC, such as ring or torus:4x8, shows the neighbours, the spectral gap and the number of
+    effective neighbours of that topology.
+    """
+    from .topology import run_topology
+
+    run_topology(options)
+
+
+def _add_command(panel: str, name: str, command: Callable[..., int | None]) -> None:
+    """Add a command, which may return its exit code, to a panel of the help.
+
+    If an argument is a dataclass, the fields of that class are options too. Errors that the user
+    can fix are reported as one line, with exit code 2. An error in the code of an app is
+    reported with its file and line.
+    """
+    parameters = signature(command, eval_str=True).parameters
+    groups = {
+        name: signature(parameters[name].annotation, eval_str=True).parameters
+        for name, one in parameters.items()
+        if is_dataclass(one.annotation)
+    }
+
+    old_flags = [flag for flag in OLD_FLAGS if name in flag.commands]
+
+    @wraps(command)
+    def run(**arguments: Any) -> None:
+        try:
+            given = with_new_names(old_flags, arguments)
+            for group, own in groups.items():
+                values = {field: given.pop(field) for field in own}
+                given[group] = parameters[group].annotation(**values)
+            code = command(**given)
+        except (GossipError, ValueError, OSError) as error:
+            if isinstance(error, GossipError) or not is_from_user_code(error):
+                message = with_old_names(str(error), used_flags(old_flags, arguments))
+                _print_error(f"flwr-gossip {name}: error: {message}")
+                code = MISUSE
+            else:
+                _print_error(
+                    f"flwr-gossip {name}: the app's code failed.\n{short_traceback(error)}"
+                )
+                code = 1
+        except MemoryError:  # below the stated limits, on a small machine
+            _print_error(f"flwr-gossip {name}: error: out of memory; use fewer nodes or less data.")
+            code = MISUSE
+        except Exception as error:
+            traceback = "".join(format_exception(error)).rstrip()
+            if printable(traceback, "\n\t") == traceback:
+                raise
+            _print_error(traceback)  # Python would print what a client has sent as it is
+            code = 1
+        raise typer.Exit(code or 0)
+
+    options = [groups.get(key, {key: one}).values() for key, one in parameters.items()]
+    shown = [one for own in options for one in own]
+    hidden = [flag.parameter() for flag in old_flags]
+    run.__signature__ = Signature([*shown, *hidden])  # type: ignore[attr-defined]
+    app.command(name, rich_help_panel=panel)(run)
+
+
+def _print_error(text: str) -> None:
+    """Print to stderr; in a terminal, long lines are broken between words."""
+    text = printable(text, "\n\t")
+    if sys.stderr.isatty():
+        wrapper = textwrap.TextWrapper(
+            shutil.get_terminal_size().columns, break_long_words=False, break_on_hyphens=False
+        )
+        text = "\n".join(wrapper.fill(line) for line in text.splitlines())
+    print(text, file=sys.stderr)
+
+
+_add_command("Start", "convert", convert)
+_add_command("Start", "new", new_app)
+_add_command("Simulate", "simulate", simulate_app)
+_add_command("Simulate", "compare", compare_app)
+_add_command("Simulate", "topology", topology)
+_add_command("Results", "watch", watch_run)
+_add_command("Results", "report", make_report)
+_add_command("Results", "models", show_models)
+_add_command("Deploy", "coordinator", run_coordinator)
+_add_command("Deploy", "join", join_coordinator)
+_add_command("Deploy", "sites", show_sites)
+_add_command("Deploy", "run", run_app)
+_add_command("Deploy", "stop", stop_run)
+_add_command("Deploy", "remove", remove_node)
+_add_command("Deploy by hand", "supernode", run_supernode)
+_add_command("Deploy by hand", "peer", run_peer)
+_add_command("Deploy by hand", "relay", run_relay)
+
+if __name__ == "__main__":
+    app()

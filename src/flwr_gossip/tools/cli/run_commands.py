@@ -1,0 +1,379 @@
+"""``flwr-gossip watch``, ``stop``, ``remove``, ``report`` and ``models``.
+
+The public functions with Typer's annotations are the commands; see :mod:`.app`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import sys
+import time
+import webbrowser
+from contextlib import nullcontext
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from ...server_free.arrays.models import short
+from ...server_free.errors import RunError
+from ...server_free.runs.display import Show, line_printer, run_display
+from ...server_free.runs.pending import read_pending
+from ...server_free.runs.reader import (
+    ALONE,
+    CONFIG,
+    METRICS,
+    REMOVED,
+    STOP,
+    RunConfig,
+    Tail,
+    read_config,
+)
+from ...server_free.runs.rows import EndRow
+from ...server_free.runs.saved_models import list_models, sites_folder
+from ...server_free.runs.writer import RUNS_VARIABLE, is_held
+from ...server_free.support.logs import brief, listed, printable, time_text
+from ..deploy.commands import revoke_site
+from ..deploy.sites import has_coordinator
+
+POLL_S = 0.5
+
+NOTE_S = 30.0
+SILENCE_S = 300.0
+"""The user is told when a run has written nothing for this long."""
+
+_KILLED = (
+    "The run stopped unexpectedly: its process was killed, or its machine went down. The folder "
+    "has the results up to then."
+)
+
+
+def watch_run(
+    run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None,
+    web: Annotated[
+        bool, typer.Option("--web", help="Show the report as a web page that follows the run.")
+    ] = False,
+) -> int:
+    """Follow the progress of a run until it ends.
+
+    RUN is the folder that a run prints when it starts. By default it is the newest run in ./runs,
+    or in $FLWR_GOSSIP_RUNS if that is set. If that run has ended, the command waits for the next.
+
+    Shows rounds, active nodes, losses and accuracies, consensus distance, bytes, missing nodes and
+    the remaining time. If the output is not a terminal, prints a line for each change. Ctrl-C stops
+    watching; the run continues.
+    """
+    if web:
+        from .web import watch_in_browser
+
+        if run is not None:
+            read_config(run)  # raises an error if it is no run
+        watch_in_browser(_newest_run if run is None else lambda: run)
+        return 0
+    folder = (_await_run() if run is None else run.expanduser()).absolute()
+    config = read_config(folder)
+    _say(f"{folder}, started {_age(config.started)} ago")
+    live = (
+        run_display(config, True, sys.stdout, lambda: _in_progress(folder))
+        if sys.stdout.isatty()
+        else None
+    )
+    try:
+        with live or nullcontext(line_printer(config)) as show:
+            end = _follow(folder, show, prints_notes=live is None)
+    except KeyboardInterrupt:
+        print("Stopped watching; the run continues.")
+        return 0
+    if end.status == "finished":
+        print("Finished.")
+        return 0
+    _say(_KILLED if end.status == "running" else f"Failed: {end.error}")
+    return 1
+
+
+def _say(line: str) -> None:
+    """Print a line that quotes a run or a saved model, which may contain anything a site sent."""
+    print(printable(line), flush=True)
+
+
+def _newest_run() -> Path:
+    """Return the most recently written run in ``$FLWR_GOSSIP_RUNS``, or else in ``./runs``."""
+    parent = _parent()
+    newest = _newest(parent)
+    if newest is None:
+        raise RunError(
+            f"there is no run under {parent}. Give the folder that a run prints when it starts, or "
+            f"set {RUNS_VARIABLE} to the folder that contains your runs."
+        )
+    return newest
+
+
+def _parent() -> Path:
+    return Path(os.environ.get(RUNS_VARIABLE) or "runs").expanduser().absolute()
+
+
+def _newest(parent: Path) -> Path | None:
+    newest = max(parent.glob(f"*/{CONFIG}"), key=_written, default=None)
+    return newest.parent if newest else None
+
+
+def _await_run() -> Path:
+    """Return the newest run if it is active; otherwise tell its age and wait for the next one."""
+    parent = _parent()
+    last = _newest(parent)
+    if last and is_held(last) is not False and read_config(last).status == "running":
+        return last
+    if last:
+        _say(f"The last run started {_age(read_config(last).started)} ago and has ended: {last}")
+    print(f"Waiting for a new run in {parent}", flush=True)
+    while (newest := _newest(parent)) is None or newest == last:
+        time.sleep(POLL_S)
+    return newest
+
+
+def _age(start: str) -> str:
+    """Return the time since ``start``, which is in ISO 8601, such as "5 min 3 s"."""
+    seconds = (datetime.now(UTC) - datetime.fromisoformat(start)).total_seconds()
+    return time_text(max(0, round(seconds)))
+
+
+def _written(config: Path) -> float:
+    metrics = config.with_name(METRICS)
+    return max(path.stat().st_mtime for path in (config, metrics) if path.exists())
+
+
+def _in_progress(folder: Path) -> str:
+    """Return the estimated progress within a long segment, or ""."""
+    pending = read_pending(folder)
+    return pending.describe(time.time()) if pending else ""
+
+
+def _follow(folder: Path, show: Show, prints_notes: bool) -> EndRow | RunConfig:
+    """Pass new rows to ``show`` until the run ends; return its last row or else its config."""
+    tail = Tail(folder / METRICS)
+    last_change, has_warned = time.monotonic(), False
+    next_note = 0.0
+    while True:
+        # Check the lock before reading: once it is free, all rows have been written. The other way
+        # round, rows written between the two steps would be missed.
+        held = is_held(folder)
+        rows = tail.read()
+        if rows:
+            last_change, has_warned = time.monotonic(), False
+            show(rows)
+        for row in rows:
+            if isinstance(row, EndRow):
+                return row
+        if held is False:  # None: the file system cannot tell, so keep watching
+            return read_config(folder)
+        if note := _in_progress(folder):
+            last_change = time.monotonic()
+            if prints_notes and last_change >= next_note:
+                next_note = last_change + NOTE_S
+                _say(note)
+        if not has_warned and time.monotonic() - last_change > SILENCE_S:
+            has_warned = True
+            print(f"Nothing new for {time_text(SILENCE_S)}; still watching.", flush=True)
+        time.sleep(POLL_S)
+
+
+def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None) -> None:
+    """End a run early, with the common model saved.
+
+    RUN is the folder that a run prints when it starts. It can be left out if only one run is active
+    in ./runs, or in $FLWR_GOSSIP_RUNS if that is set.
+
+    On real machines the nodes stop within two rounds, if the ServerApp can call their peers.
+    Otherwise they finish their segment; the command says how long that takes. Then the run ends as
+    after its last round: all nodes get the final model, and it is evaluated and saved.
+
+    Works with serverless, Gossip and Teleportation, but not with num_active="auto". From another
+    machine than the ServerApp's, use flwr stop.
+    """
+    folder, config = _active_run(run)
+    name = config.strategy.get("name")
+    if config.runtime == "vectorized":
+        name = "a vectorized simulation"
+    elif config.plan_json and name != "TeleportationSearch":
+        name = None
+    if name:
+        raise RunError(
+            f"{name} cannot end early, only serverless, Gossip and Teleportation can. To abort "
+            f"the run in {folder}, press Ctrl-C where it was started."
+        )
+    (folder / STOP).touch()
+    when = "the rounds in progress, usually within a minute or two"
+    if pending := read_pending(folder):
+        left_s = pending.seconds_left(time.time())
+        expected = f"in about {time_text(left_s)}" if left_s > 0 else "which is overdue"
+        when = f"round {pending.last}, {expected}"
+    if config.runtime == "deployment":
+        when = (
+            f"two more rounds at most. If the ServerApp cannot call the peers, it ends after {when}"
+        )
+    _say(
+        f"The run in {folder} ends after {when}. The final model is then evaluated and saved there."
+    )
+    _say(f"To wait for it: {shlex.join(['flwr-gossip', 'watch', str(folder)])}")
+
+
+def remove_node(
+    site: Annotated[str, typer.Argument(metavar="SITE")],
+    run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None,
+    revoke: Annotated[
+        bool,
+        typer.Option("--revoke", help="Revoke its invitation, and remove it from all runs."),
+    ] = False,
+) -> None:
+    """Remove a site from a run for good, or from the deployment.
+
+    SITE is its name or, if the sites have none, its partition-id. RUN is as for the command stop.
+
+    The site finishes the rounds that it is working on. After these it trains no more, the other
+    peers refuse it, and it does not get the final model.
+    """
+    if revoke:
+        if run is not None:
+            raise RunError("--revoke removes the site from all runs. Leave RUN out.")
+        revoke_site(site)
+        return
+    try:
+        folder, config = _active_run(run)
+    except RunError as error:
+        advice = " To remove the site from the deployment, add --revoke." * has_coordinator()
+        raise RunError(f"{error}{advice}") from None
+    if not config.plan_json or not config.nodes:
+        raise RunError(f"the run in {folder} has no peers, so no site can be removed from it.")
+    named = {f"peer-name {site!r}", f"partition-id {site}"}.intersection(config.nodes)
+    if not named:
+        raise RunError(f"SITE is {site!r}, but the run in {folder} has {listed(config.nodes)}.")
+    with (folder / REMOVED).open("a", encoding="utf-8") as file:
+        file.write(f"{min(named)}\n")
+    _say(
+        f"The site with {min(named)} leaves the run in {folder} after the rounds in progress. "
+        "The run's log confirms it."
+    )
+
+
+def _active_run(run: Path | None) -> tuple[Path, RunConfig]:
+    folder = (_only_active_run() if run is None else run.expanduser()).absolute()
+    config = read_config(folder)
+    if config.status != "running" or is_held(folder) is False:
+        raise RunError(f"the run in {folder} has ended already.")
+    return folder, config
+
+
+def _only_active_run() -> Path:
+    parent = _parent()
+    found = [*parent.glob(f"*/{CONFIG}"), *parent.glob(f"*/{ALONE}/{CONFIG}")]
+    active = sorted(str(p.parent.relative_to(parent)) for p in found if is_held(p.parent))
+    if len(active) != 1:
+        which = f"{len(active)} runs are active, {listed(active)}" if active else "no run is active"
+        raise RunError(f"in {parent}, {which}. Give the folder of the run.")
+    return parent / active[0]
+
+
+def make_report(
+    runs: Annotated[list[Path] | None, typer.Argument(metavar="[RUN ...]")] = None,
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE.html",
+            help="File to write. By default report.html in the run's folder, or in the current "
+            "folder for several runs.",
+        ),
+    ] = None,
+    png: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR", help="Also save each chart as a PNG file in DIR."),
+    ] = None,
+    browser: Annotated[
+        bool, typer.Option("--open", help="Show the report in the web browser.")
+    ] = False,
+    target: Annotated[
+        str | None,
+        typer.Option(
+            metavar="[METRIC=]VALUE",
+            help="For runs on a simulated network: the value to reach, such as 90% or loss=0.3. "
+            "By default close to the best of the run with a server.",
+        ),
+    ] = None,
+) -> None:
+    """Create an HTML report about a run, or compare several runs.
+
+    RUN is the folder of a run, by default the newest one in ./runs, or in $FLWR_GOSSIP_RUNS if that
+    is set.
+
+    The report shows the result, failures, nodes with problems and what the run cost. It is a
+    single file that works offline. For runs on a simulated network, it first says which one is
+    faster.
+    """
+    from ..report import read_all, write_pngs, write_report
+    from ..report.race import race_of
+
+    runs = [run.expanduser() for run in runs or [_newest_run()]]
+    beside = len(runs) == 1 and runs[0].is_dir()
+    page = (out or (runs[0] if beside else Path()) / "report.html").expanduser()
+    early = [run for run in runs if _ended_early(run)]
+    if 0 < len(early) < len(runs):
+        names = listed([printable(run.name) for run in early])
+        print(f"skipped, since no round was finished there: {names}", file=sys.stderr)
+        runs = [run for run in runs if run not in early]
+    readings = read_all(runs)
+    write_report(readings, page, target)
+    if race := race_of(readings, target):
+        for line in (race.answer, *race.warnings, *race.remarks):
+            _say(line)
+    _say(f"report: {page.resolve()}")
+    if png is not None:
+        written = write_pngs(readings, png.expanduser(), target)
+        print(f"{len(written)} pictures: {png.expanduser().resolve()}")
+    if browser and not webbrowser.open(page.resolve().as_uri()):
+        print("No browser was found: open the file yourself.", file=sys.stderr)
+
+
+def show_models(folder: Annotated[Path, typer.Argument(metavar="[DIR]")] = Path()) -> None:
+    """List the saved final models: their run, round, date, digest and metrics.
+
+    DIR is the folder of `--save-models`, or one that contains run folders. By default, this lists
+    the models that the sites on this machine have saved, and those in the current folder and in
+    ./runs. Sites whose models have the same digest have the same model.
+    """
+    folders = [folder.expanduser().absolute()]
+    if folder == Path():
+        folders += [_parent(), sites_folder()]
+        folders = [one for one in folders if os.access(one, os.R_OK | os.X_OK)] or folders[-1:]
+    found = {path: info for one in folders for path, info in list_models(one).items()}
+    if not found:
+        places = " or ".join(dict.fromkeys(map(str, folders)))
+        raise RunError(
+            f"there is no saved model in {places}. Give the folder of --save-models, or one that "
+            "contains run folders."
+        )
+    for path, info in sorted(found.items(), key=lambda item: item[1].saved):
+        metrics = ", ".join(
+            f"{name} {value:.4g}"
+            for name, value in info.metrics.items()
+            if isinstance(value, int | float) and name != "num-examples"
+        )
+        when = f"{info.saved.astimezone():%Y-%m-%d %H:%M}"
+        run = f"{info.strategy}, run {info.run}" if info.run else info.strategy
+        _say(f"{when}  digest {short(info.digest)}  {brief(run)}, round {info.round}")
+        _say(f"    {path}{metrics and f': {metrics}'}")
+
+
+def _ended_early(folder: Path) -> bool:
+    """Return whether a run ended before it wrote the metrics of a round."""
+    if not folder.is_dir() or any(folder.glob(f"*/{CONFIG}")):
+        return False  # no run, or a folder of runs: reading it gives a clear error
+    try:
+        with (folder / METRICS).open("rb") as file:
+            first = file.readline()
+            return not first.endswith(b"\n") or json.loads(first)["kind"] == "end"
+    except OSError:
+        return True
+    except (ValueError, LookupError, TypeError, RecursionError):
+        return False  # reading it gives a clear error

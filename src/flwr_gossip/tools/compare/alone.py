@@ -1,0 +1,131 @@
+"""The baseline of a comparison: what each site gets if it trains alone."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import replace
+from logging import INFO, WARNING
+
+from ...server_free.errors import GossipError
+from ...server_free.plans import VACANT, Plan
+from ...server_free.runs.reader import ALONE
+from ...server_free.runs.rows import Metrics
+from ...server_free.schedules import AllActive
+from ...server_free.support.logs import log
+from ...server_free.topologies import from_spec
+from ...strategies.assembly import RunKind, default_policy, open_run
+from ...strategies.loop.contract import SegmentStrategy
+from ...strategies.loop.evaluating import evaluate_at_nodes
+from ...strategies.loop.segments import run_segments
+from ...strategies.loop.start_arguments import StartArguments
+from ...strategies.loop.stop_requests import stop_requests
+from ...strategies.loop.training_run import TrainingRun
+from ...strategies.records.recording import Recording
+from ...strategies.records.run_log import RunLog
+from ...strategies.results import GossipResult
+from ...strategies.run.order import EvaluationOrder, UserRecords
+from ...strategies.run.outcome import Outcome
+from ...strategies.settings import without_exchange
+
+
+class Alone(SegmentStrategy):
+    """Trains each node alone, after a run of another strategy with the option ``compare``."""
+
+    def plan(self, num_nodes: int, num_rounds: int) -> Plan:
+        """Return a plan in which all nodes are active and exchange nothing."""
+        algorithm = self.settings.method
+        topology = algorithm.fit(from_spec("alone", num_nodes))
+        return Plan(topology, AllActive(num_nodes), num_rounds, algorithm=algorithm)
+
+    def plan_after(self, together: Plan) -> Plan:
+        """Return a plan in which each node trains as often as in ``together``, on average."""
+        rounds = max(1, round(together.num_rounds * together.num_slots / together.num_nodes))
+        return self.plan(together.num_nodes, rounds)
+
+    def describe(self) -> str:
+        """Return one line about the active nodes and the topology."""
+        return "all nodes active, topology: alone"
+
+
+def compare(together: TrainingRun, arguments: StartArguments) -> Outcome:
+    """Train all nodes alone after the run ``together``, and return what this adds to its result."""
+    try:
+        alone = _train_alone(together, arguments)
+    except GossipError as error:  # the app still gets the model that it has trained
+        log(WARNING, "The nodes could not be compared: %s", error)
+        return Outcome(failures=_later_failures(together))
+    return Outcome(
+        alone=alone,
+        privacy=together.accounting.ledger.add_comparison(alone),
+        failures=_later_failures(together),
+    )
+
+
+def _later_failures(run: TrainingRun) -> tuple[tuple[int, str], ...]:
+    """Return the failures that the roster has got since the end of ``run``."""
+    known = run.state.result.failures
+    return tuple(
+        (node, reason)
+        for node, reasons in run.roster.failures.items()
+        for reason in reasons[len(known.get(node, ())) :]
+    )
+
+
+def _train_alone(together: TrainingRun, arguments: StartArguments) -> GossipResult:
+    """Return the result of the new run, which gets a folder inside that of the other."""
+    settings = together.spec.settings
+    written = arguments.recording.written
+    folder = written[0] / ALONE if written else ""
+    strategy = Alone(replace(without_exchange(settings), folder=folder))
+    plan = strategy.plan_after(together.state.plan)
+    log(INFO, "For comparison, each node now trains alone for %d rounds.", plan.num_rounds)
+    initial = arguments.initial
+    if together.state.layout(together.spec).keeps_all:
+        initial = replace(initial, layout=initial.layout.keeping_all())
+    own = replace(
+        arguments,
+        initial=initial,
+        num_rounds=plan.num_rounds,
+        evaluate_fn=None,
+        should_stop=None,
+        on_round=None,
+        recording=Recording(Alone.__name__, strategy.settings),
+        log=RunLog(plan.num_rounds),
+        checkpoint=None,
+    )
+    policy = default_policy(strategy, own)
+    kind = RunKind(
+        has_common_model=False,  # the models stay where they are
+        is_alone=True,
+        # A sketch reveals much of a model, and the epsilon of the run does not cover this one.
+        asks_for_sketches=not together.state.result.privacy,
+    )
+    with (
+        closing(own.recording),
+        open_run(strategy, together.roster, plan, own, policy, kind) as run,
+        stop_requests(run.runtime, own.recording.written) as is_stop_requested,
+    ):
+        run_segments(strategy, run, own, policy, is_stop_requested=is_stop_requested)
+        if is_stop_requested() and run.state.last < plan.num_rounds:
+            # As a finished run, it would make the common model look better than it is.
+            raise GossipError(f"their training was stopped after round {run.state.last}.")
+        if settings.compare == "cross-site":
+            run.apply(Outcome(cross_site=_evaluate_across_sites(run)))
+    return run.state.result
+
+
+def _evaluate_across_sites(run: TrainingRun) -> dict[int, dict[int, Metrics]]:
+    """Return owner -> node -> the metrics of the owner's model on the node's data."""
+    roster, last = run.roster, run.state.last
+    slots = {node: slot for slot, node in enumerate(run.state.plan.active(last))}
+    nodes = sorted(slots.keys() & roster.evaluating - {VACANT})
+    found: dict[int, dict[int, Metrics]] = {}
+    for shift in range(1, len(nodes)):
+        # At any time, each model is read by one node only.
+        owners = dict(zip(nodes, nodes[shift:] + nodes[:shift], strict=True))
+        order = EvaluationOrder.of_slots(last, {node: slots[owners[node]] for node in nodes})
+        evaluated = evaluate_at_nodes(run, order, UserRecords(run.spec.evaluate_config))
+        for node, metrics in evaluated.metrics.items():
+            if not run.answers.reports[node].missing:  # else it has evaluated another model
+                found.setdefault(owners[node], {})[node] = metrics
+    return found

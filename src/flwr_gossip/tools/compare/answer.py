@@ -1,0 +1,329 @@
+"""The conclusion of a comparison, as data. ``--json`` prints it as it is."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf, isfinite
+from statistics import median
+from typing import Any, Literal
+
+import msgspec
+
+from ...server_free.support.logs import brief, listed, time_text
+from ..report.race import target_text
+from ..report.race_rules import faster
+from .entrants import PEER_TIMEOUT_S
+from .tournament import NUM_DRAWS, Standings
+from .trials import FinishedTrial
+from .turning import message_warning, turning_point
+from .values import OWN, Entrant, Goal, StrategyFacts
+from .wording import code_of, name_of
+
+Verdict = Literal["drop-server", "keep-server", "no-clear-difference", "incomplete"]
+Status = Literal["finished", "dropped", "skipped", "failed"]
+
+CLEAR = 1.15
+"""The factor by which a winner has to be faster: the clock's own error, at most."""
+
+_TOO_FEW_ROUNDS = 2
+_PROTECTING = ("secure", "robust", "max_epsilon")
+
+
+class EntrantRow(msgspec.Struct, frozen=True, kw_only=True):
+    """An entrant in the table. In JSON, a time that was not reached is null.
+
+    Attributes
+    ----------
+    seconds, rounds : list
+        To the target, for each draw that the entrant has run.
+    limit_seconds : float
+        The simulated time that its last run was given.
+    through_server, between_clients : int
+        The median bytes of its runs.
+    status : str
+        "finished", "dropped" before the last draw, "skipped" since ``predicted_seconds`` left no
+        hope, or "failed" with the ``error``.
+    """
+
+    name: str
+    has_server: bool
+    settings: Entrant
+    status: Status
+    seconds: list[float] = []
+    median_seconds: float = inf
+    predicted_seconds: float | None = None
+    rounds: list[int | None] = []
+    limit_seconds: float = 0.0
+    through_server: int = 0
+    between_clients: int = 0
+    error: str = ""
+
+
+class Answer(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of ``compare``.
+
+    Attributes
+    ----------
+    headline, reason : str
+        The verdict in a few words, and the figures behind it.
+    least_nodes : int, optional
+        The minimum of nodes that all runs have in place of the project's, which is never reached.
+    winner : str
+        The name of the recommended row; "" if the comparison is incomplete.
+    code : list of str
+        The lines that make the project's ``strategy`` the winner, which needs ``num_rounds``.
+    where : str
+        The place for these lines, as the end of a sentence.
+    cautions : list of str
+        What these lines give up, or need.
+    turning_mbits : float, optional
+        The computed bandwidth of the server above which it wins; None if the answer never turns.
+    """
+
+    verdict: Verdict
+    headline: str
+    reason: str
+    target: Goal
+    least_nodes: int | None = None
+    rows: list[EntrantRow]
+    winner: str = ""
+    code: list[str] = []
+    where: str = ""
+    num_rounds: int | None = None
+    turning_mbits: float | None = None
+    turning: str = ""
+    cautions: list[str] = []
+    warnings: list[str] = []
+    assumptions: list[str] = []
+    report: str = ""
+    cpu_seconds: float = 0.0
+
+
+def goal_text(goal: Goal) -> str:
+    """Return a target in words, such as "90.0 % accuracy" or "loss 0.3"."""
+    return target_text(goal.metric, goal.value)
+
+
+def range_text(seconds: Sequence[float]) -> str:
+    """Return the spread of some draws, such as "9.1 s to 12 s"."""
+    low, high = (
+        time_text(one) if isfinite(one) else "never" for one in (min(seconds), max(seconds))
+    )
+    return low if low == high else f"{low} to {high}"
+
+
+def answer_of(standings: Standings, was_scripts: bool) -> Answer:
+    """Return the conclusion, without the flags' assumptions. The project may be plain scripts."""
+    finalists = standings.ranked(NUM_DRAWS)
+    others = [one for one in standings.results if one not in finalists]
+    others.sort(key=lambda one: (standings.cannot_run(one), median(standings.times(one))))
+    rows = {one: _row(standings, one) for one in [*finalists, *others]}
+    common: dict[str, Any] = {
+        "target": standings.goal,
+        "least_nodes": standings.setup.least,
+        "rows": [*rows.values(), *(_skipped_row(standings, one) for one in standings.skipped)],
+        "assumptions": _assumptions(standings),
+        "cpu_seconds": sum(one.result.cpu_s for own in standings.results.values() for one in own),
+    }
+    if not standings.is_complete:
+        is_lost = any(one.result.is_lost for own in standings.results.values() for one in own)
+        reason = "A run has died." if is_lost else "The budget has run out."
+        reason += " Run the same command again to go on."
+        warnings = _warnings(standings, None)
+        headline = "Not clear yet."
+        return Answer(
+            verdict="incomplete", headline=headline, reason=reason, warnings=warnings, **common
+        )
+    winner, *rival = standings.leaders(NUM_DRAWS)
+    verdict = _verdict(standings, winner)
+    protection = [one for one in _strategy(standings).kept_code if one.startswith(_PROTECTING)]
+    is_tie = verdict == "no-clear-difference" and isfinite(rows[rival[0]].median_seconds)
+    if protection and winner.has_server and is_tie:
+        winner, rival = rival[0], [winner]
+    rounds = max(count for count in rows[winner].rounds if count is not None)
+    turning_mbits, turning = turning_point(standings)
+    return Answer(
+        verdict=verdict,
+        headline=_HEADLINES[verdict],
+        reason=_reason(standings.goal, [rows[one] for one in dict.fromkeys([winner, *rival, OWN])]),
+        winner=rows[winner].name,
+        code=code_of(winner, _strategy(standings), standings.forecast.num_nodes, rounds),
+        where=_where(winner, _strategy(standings), was_scripts),
+        num_rounds=rounds,
+        turning_mbits=turning_mbits,
+        turning=turning,
+        cautions=_cautions(winner, protection),
+        warnings=_warnings(standings, winner),
+        **common,
+    )
+
+
+_HEADLINES = {
+    "drop-server": "Faster without a server.",
+    "keep-server": "Keep your server.",
+    "no-clear-difference": "No clear difference.",
+}
+
+
+def _strategy(standings: Standings) -> StrategyFacts:
+    return standings.forecast.strategy
+
+
+def _where(winner: Entrant, strategy: StrategyFacts, was_scripts: bool) -> str:
+    place = "after the line that makes your strategy"
+    if strategy.written == ("serverless" if was_scripts else ""):
+        return (
+            place if winner.has_server else f"{place}, and then run `flwr-gossip convert --apply`"
+        )
+    old = f"your present {strategy.written}(...)"
+    place = f"in place of {old}" if strategy.is_stand_in else f"{place}, and take it out of {old}"
+    return place if winner.has_server else f"{place}. Carry over a relay, a checkpoint and the like"
+
+
+def _row(standings: Standings, entrant: Entrant) -> EntrantRow:
+    runs, failure = standings.results[entrant], standings.failure(entrant)
+    arrivals = [one.result.arrival(standings.goal) for one in runs]
+    status: Status = "finished" if len(runs) == NUM_DRAWS else "dropped"
+    return EntrantRow(
+        name=name_of(entrant, _strategy(standings), standings.forecast.num_nodes),
+        has_server=entrant.has_server,
+        settings=entrant,
+        status="failed" if standings.cannot_run(entrant) else status,
+        seconds=standings.times(entrant),
+        median_seconds=median(standings.times(entrant)),
+        rounds=[point.round if point else None for point in arrivals],
+        limit_seconds=_limit_s(runs[-1], standings.horizon_s),
+        through_server=int(median(one.result.through_server for one in runs)),
+        between_clients=int(median(one.result.between_clients for one in runs)),
+        error=failure.result.error if failure else "",
+    )
+
+
+def _limit_s(run: FinishedTrial, horizon_s: float) -> float:
+    """Return the simulated time that a run had, which is less if its rounds have run out."""
+    curve = run.result.curve
+    if curve and curve[-1].round == run.trial.num_rounds:
+        return run.result.seconds
+    return run.trial.max_seconds or horizon_s
+
+
+def _skipped_row(standings: Standings, entrant: Entrant) -> EntrantRow:
+    return EntrantRow(
+        name=name_of(entrant, _strategy(standings), standings.forecast.num_nodes),
+        has_server=entrant.has_server,
+        settings=entrant,
+        status="skipped",
+        predicted_seconds=standings.forecast.seconds(entrant),
+    )
+
+
+def _verdict(standings: Standings, winner: Entrant) -> Verdict:
+    """Return the winner's side if it clearly beats every finalist of the other."""
+    own = standings.times(winner)
+    for one in standings.ranked(NUM_DRAWS):
+        theirs = standings.times(one)
+        is_beaten = faster(own, theirs) and CLEAR * median(own) <= median(theirs)
+        if one.has_server != winner.has_server and not is_beaten:
+            return "no-clear-difference"
+    return "keep-server" if winner.has_server else "drop-server"
+
+
+def _reason(goal: Goal, rows: Sequence[EntrantRow]) -> str:
+    """Return the times of the winner, of its rival if there is one, and of the own strategy."""
+    winner, *others = rows
+    text = f"{winner.name} reaches {goal_text(goal)} in {_time(winner)}."
+    if all(row.has_server for row in rows):
+        text += " No run without a server has succeeded."
+    for row in others:
+        if row.has_server == winner.has_server or (row.settings == OWN and row is not others[0]):
+            subject = f"{row.name} as it is"
+        else:
+            subject = f"{'With' if row.has_server else 'Without'} a server, {row.name}"
+        if isfinite(row.median_seconds):
+            text += f" {subject} needs {_time(row)}."
+        else:
+            text += f" {subject} does not get there in {time_text(row.limit_seconds)}."
+    return text
+
+
+def _time(row: EntrantRow) -> str:
+    typical, spread = time_text(row.median_seconds), range_text(row.seconds)
+    return typical if spread == typical else f"{typical} ({spread})"
+
+
+def _cautions(winner: Entrant, protection: Sequence[str]) -> list[str]:
+    found = []
+    if winner.has_server and protection:
+        found.append(f"This gives up {' and '.join(protection)}, which no run with a server has.")
+    if winner.deadline_s:
+        found.append(
+            "That deadline fits only the simulated devices, and a real Flower message takes "
+            "seconds. Set it from the times of a real run, or nothing may be trained. The data of "
+            "devices that always miss it do not count."
+        )
+    if winner.mixing:
+        found.append("With this evaluate_every, your evaluations run only at the end.")
+    return found
+
+
+def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
+    strategy = _strategy(standings)
+    failed: dict[str, list[str]] = {}  # error -> names
+    for entrant in standings.results:
+        if failure := standings.failure(entrant):
+            name = name_of(entrant, strategy, standings.forecast.num_nodes)
+            failed.setdefault(brief(failure.result.error, 400), []).append(name)
+    found = [f"{listed(names)} failed: {error}" for error, names in failed.items()]
+    if broken := next((one for one in standings.results[OWN] if one.result.client_error), None):
+        error = brief(broken.result.client_error, 200)
+        found.append(f"Some clients fail, also with a server: {error}. See {broken.log}")
+    if least := standings.setup.least:
+        found.append(
+            f"{strategy.name} waits for {max(strategy.minimums.values(), default=0)} devices, "
+            f"which are never online at once. All runs here wait for at most {least}; lower your "
+            "strategy's minimums too."
+        )
+    if cut := [one.result.curve[-1].round for one in standings.results[OWN] if one.result.was_cut]:
+        found.append(
+            f"The budget has ended {strategy.name} after {min(cut)} of its {strategy.num_rounds} "
+            "rounds, so the target is an early one."
+        )
+    if standings.forecast.own_rounds <= _TOO_FEW_ROUNDS:
+        found.append(
+            f"{strategy.name} reaches the target within {_TOO_FEW_ROUNDS} rounds, which says "
+            "little about a longer run. Give the app more rounds, or choose a harder --target."
+        )
+    if winner is None:
+        return found
+    if text := message_warning(standings):
+        found.append(text)
+    if winner.mixing and winner.mixing.momentum and not strategy.can_add_momentum:
+        found.append(
+            "The gain may come from momentum alone, which a server can have too. That was not "
+            f"tried, since FedAvgM cannot take the place of this {strategy.name}."
+        )
+    doubts = (one.result.doubts for one in standings.results[winner])
+    if text := next(filter(None, doubts), ""):
+        found.append(f"In a run of the winner: {text}")
+    return found
+
+
+def _assumptions(standings: Standings) -> list[str]:
+    strategy = _strategy(standings)
+    judge = standings.results[OWN][0].result.judge
+    found = [
+        f"Each round's mean model is judged by {judge}, at no cost. A run has arrived when the "
+        "ServerApp holds that model. Runs end there, so their final quality is not compared."
+    ]
+    if strategy.is_stand_in:
+        found.append(f"FedAvg stands in for the project's {strategy.written} with a server.")
+    if strategy.kept.get("secure"):
+        found.append("Only the runs without a server have secure aggregation, and pay for it.")
+    if standings.forecast.has_outages:
+        found.append(f"Gossip and Teleportation give up a device after {PEER_TIMEOUT_S:g} s.")
+    if any(one.least for one in standings.results) and not standings.setup.least:
+        found.append(
+            f"{strategy.name} waits until {max(strategy.minimums.values())} devices are online, "
+            "with or without a server; the other candidates have lower minimums."
+        )
+    return found

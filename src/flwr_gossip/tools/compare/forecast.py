@@ -1,0 +1,184 @@
+"""Predicts an entrant's time to the target without training: rounds by theory, times by the clock.
+
+The theory is that of effective neighbours (Vogels, Hendrikx & Jaggi, arXiv:2301.02151), fitted to
+the app's own run: its updates give the noise ratio, and its pace gives the learning rate. It is
+exact only for quadratics, so the predictions merely choose what is tried.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cache
+from math import ceil, floor, inf, log, log10, sqrt
+
+import numpy as np
+
+from ...server_free import theory
+from ...server_free.algorithms import DSGD
+from ...server_free.algorithms.overlap import Overlap
+from ...server_free.errors import PlanError
+from ...server_free.overlap_advice import MORE_ROUNDS
+from ...server_free.plans import Plan
+from ...server_free.schedules import AllActive, Teleport
+from ...server_free.simulation.network.networks import Network
+from ...server_free.simulation.network.server_clock import TIMEOUT_S, RoundTrip, ServerClock
+from ...server_free.simulation.network.timeline import Timeline
+from ...server_free.topologies import from_spec
+from .values import Entrant, Mixing, StrategyFacts, Work
+
+_REMAINING = 0.05
+"""The share of the initial error that is left at the default target."""
+
+BYTES_PER_NUMBER = {"bf16": 2.0, "update:int8": 1.04}
+"""The codecs that are tried."""
+
+_PLAYED = 3  # rounds of the clock
+_LOOKS_S = np.arange(0.0, 300.0, 5.0)  # the times at which outages are counted
+
+
+class Predictor:
+    """The predictions for an app whose own strategy needs ``rounds`` to reach the target."""
+
+    def __init__(
+        self, network: Network, num_nodes: int, strategy: StrategyFacts, work: Work, rounds: float
+    ) -> None:
+        self.num_nodes = num_nodes
+        self.strategy = strategy
+        self.own_rounds = rounds
+        self.server_bytes_per_s = network.server_bytes_per_s or inf
+        self.message_s = network.message_s
+        self._work = work
+        self.has_outages = network.availability is not None
+        uplinks = network.rates(np.arange(num_nodes))[0]
+        self.has_uneven_devices = self.has_outages or bool(uplinks.max() > 2 * uplinks.min())
+        self._leaving_per_s = _leaving_per_s(network, num_nodes)
+        self._network = _without_chance(network, num_nodes, work)
+        self._noise_ratio, self._learning_rate = _fitted(work, strategy.num_active, rounds)
+        self._reply_times = cache(self._played_replies)
+        self._pace_s = cache(self._played_pace_s)
+
+    def seconds(self, entrant: Entrant) -> float:
+        """Return the time to the target; infinite if the entrant diverges or cannot be planned."""
+        try:
+            return self.rounds(entrant) * self.round_s(entrant)
+        except PlanError:
+            return inf
+
+    def hopeful_seconds(self, entrant: Entrant) -> float:
+        """Return the time if momentum and ``wait_for``, of which the theory knows nothing, pay."""
+        mixing, count = entrant.mixing or Mixing(), self.active(entrant)
+        seconds = self.seconds(entrant)
+        if mixing.wait_for < 1:
+            times = self._reply_times(count, self.server_bytes_per_s)
+            saved_s = times.max(axis=1).mean() - np.quantile(times, mixing.wait_for)
+            pace_s = self._pace_s(mixing.topology, count, mixing.codec, mixing.overlap)
+            seconds = self.rounds(entrant) * max(0.0, pace_s - float(saved_s))
+        return seconds * (1 - (mixing.momentum or entrant.server_momentum))
+
+    def rounds(self, entrant: Entrant) -> float:
+        """Return the rounds to the target, without the gain of momentum."""
+        mixing, count = entrant.mixing or Mixing(), self.active(entrant)
+        if entrant.deadline_s:
+            count = max(1, round(count * self.share_in_time(entrant)))
+        variance = theory.noise_variance(from_spec(mixing.topology, count))
+        rate = theory.quadratic_rate(variance, self._noise_ratio, self._learning_rate)
+        if rate <= 0:
+            return inf
+        return log(_REMAINING) / log(max(1 - rate, 1e-9)) * (MORE_ROUNDS if mixing.overlap else 1)
+
+    def round_s(self, entrant: Entrant) -> float:
+        """Return the mean time of a round, with the wait for devices that leave during it."""
+        mixing, count = entrant.mixing, self.active(entrant)
+        if mixing is None:
+            seconds, timeout_s = self.server_round_s(entrant, self.server_bytes_per_s), TIMEOUT_S
+        else:
+            seconds = self._pace_s(mixing.topology, count, mixing.codec, mixing.overlap)
+            timeout_s = mixing.peer_timeout
+        if entrant.deadline_s:
+            return seconds
+        return seconds + timeout_s * min(1.0, count * seconds * self._leaving_per_s)
+
+    def server_round_s(self, entrant: Entrant, bytes_per_s: float) -> float:
+        """Return the time of a round with a server of this rate, in which as many nodes reply."""
+        times = self._reply_times(self.active(entrant), bytes_per_s)
+        if entrant.deadline_s:
+            return float(np.quantile(times, self.share_in_time(entrant)))
+        return float(times.max(axis=1).mean())
+
+    def deadline_s(self, active: int, share: float) -> float:
+        """Return a round number of seconds within which this share of the nodes replies."""
+        seconds = float(np.quantile(self._reply_times(active, self.server_bytes_per_s), share))
+        digits = 1 - floor(log10(max(seconds, 1e-3)))
+        return round(ceil(seconds * 10.0**digits + 1e-6) / 10.0**digits, digits)
+
+    def active(self, entrant: Entrant) -> int:
+        """Return the nodes that train in a round."""
+        return entrant.active or self.strategy.num_active
+
+    def share_in_time(self, entrant: Entrant) -> float:
+        times = self._reply_times(self.active(entrant), self.server_bytes_per_s)
+        return float((times <= (entrant.deadline_s or inf)).mean())
+
+    def _played_replies(self, active: int, bytes_per_s: float) -> np.ndarray:
+        """Return the times of the replies to a server, with a row for each of a few rounds."""
+        network = replace(self._network, server_bytes_per_s=bytes_per_s)
+        schedule = Teleport(self.num_nodes, active)
+        size = self._work.model_bytes
+        times: list[float] = []
+        began = 0.0
+        clock = ServerClock(network, self.num_nodes, inf, lambda _: times.append(clock.now - began))
+        num_rounds = max(_PLAYED, ceil(60 / active))
+        for number in range(1, num_rounds + 1):
+            began = clock.now
+            nodes = schedule.active(number)
+            clock.send([RoundTrip(str(node), node, size, True, size) for node in nodes])
+            clock.run_until(inf, lambda wanted=number * active: len(times) == wanted)  # type: ignore[misc]
+        return np.reshape(times, (num_rounds, active))
+
+    def _played_pace_s(self, spec: str, active: int, codec: str, overlap: bool) -> float:
+        algorithm = Overlap(0.0) if overlap else DSGD()
+        count, work = self.num_nodes, self._work
+        schedule = AllActive(count) if active == count else Teleport(count, active)
+        num_rounds = 1 + max(_PLAYED - 1, min(8, ceil(60 / active)))
+        topology = algorithm.fit(from_spec(spec, active))
+        plan = Plan(topology, schedule, num_rounds, algorithm=algorithm)
+        sent = min(work.model_bytes, work.num_numbers * BYTES_PER_NUMBER.get(codec, inf))
+        timeline = Timeline(self._network, plan, int(sent), whole_bytes=work.model_bytes)
+        ends = [timeline.play(number).seconds for number in range(1, num_rounds + 1)]
+        return (ends[-1] - ends[0]) / (num_rounds - 1)
+
+
+def _fitted(work: Work, active: int, rounds: float) -> tuple[float, float]:
+    """Return the noise ratio z, and the learning rate h at which the theory has the run's pace.
+
+    With k nodes that average exactly, the rate is r = 2 h - (1 + (z - 1) / k) h^2. If no h is so
+    fast, the measured z is too large: differences between the nodes' data cancel out in the mean.
+    """
+    rate = min(0.9, 1 - _REMAINING ** (1 / max(rounds, 1.0)))
+    factor = min(1 + (work.noise_ratio - 1) / active, 1 / rate)
+    learning_rate = (1 - sqrt(max(0.0, 1 - factor * rate))) / factor
+    return 1 + (factor - 1) * active, learning_rate
+
+
+def _without_chance(network: Network, num_nodes: int, work: Work) -> Network:
+    """Return the network with each node's time for a call, and without outages and losses."""
+    given = {"call": [1.0], "example": work.examples, "measured": work.measured_s}
+    amounts = np.resize(given[network.compute_per], num_nodes)
+    speeds = replace(network, compute_jitter=None, stragglers=None).compute(np.arange(num_nodes), 1)
+    return replace(
+        network,
+        compute_s=speeds * amounts,
+        compute_per="call",
+        availability=None,
+        loss_probability=0.0,
+    )
+
+
+def _leaving_per_s(network: Network, num_nodes: int) -> float:
+    """Return the probability with which a device that is online leaves within a second."""
+    if network.availability is None:
+        return 0.0
+    nodes = np.arange(min(num_nodes, 1000))
+    online = np.array([network.online(nodes, float(time_s))[0] for time_s in _LOOKS_S])
+    leaving = (online[:-1] & ~online[1:]).sum()
+    return float(leaving / max(1, online[:-1].sum()) / (_LOOKS_S[1] - _LOOKS_S[0]))

@@ -1,0 +1,62 @@
+"""Gives the evaluations of a trial their simulated times, and puts them into its run folder."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from ....server_free.files import write_whole
+from ....server_free.plans import VACANT
+from ....server_free.runs.reader import METRICS, Run
+from ....server_free.runs.rows import EvaluationRow, ServerEvaluationRow, parse_row, to_line
+from ....server_free.simulation.network.networks import Network
+from ....server_free.simulation.network.order_clock import TransferClock, collect
+from ..values import Point
+from .judges import Metrics
+
+
+def curve_of(
+    run: Run, metrics: Mapping[int, Metrics], network: Network, model_bytes: int
+) -> list[Point]:
+    """Return the evaluations at the times at which a run that ended there would have its model."""
+    times = {row.round: row.simulated_seconds or 0.0 for row in run.rounds}
+    if run.config.plan_json and times and run.end and run.end.simulated_seconds:
+        last = max(times)
+        # If a strategy orders each step, the time of the last round includes the upload.
+        delivery_s = run.end.simulated_seconds - times[last]
+        if delivery_s <= 0:
+            delivery_s = _upload_s(run, last, network, model_bytes)
+        times = {round: seconds + delivery_s for round, seconds in times.items()}
+        times[last] = run.end.simulated_seconds
+        # The app's own evaluate_fn has paid for these means already.
+        served = ((row.round, row.simulated_seconds) for row in run.server_evaluations)
+        times |= {round: seconds for round, seconds in served if seconds}
+    times[0] = 0.0
+    return [
+        Point(round, times[round], found)
+        for round, found in sorted(metrics.items())
+        if found and round in times
+    ]
+
+
+def _upload_s(run: Run, round: int, network: Network, model_bytes: int) -> float:
+    """Return the time in which a node of a round sends the mean to the server."""
+    calm = replace(network, availability=None, loss_probability=0.0)
+    clock = TransferClock(calm, run.config.num_nodes, lambda _: None)
+    holders = set(run.config.plan.active(round)) - {VACANT}
+    collect(clock, sorted(holders) or [0], model_bytes, round)
+    return clock.now
+
+
+def replace_evaluations(run: Run, curve: list[Point]) -> None:
+    """Give the run folder the judge's evaluations in place of the app's, for the report."""
+    file = run.folder / METRICS
+    lines = file.read_bytes().splitlines(keepends=True)
+    replaced = EvaluationRow | ServerEvaluationRow
+    *rows, end = (one for one in lines if not isinstance(parse_row(one, str(file)), replaced))
+    real = {row.round: row.seconds for row in run.rounds}
+    evaluations = [
+        ServerEvaluationRow(one.round, real.get(one.round, 0.0), one.metrics, one.seconds)
+        for one in curve
+    ]
+    write_whole(file, [*rows, *(to_line(row).encode() for row in evaluations), end], mode=0o666)

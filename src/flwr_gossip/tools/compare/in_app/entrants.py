@@ -1,0 +1,173 @@
+"""Makes the strategy of a trial from the one that the project starts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from inspect import signature
+from typing import Any
+
+from flwr.serverapp.strategy import FedAvg, FedAvgM
+
+from ....server_free.errors import PlanError
+from ....server_free.flower_internals import old
+from ....strategies.adapted.central_dp import is_central_dp, unwrapped
+from ....strategies.adapted.function import adapt, serverless
+from ....strategies.adapted.server_steps import server_optimizer
+from ....strategies.adapted.traits import Setting, Traits
+from ....strategies.gossip import Gossip
+from ....strategies.strategy import Decentralized
+from ....strategies.teleportation import Teleportation
+from ..values import Entrant, StrategyFacts, call_of, fraction_for, sampling
+from .takeover import Start, with_server
+
+_SHARED_ARGUMENTS = ("fraction_evaluate", "weighted_by_key", "arrayrecord_key", "configrecord_key")
+
+_MINIMUMS = (
+    *("min_train_nodes", "min_evaluate_nodes", "min_available_nodes"),
+    *("min_fit_clients", "min_evaluate_clients", "min_available_clients"),
+)
+
+_KEPT = (
+    "secure",
+    "site_metrics",
+    "robust",
+    "unreturned",
+    "roles",
+    "max_epsilon",
+    "weighting",
+)
+"""The options that are about what a project computes or reveals, and not about its speed."""
+
+_CALLS: dict[str, Any] = {
+    one.__qualname__: one for one in (serverless, Gossip, Teleportation, Teleportation.for_devices)
+}
+
+_WITHOUT_SERVER_ONLY = ("private", "travelling", "mixer", "configure_round")
+
+_NO_RECORDS: dict[str, Any] = {
+    "folder": None,
+    "tensorboard": False,
+    "checkpoint": None,
+    "resume": None,
+    "rehearsal": False,
+    "compare": "none",
+}
+"""A trial is one whole run, which writes into its own folder only."""
+
+
+class Project:
+    """The project's strategy, as it is written and with a server.
+
+    FedAvg stands in for a Gossip or Teleportation that has no ``strategy``.
+    """
+
+    def __init__(self, start: Start, num_nodes: int) -> None:
+        written = start.strategy
+        self._planner: Decentralized | None = None
+        self._num_nodes = num_nodes
+        self.plain = with_server(written)
+        self._topology: Any = "complete"
+        self._options: dict[str, Any] = {}
+        self._is_stand_in = isinstance(written, Decentralized)
+        kind = ""
+        if self.plain is not written:
+            self._topology, self._options = vars(written)["_arguments"]
+            self._planner, kind = vars(written)["_planner"], written._label
+        elif self._is_stand_in:
+            self._planner = written
+            self.plain = _stand_in(written, num_nodes, start.is_old)
+            self._options = dict(written.settings.changed())
+            kind = type(written).__name__
+        chosen = self._planner._chosen() if self._planner else self._options
+        for name in filter(chosen.get, _WITHOUT_SERVER_ONLY):
+            raise PlanError(
+                f"the project's option {name} has no counterpart, so its runs cannot be compared. "
+                f"Leave {name} out for the comparison, or race your own runs with simulate."
+            )
+        self._kept = {name: self._options[name] for name in _KEPT if name in self._options}
+        self.facts = self._facts(kind, start.num_rounds)
+
+    def strategy_for(self, entrant: Entrant, num_rounds: int) -> Any:
+        """Return the strategy of an entrant. It shares the project's object, so call this once."""
+        for name, value in sampling(self.facts, entrant, self._num_nodes).items():
+            setattr(unwrapped(self.plain), name, value)
+        if entrant.server_momentum:
+            return _with_momentum(self.plain, entrant.server_momentum)
+        if entrant.mixing:
+            name, arguments = call_of(self.facts, entrant, self._num_nodes)
+            arguments |= self._kept
+            return _CALLS[name](strategy=self.plain, evaluate_every=num_rounds, **arguments)
+        if not entrant.is_converted:
+            return self.plain
+        if planner := self._planner:
+            if planner._own_search():
+                raise PlanError(
+                    "a search is several runs, which have no one time to the target. To see your "
+                    "Teleportation in the table, give num_active a number."
+                )
+            planner.settings = replace(planner.settings, **_NO_RECORDS)
+            return planner if self._is_stand_in else adapt(planner, self.plain)
+        options = {k: value for k, value in self._options.items() if k not in _NO_RECORDS}
+        return serverless(self.plain, topology=self._topology, **options)
+
+    def _facts(self, kind: str, num_rounds: int) -> StrategyFacts:
+        strategy = unwrapped(self.plain)
+        is_old = not hasattr(strategy, "configure_train")
+        minimums = {name: getattr(strategy, name, None) for name in _MINIMUMS}
+        num_active, can_sample, has_optimizer = self._num_nodes, False, False
+        try:
+            traits = Traits.of(strategy, Setting())
+            num_active = min(self._num_nodes, traits.num_trained(self._num_nodes))
+            # Central differential privacy has its noise set for a number of nodes.
+            can_sample = not traits.selects and not is_central_dp(self.plain)
+            has_optimizer = server_optimizer(traits) is not None
+        except PlanError:  # it needs a server, which the trial of serverless reports
+            pass
+        kept = {k: v if isinstance(v, str | int | float) else True for k, v in self._kept.items()}
+        return StrategyFacts(
+            name=type(strategy).__name__,
+            written=kind,
+            is_old=is_old,
+            num_rounds=int(num_rounds),
+            num_active=int(num_active),
+            minimums={name: one for name, one in minimums.items() if type(one) is int},
+            can_sample=can_sample,
+            can_add_momentum=_is_plain_fedavg(self.plain),
+            has_optimizer=has_optimizer,
+            kept=kept | ({"secure": True} if is_central_dp(self.plain) else {}),
+            stand_in_code=[
+                f"{name}={self._options[name]!r}"
+                for name in _SHARED_ARGUMENTS
+                if name in self._options
+            ],
+            is_stand_in=self._is_stand_in,
+            has_central_dp=is_central_dp(self.plain),
+            kept_code=[f"{name}={value!r}" for name, value in self._kept.items()],
+        )
+
+
+def _stand_in(written: Decentralized, num_nodes: int, is_old: bool) -> Any:
+    settings = written.settings
+    active = getattr(written, "num_active", None)
+    share = fraction_for(min(active, num_nodes), num_nodes) if isinstance(active, int) else 1.0
+    if is_old:
+        return old.FedAvg(fraction_fit=share, fraction_evaluate=settings.fraction_evaluate)
+    shared = {name: getattr(settings, name) for name in _SHARED_ARGUMENTS}
+    return FedAvg(fraction_train=share, **shared)
+
+
+def _is_plain_fedavg(strategy: Any) -> bool:
+    """Return True if FedAvgM can take the strategy's place; the old one needs the first model."""
+    if type(strategy) is not FedAvg and (
+        hasattr(strategy, "configure_train")
+        or type(strategy) is not old.FedAvg
+        or strategy.initial_parameters is None
+    ):
+        return False
+    return not Traits.of(strategy, Setting()).overridden
+
+
+def _with_momentum(strategy: Any, momentum: float) -> Any:
+    kind = FedAvgM if type(strategy) is FedAvg else old.FedAvgM
+    names = [name for name in signature(kind).parameters if hasattr(strategy, name)]
+    return kind(**{name: getattr(strategy, name) for name in names}, server_momentum=momentum)

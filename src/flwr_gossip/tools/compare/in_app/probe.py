@@ -1,0 +1,231 @@
+"""Observes the mean model after each round, without a cost on the simulated clock.
+
+The models from which round t + 1 starts are those after round t. Their mean is the server's model,
+or the one that a run without a server would collect if it ended there. With overlap, the nodes
+start half an update behind that model, so such a run seems up to half a round slower than it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from threading import Lock
+from time import perf_counter
+from typing import Any, NamedTuple
+
+import numpy as np
+from flwr.app import Context, Message, MessageType, RecordDict
+
+from ....server_free.arrays.models import Model
+from ....server_free.errors import PlanError
+from ....server_free.flower_internals import from_record, metrics_of
+from ..values import Work
+
+
+@dataclass
+class _Sum:
+    """A weighted sum of models. Arrays that are no floats are those of the first model."""
+
+    arrays: dict[str, np.ndarray] = field(default_factory=dict)
+    first: Model = field(default_factory=dict)
+    weight: float = 0.0
+
+    def add(self, model: Model, weight: float) -> None:
+        if not self.first:
+            self.first = model
+            floats = {name: array for name, array in model.items() if array.dtype.kind == "f"}
+            self.arrays = {
+                name: np.zeros(array.shape, np.result_type(array, np.float32))
+                for name, array in floats.items()
+            }
+        if _shapes(model) != _shapes(self.first):  # such a node has a model of its own
+            return
+        for name, total in self.arrays.items():
+            total += weight * model[name].astype(total.dtype, copy=False)
+        self.weight += weight
+
+    def mean(self) -> Model:
+        means = {
+            name: np.asarray(total / self.weight, self.first[name].dtype)
+            for name, total in self.arrays.items()
+        }
+        return {**self.first, **means}
+
+
+@dataclass
+class _Updates:
+    """The squared lengths of a run's updates, and of their expected values, summed over rounds."""
+
+    squares: float = 0.0
+    expected_squares: float = 0.0
+    _total: np.ndarray | None = None
+    _round_squares: float = 0.0
+    _count: int = 0
+
+    def add(self, before: Model, after: Model) -> None:
+        if [one.shape for one in before.values()] != [one.shape for one in after.values()]:
+            return
+        pairs = zip(before.values(), after.values(), strict=True)
+        parts = [np.subtract(new, old).ravel() for old, new in pairs if old.dtype.kind == "f"]
+        update = np.concatenate([np.zeros(0, np.float32), *parts])
+        if self._total is None:
+            self._total = np.zeros_like(update)
+        if update.shape == self._total.shape and np.isfinite(square := float(update @ update)):
+            self._total += update
+            self._round_squares += square
+            self._count += 1
+
+    def end_round(self) -> None:
+        count = self._count
+        if self._total is not None and count > 1:
+            # The mean product of two different updates has no part of their noise.
+            products = float(self._total @ self._total) - self._round_squares
+            self.expected_squares += products / (count * (count - 1))
+            self.squares += self._round_squares / count
+        self._total, self._round_squares, self._count = None, 0.0, 0
+
+    def noise_ratio(self) -> float:
+        if not self.squares:
+            return 1.0
+        return max(1.0, self.squares / max(self.expected_squares, 1e-6 * self.squares))
+
+
+class _Call(NamedTuple):
+    """A training: its round if the message tells it, its records, and its reply's."""
+
+    node_id: int
+    round: int | None
+    given: dict[str, Model]
+    returned: dict[str, Model]
+    metrics: dict[str, Any]
+    seconds: float
+
+
+class Probe:
+    """A Flower mod that sees each call of the app's train function."""
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        self._new: list[_Call] = []
+        self._round = 0
+        self._is_open = False
+        self._sum = _Sum()
+        self._means: list[tuple[int, Model]] = []
+        self._updates = _Updates()
+        self._calls: dict[int, tuple[float, float]] = {}  # node id -> examples and seconds
+        self._sizes = (0, 0)
+        self._unclear: list[str] = []
+        self.begin("arrays", "num-examples", is_weighted=True, measures_updates=False)
+
+    def begin(
+        self, arrays_key: str, examples_key: str, is_weighted: bool, measures_updates: bool
+    ) -> None:
+        """Take the keys of the strategy, and whether its mean is weighted by examples."""
+        self._arrays_key = arrays_key
+        self._examples_key = examples_key
+        self._is_weighted = is_weighted
+        self._measures_updates = measures_updates
+
+    def __call__(
+        self, msg: Message, ctxt: Context, call_next: Callable[[Message, Context], Message]
+    ) -> Message:
+        """Pass a message on, and keep its arrays for :meth:`add_calls` if it is for a training."""
+        is_training = msg.metadata.message_type.partition(".")[0] == MessageType.TRAIN
+        given = _models_in(msg.content) if is_training and msg.has_content() else {}
+        if not given:
+            return call_next(msg, ctxt)
+        round = _round_of(msg)
+        began = perf_counter()
+        reply = call_next(msg, ctxt)
+        seconds = perf_counter() - began
+        if isinstance(reply, Message) and reply.has_content():
+            returned, metrics = _models_in(reply.content), metrics_of(reply.content)
+            with self._lock:
+                self._new.append(_Call(ctxt.node_id, round, given, returned, metrics, seconds))
+        return reply
+
+    def add_calls(self) -> None:
+        """Add the models of the latest trainings to their round's sum."""
+        with self._lock:
+            calls, self._new = self._new, []
+            for call in calls:
+                self._add(call)
+
+    def end_round(self) -> None:
+        """Complete the mean of the trainings so far; raise ``PlanError`` if they had no model."""
+        with self._lock:
+            self._end_round()
+        if self._unclear:
+            raise PlanError(
+                f"a train message has the ArrayRecords {self._unclear}, and none is named "
+                f"{self._arrays_key!r}. Give the strategy the model's name as arrayrecord_key."
+            )
+
+    def take(self) -> list[tuple[int, Model]]:
+        """Return the new means, each with the round that has led to it."""
+        with self._lock:
+            means, self._means = self._means, []
+        return means
+
+    def work(self) -> Work | None:
+        """Return the trainings so far; None if there was none."""
+        if not self._calls:
+            return None
+        calls = [self._calls[node] for node in sorted(self._calls)]
+        return Work(
+            model_bytes=self._sizes[0],
+            num_numbers=self._sizes[1],
+            examples=[examples for examples, _ in calls],
+            measured_s=[seconds for _, seconds in calls],
+            noise_ratio=self._updates.noise_ratio(),
+        )
+
+    def _add(self, call: _Call) -> None:
+        before = self._model_among(call.given)
+        if not before:
+            self._unclear = list(call.given)
+            return
+        round = call.round
+        if round is None:  # a strategy of the project need not tell it
+            round = self._round + (not self._is_open)
+        if round != self._round:
+            self._end_round()
+        self._round, self._is_open = round, True
+        found = call.metrics.get(self._examples_key, call.metrics.get("num_examples"))
+        examples = float(found) if isinstance(found, int | float) and found >= 0 else 1.0
+        self._sum.add(before, examples if self._is_weighted else 1.0)
+        self._calls[call.node_id] = examples, call.seconds
+        after = self._model_among(call.returned) or before
+        self._sizes = sum(one.nbytes for one in after.values()), sum(a.size for a in after.values())
+        if self._measures_updates:
+            self._updates.add(before, after)
+
+    def _model_among(self, records: dict[str, Model]) -> Model:
+        if len(records) == 1:
+            return next(iter(records.values()))
+        return records.get(self._arrays_key, {})
+
+    def _end_round(self) -> None:
+        if self._sum.weight:
+            self._means.append((self._round - 1, self._sum.mean()))
+        self._updates.end_round()
+        self._sum, self._is_open = _Sum(), False
+
+
+def _models_in(content: RecordDict) -> dict[str, Model]:
+    """Return the arrays of each record that has any; {} if they are not numpy's."""
+    try:
+        return {name: from_record(one) for name, one in content.array_records.items() if one}
+    except (TypeError, ValueError):
+        return {}
+
+
+def _shapes(model: Model) -> dict[str, tuple[int, ...]]:
+    return {name: array.shape for name, array in model.items()}
+
+
+def _round_of(msg: Message) -> int | None:
+    for config in msg.content.config_records.values():
+        if isinstance(told := config.get("server-round"), int):
+            return told
+    return int(msg.metadata.group_id) if msg.metadata.group_id.isdecimal() else None

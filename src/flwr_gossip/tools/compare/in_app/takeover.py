@@ -1,0 +1,158 @@
+"""Catches the call with which an app starts its training, in either of Flower's APIs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from inspect import Parameter, signature
+from typing import Any, NoReturn
+from unittest.mock import patch
+
+from flwr.serverapp.strategy import FedAvg, Strategy
+
+from ....server_free.errors import FlowerVersionError, PlanError
+from ....server_free.flower_internals import old
+from ....server_free.support.patching import wrapped
+from ....strategies.adapted.central_dp import unwrapped
+from ....strategies.adapted.facade import Facade
+from ....strategies.adapted.message_api import MessageApiStrategy, start_arguments
+from ....strategies.strategy import Decentralized
+
+_FLOWERS = [*signature(Strategy.start).parameters][1:]
+_DEFAULT_ROUNDS = signature(Strategy.start).parameters["num_rounds"].default
+
+
+@dataclass(frozen=True)
+class Start:
+    """The app's call, before anything has run.
+
+    Attributes
+    ----------
+    strategy
+        As the app has it: Flower's, the result of ``serverless``, or Gossip and the like.
+    run : callable
+        Makes the call with another strategy. It takes new values for ``num_rounds`` and
+        ``timeout``, or None for the app's.
+    arguments : dict
+        In the message API, the call's arguments by Flower's names.
+    is_old : bool
+        False for the message API.
+    """
+
+    strategy: Any
+    num_rounds: int
+    run: Callable[[Any, int | None, float | None], object]
+    arguments: dict[str, Any] = field(default_factory=dict)
+    is_old: bool = True
+
+
+Take = Callable[[Start], NoReturn]
+"""Gets the call, and ends the app with an exception."""
+
+
+@contextmanager
+def taking_over(take: Take) -> Iterator[None]:
+    """Pass the first training of an app in the block to ``take``, with all patches undone."""
+    with ExitStack() as patches:
+
+        def catching(describe: Callable[..., Start]) -> Callable[..., NoReturn]:
+            def catch(*args: Any, **kwargs: Any) -> NoReturn:
+                patches.close()
+                take(describe(*args, **kwargs))
+
+            return catch
+
+        classes: list[type[Any]] = [Strategy, MessageApiStrategy]
+        for one in classes:  # grows meanwhile
+            classes += [sub for sub in one.__subclasses__() if sub not in classes]
+            if "start" in vars(one):
+                patches.enter_context(patch.object(one, "start", catching(_message_api)))
+        try:
+            start_grid, workflow = old.start_grid, old.DefaultWorkflow
+        except FlowerVersionError:  # then no app can use the old API either
+            yield
+            return
+        patches.enter_context(wrapped(start_grid, catching(_server)))
+        patches.enter_context(patch.object(workflow, "__call__", catching(_workflow)))
+        yield
+
+
+def with_server(strategy: Any) -> Any:
+    """Return the strategy inside ``serverless``, Gossip or Teleportation, or else the given one."""
+    # Not isinstance: the facade of the old API has the class of its strategy.
+    return vars(strategy)["_strategy"] if issubclass(type(strategy), Facade) else strategy
+
+
+def _message_api(strategy: Any, /, *args: Any, **kwargs: Any) -> Start:
+    inner = unwrapped(with_server(strategy))
+    if isinstance(inner, Decentralized):  # FedAvg has fewer arguments, so they go by name
+        kwargs = dict(zip([*signature(inner.start).parameters], args, strict=False)) | kwargs
+        args = ()
+        inner = FedAvg()
+    # These are for monitoring, and a strategy with a server may not take them.
+    own = signature(inner.start).parameters
+    kwargs = {k: v for k, v in kwargs.items() if k in own or k not in ("on_round", "should_stop")}
+    arguments = start_arguments(inner, args, kwargs)
+    run = partial(_start, inner, args, kwargs)
+    return Start(strategy, arguments.get("num_rounds", _DEFAULT_ROUNDS), run, arguments, False)
+
+
+def _start(
+    project: Strategy,
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    strategy: Any,
+    num_rounds: int | None,
+    timeout: float | None,
+) -> object:
+    parameters = signature(project.start).parameters.values()
+    named = [one.name for one in parameters if one.kind is Parameter.POSITIONAL_OR_KEYWORD]
+    places = [*named, *_FLOWERS[len(named) :]][: len(args)]
+    takes_any = any(one.kind is Parameter.VAR_KEYWORD for one in parameters)
+    in_order = list(args)
+    by_name = dict(kwargs)
+    for name, value in (("num_rounds", num_rounds), ("timeout", timeout)):
+        if value is None:
+            continue
+        if name in places:
+            in_order[places.index(name)] = value
+        elif takes_any or any(one.name == name for one in parameters):
+            by_name[name] = value
+        elif name == "timeout":  # with its own number of rounds, it can still take part
+            raise PlanError(f"{type(project).__name__}.start has no argument timeout.")
+    return strategy.start(*in_order, **by_name)
+
+
+def _server(start_grid: Callable[..., Any], /, **given: Any) -> Start:
+    server = given.get("server")
+    config = given.get("config") or old.ServerConfig()
+    own = server.strategy if server else given.get("strategy") or old.FedAvg()
+
+    def run(strategy: Any, num_rounds: int | None, timeout: float | None) -> object:
+        changed = {"config": _config(config, num_rounds, timeout)}
+        if server:
+            server.set_strategy(strategy)
+        else:
+            changed["strategy"] = strategy
+        return start_grid(**given | changed)
+
+    return Start(own, config.num_rounds, run)
+
+
+def _workflow(workflow: Any, /, grid: Any, context: Any) -> Start:
+    def run(strategy: Any, num_rounds: int | None, timeout: float | None) -> object:
+        if timeout is not None and strategy is with_server(strategy):
+            raise PlanError("Flower's DefaultWorkflow ignores round_timeout.")
+        context.strategy = strategy
+        context.config = _config(context.config, num_rounds, timeout)
+        return workflow(grid, context)
+
+    return Start(context.strategy, context.config.num_rounds, run)
+
+
+def _config(own: Any, num_rounds: int | None, timeout: float | None) -> Any:
+    return old.ServerConfig(
+        num_rounds=num_rounds or own.num_rounds, round_timeout=timeout or own.round_timeout
+    )

@@ -1,0 +1,279 @@
+"""Runs one trial in this process, which must not be used for anything else afterwards."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from threading import get_ident
+from typing import Any, NoReturn
+
+from flwr.app import Message, MessageType, RecordDict
+from flwr.clientapp import ClientApp
+from msgspec import structs
+from safetensors.numpy import load_file
+
+from ....server_free.arrays.models import Model
+from ....server_free.arrays.weighting import EQUAL
+from ....server_free.errors import PlanError
+from ....server_free.flower_internals import Mod, with_first_mods
+from ....server_free.runs.reader import CONFIG, MODEL, STOP, Run, read_run
+from ....server_free.runs.writer import RUNS_VARIABLE
+from ....server_free.simulation.app_folder import load_flower_app
+from ....server_free.simulation.baselines.timing import timing_of
+from ....server_free.simulation.in_process import FIRST_NODE_ID, InProcessGrid
+from ....server_free.simulation.network.networks import Network
+from ....server_free.support.generators import global_generators
+from ....strategies.adapted.central_dp import unwrapped
+from ....strategies.strategy import Decentralized
+from ...report import read_all
+from ...report.contestants import how_isolated
+from ..values import Trial, TrialResult
+from .curves import curve_of, replace_evaluations
+from .entrants import Project
+from .judges import Judge, Judges, Metrics
+from .probe import Probe
+from .takeover import Start, taking_over
+
+_EARLY = 0.8
+"""Up to this share of the way to the goal, half of the rounds are evaluated, to save time."""
+
+_NO_START = (
+    "the ServerApp has ended without starting a strategy of Flower, so there is nothing to "
+    "compare. `flwr-gossip convert --check` says what a loop of your own needs."
+)
+
+
+class _Finished(BaseException):
+    """Ends the app after its first training. An ``except Exception`` in the app lets it pass."""
+
+    def __init__(self, result: TrialResult) -> None:
+        self.result = result
+
+
+class _WatchedGrid(InProcessGrid):
+    """Calls ``on_pause`` at the moments when a round's trainings may just have ended.
+
+    A server of the old API sends from other threads, and is between two rounds when it asks for
+    the nodes.
+    """
+
+    on_pause: Callable[[], None] = staticmethod(lambda: None)
+    after_call: Callable[[], None] = staticmethod(lambda: None)
+
+    def call(self, message: Message) -> Message:
+        reply = super().call(message)
+        self.after_call()  # only now, since a network may take the call's time from this machine
+        return reply
+
+    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
+        ids = super().push_messages(messages)
+        self.on_pause()
+        return ids
+
+    def get_node_ids(self) -> Iterable[int]:
+        self.on_pause()
+        return super().get_node_ids()
+
+    def evaluate_aside(self, app: ClientApp, node: int, content: RecordDict) -> Message:
+        """Return a node's evaluation, of which the run knows nothing."""
+        return self._call_aside(app, Message(content, FIRST_NODE_ID + node, MessageType.EVALUATE))
+
+    def client_error(self) -> str:
+        """Return one of the exceptions that clients have raised to a server; "" if none did."""
+        return min(self._errors, default="").rpartition("\n")[2]
+
+
+def run_trial(
+    trial: Trial,
+    folder: Path,
+    network: Network,
+    node_config: Callable[[int], dict[str, Any]] | None,
+    gossip_mod: Mod,
+) -> TrialResult:
+    """Run the app in the working directory, with its run folder in ``folder``."""
+    os.environ[RUNS_VARIABLE] = str(folder)
+    for name, generator in global_generators().items():
+        (generator.manual_seed if name == "torch" else generator.seed)(trial.seed)
+    app = load_flower_app(Path(), trial.setup.run_config)
+    plain = with_first_mods(app.client, [], without=gossip_mod)
+    probe = Probe()
+    mods: list[Mod] = [probe] if trial.entrant.has_server else [gossip_mod, probe]
+    grid = _WatchedGrid(
+        with_first_mods(plain, mods),
+        trial.setup.nodes,
+        run_config=app.config,
+        node_config=node_config,
+        progress=False,
+        network=network,
+        max_seconds=trial.max_seconds,
+    )
+    ask = partial(grid.evaluate_aside, plain)
+
+    def take(start: Start) -> NoReturn:
+        project = Project(start, grid.num_nodes)
+        judges = Judges(project.plain, project.facts.is_old, start.arguments, grid.num_nodes, ask)
+        raise _Finished(_JudgedRun(trial, folder, grid, probe, judges).run(project, start, network))
+
+    try:
+        with grid, taking_over(take):
+            app.serve(grid)
+    except _Finished as finished:
+        return finished.result
+    raise PlanError(_NO_START)
+
+
+class _JudgedRun:
+    """Evaluates the models of a run as they come, and ends the run once it has arrived."""
+
+    def __init__(
+        self, trial: Trial, folder: Path, grid: _WatchedGrid, probe: Probe, judges: Judges
+    ) -> None:
+        self._trial = trial
+        self._folder = folder
+        self._grid = grid
+        self._probe = probe
+        self._judges = judges
+        self._judge: Judge | None = None
+        self._names: list[str] = []
+        self._metrics: dict[int, Metrics] = {}
+        self._put_off: tuple[int, Model] | None = None
+        self._thread = get_ident()
+        self._began = time.monotonic()
+        self._was_cut = False
+        self._error: Exception | None = None
+
+    def run(self, project: Project, start: Start, network: Network) -> TrialResult:
+        """Train as the entrant does, and return the result."""
+        trial = self._trial
+        entrant = structs.replace(trial.entrant, least=trial.entrant.least or trial.setup.least)
+        strategy = project.strategy_for(entrant, trial.num_rounds or start.num_rounds)
+        plain = unwrapped(project.plain)
+        self._probe.begin(
+            arrays_key=getattr(plain, "arrayrecord_key", "arrays"),
+            examples_key=getattr(plain, "weighted_by_key", "num-examples"),
+            is_weighted=not _has_equal_weights(strategy),
+            measures_updates=trial.goal is None,
+        )
+        self._grid.on_pause = self._on_pause
+        self._grid.after_call = self._probe.add_calls
+        start.run(strategy, trial.num_rounds, trial.entrant.deadline_s)
+        self._probe.end_round()
+        self._evaluate_new()
+        if self._error:
+            raise self._error
+        run = read_run(self._run_folder())
+        self._evaluate_final(run)
+        work = self._probe.work()
+        curve = curve_of(run, self._metrics, network, work.model_bytes if work else 0)
+        replace_evaluations(run, curve)
+        if trial.goal and (arrival := TrialResult(curve=curve).arrival(trial.goal)):
+            _check_together(run, arrival.round)
+        last = run.segments[-1] if run.segments else None
+        return TrialResult(
+            strategy=project.facts,
+            work=work,
+            judge=self._judge.description if self._judge else "",
+            curve=curve,
+            seconds=(run.end.simulated_seconds or 0.0) if run.end else 0.0,
+            through_server=last.bytes_through_server if last else 0,
+            between_clients=last.bytes_between_clients if last else 0,
+            doubts=_doubts(run),
+            client_error=self._grid.client_error(),
+            was_cut=self._was_cut,
+        )
+
+    def _on_pause(self) -> None:
+        if get_ident() != self._thread:  # a round is under way
+            return
+        try:
+            self._probe.end_round()
+            self._evaluate_new()
+        except Exception as error:  # the strategy might swallow it
+            self._error = self._error or error
+        budget_s = self._trial.budget_s
+        if budget_s and len(self._metrics) > 2 and time.monotonic() - self._began > budget_s:
+            self._was_cut = True
+        if self._has_arrived() or self._was_cut or self._error:
+            self._stop()
+
+    def _has_arrived(self) -> bool:
+        goal = self._trial.goal
+        return goal is not None and any(map(goal.is_met, self._metrics.values()))
+
+    def _stop(self) -> None:
+        if timing := timing_of(self._grid):
+            timing.trips.clock.end_now()
+        else:
+            (self._run_folder() / STOP).touch()
+
+    def _evaluate_new(self) -> None:
+        for round, model in self._probe.take():
+            self._names = list(model)
+            if self._judge is None:
+                self._judge, self._metrics[round] = self._judges.choose(model)
+            elif self._is_early(round):
+                self._put_off = round, model
+            else:
+                self._evaluate(self._judge, round, model)
+
+    def _is_early(self, round: int) -> bool:
+        """Return True for every other round while the run is still far from its goal."""
+        goal = self._trial.goal
+        if goal is None:
+            return False
+        first, before = (self._metrics.get(one, {}).get(goal.metric) for one in (0, round - 1))
+        if first is None or before is None or first == goal.value:
+            return False
+        return (before - first) / (goal.value - first) < _EARLY
+
+    def _evaluate(self, judge: Judge, round: int, model: Model) -> None:
+        """Evaluate a model; if it has arrived, also the one before, if that was put off."""
+        self._metrics[round] = judge.evaluate(round, model)
+        goal, put_off = self._trial.goal, self._put_off
+        self._put_off = None
+        if goal and put_off and goal.is_met(self._metrics[round]):
+            self._metrics[put_off[0]] = judge.evaluate(*put_off)
+
+    def _evaluate_final(self, run: Run) -> None:
+        """Evaluate the model that the run has delivered, and delete its file."""
+        file = run.folder / MODEL
+        if not (self._judge and run.rounds and file.exists()):
+            return
+        saved = load_file(file)
+        file.unlink()
+        round = run.rounds[-1].round
+        if (
+            round not in self._metrics
+            and not self._has_arrived()
+            and saved.keys() == {*self._names}
+        ):
+            self._evaluate(self._judge, round, {name: saved[name] for name in self._names})
+
+    def _run_folder(self) -> Path:
+        with suppress(StopIteration):
+            return next(self._folder.glob(f"*/{CONFIG}")).parent
+        raise PlanError(f"the run has written no folder into {self._folder}; see its output.")
+
+
+def _has_equal_weights(strategy: Any) -> bool:
+    if isinstance(strategy, Decentralized):
+        return strategy.settings.weighting == EQUAL
+    _, options = vars(strategy).get("_arguments", (None, {}))
+    if vars(strategy).get("_planner"):
+        return _has_equal_weights(vars(strategy)["_planner"])
+    return bool(options.get("weighting") == EQUAL or options.get("robust"))
+
+
+def _check_together(run: Run, round: int) -> None:
+    """Raise ``PlanError`` if the model of a round is not the work of several devices."""
+    [reading] = read_all([run.folder])
+    if reason := how_isolated(reading, round):
+        raise PlanError(f"{reason}.")
+
+
+def _doubts(run: Run) -> str:
+    return str(run.end.verdict) if run.end and run.end.verdict else ""

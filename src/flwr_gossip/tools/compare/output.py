@@ -1,0 +1,159 @@
+"""The output of ``flwr-gossip compare``: the progress on stderr, and the answer on stdout."""
+
+from __future__ import annotations
+
+import sys
+import textwrap
+import time
+from math import isfinite
+from statistics import fmean, median
+
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from ...server_free.support.logs import counted, printable, size_text, time_text
+from .answer import Answer, EntrantRow, goal_text, range_text
+from .trials import FinishedTrial
+from .values import Goal, StrategyFacts
+from .wording import name_of
+
+_LINE_EVERY_S = 10.0
+_WIDTH = 100
+
+
+class ProgressLine:
+    """One line with the trials and the time left. Only a terminal gets it more than every 10 s."""
+
+    def __init__(self, num_nodes: int, width: int, budget_s: float | None) -> None:
+        self._console = Console(stderr=True, highlight=False)
+        self._num_nodes = num_nodes
+        self._width = width
+        self._budget_s = budget_s
+        self._began = self._printed = self._last_end = time.monotonic()
+        self._finished: list[FinishedTrial] = []
+        self._num_later = 0
+        self._goal: Goal | None = None
+        self._status = self._console.status("") if self._console.is_terminal else None
+
+    def __enter__(self) -> ProgressLine:
+        """Show the line."""
+        if self._status:
+            self._status.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Remove the line, and say if earlier results were used."""
+        if self._status:
+            self._status.stop()
+        if count := sum(one.is_reused for one in self._finished):
+            folder = self._finished[0].folder.parent
+            text = f"Reused {counted(count, 'run')} from {folder}; delete it to start anew."
+            print(printable(text), file=sys.stderr)
+
+    def begin_stage(self, num_later: int, goal: Goal | None) -> None:
+        """Take note of the trials after this stage, and of the target."""
+        self._num_later = num_later
+        self._goal = goal
+
+    def add(self, finished: FinishedTrial) -> None:
+        """Take note of a result."""
+        self._finished.append(finished)
+        self._last_end = time.monotonic()
+
+    def show(self, num_open: int) -> None:
+        """Update the line."""
+        now = time.monotonic()
+        total = len(self._finished) + num_open + self._num_later
+        text = f"{len(self._finished)} of about {total} runs in {time_text(now - self._began)}"
+        if self._finished:
+            text += f", about {time_text(self._left_s(num_open, now))} left"
+        text += self._leader()
+        if self._status:
+            self._status.update(Text(printable(text)[: self._console.width - 3]))
+        elif now - self._printed > _LINE_EVERY_S:
+            self._printed = now
+            print(printable(text), file=sys.stderr, flush=True)
+
+    def _left_s(self, num_open: int, now: float) -> float:
+        trial_s = fmean(one.result.wall_s for one in self._finished)
+        # No stage has more than four trials, and each waits for its slowest.
+        turns = (num_open + self._num_later) / min(self._width, 4) * 1.2
+        left_s = max(1.0, turns * trial_s - min(trial_s, now - self._last_end))
+        return round(min(left_s, self._began + (self._budget_s or 1e18) - now))
+
+    def _leader(self) -> str:
+        strategy: StrategyFacts | None = self._finished[0].result.strategy if self._goal else None
+        if not (self._goal and strategy):
+            return "; first the app's own strategy"
+        goal, seed = self._goal, min(one.trial.seed for one in self._finished)
+        first_draw = [one for one in self._finished if one.trial.seed == seed]
+        best = min(first_draw, key=lambda one: one.result.seconds_to(goal))
+        return f"; ahead: {name_of(best.trial.entrant, strategy, self._num_nodes)}"
+
+
+def print_answer(answer: Answer) -> None:
+    """Print the table, the conclusion, the code to paste and the assumptions."""
+    console = Console(highlight=False)
+    console.width = min(console.width, _WIDTH) if console.is_terminal else _WIDTH
+
+    def say(text: str, style: str = "") -> None:
+        lines = textwrap.wrap(printable(text), console.width, break_on_hyphens=False)
+        console.print(Text("\n".join(lines), style), soft_wrap=True)
+
+    say(f"Simulated time to {goal_text(answer.target)}", "bold")
+    console.print(_table(answer))
+    console.print()
+    say(answer.headline, "bold")
+    say(f"{answer.reason} {answer.turning}")
+    for line in advice_lines(answer):
+        if line.startswith(" "):
+            console.print(Text(printable(line), "cyan"), soft_wrap=True)
+        else:
+            console.print()
+            say(line)
+    for caution in answer.cautions:
+        say(caution, "yellow")
+    console.print()
+    for warning in answer.warnings:
+        say(warning, "yellow")
+    say(" ".join(answer.assumptions), "dim")
+    if answer.report:
+        console.print(Text(printable(f"report: {answer.report}")), soft_wrap=True)
+
+
+def advice_lines(answer: Answer) -> list[str]:
+    """Return what to do in the project; code is indented by four spaces."""
+    if not answer.winner:
+        return []
+    rounds = f"about {counted(answer.num_rounds or 0, 'round')}"
+    if not answer.code:
+        return [f"{answer.winner} needs no other settings."]
+    text = f"{answer.winner} needs {rounds}. Paste this {answer.where}:"
+    return [text, *(f"    {line}" for line in answer.code)]
+
+
+def _table(answer: Answer) -> Table:
+    table = Table(box=None, pad_edge=False, header_style="underline")
+    table.add_column("strategy", overflow="fold")
+    for name in ("median", "of 3 draws", "rounds", "via server"):
+        table.add_column(name, justify="right", no_wrap=True)
+    for row in answer.rows:
+        style = "bold" if row.name == answer.winner else "" if row.status == "finished" else "dim"
+        table.add_row(*(Text(printable(cell)) for cell in _cells(row, answer)), style=style)
+    return table
+
+
+def _cells(row: EntrantRow, answer: Answer) -> list[str]:
+    if row.status == "failed":
+        return [row.name, "-", "failed", "", ""]
+    if row.predicted_seconds is not None:
+        return [row.name, f"~ {time_text(row.predicted_seconds)}", "only predicted", "", ""]
+    spread = range_text(row.seconds)
+    if row.status == "dropped":
+        count = len(row.seconds)
+        spread = f"{count} so far" if answer.verdict == "incomplete" else f"behind after {count}"
+    if not isfinite(row.median_seconds):
+        return [row.name, f"> {time_text(row.limit_seconds)}", spread, "", ""]
+    rounds = f"{median(filter(None, row.rounds)):.0f}"
+    return [row.name, time_text(row.median_seconds), spread, rounds, size_text(row.through_server)]

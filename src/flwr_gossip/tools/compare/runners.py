@@ -1,0 +1,163 @@
+"""Runs trials in other processes: on this machine, or on a Ray cluster."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib.util import find_spec
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from threading import Lock
+from typing import Any, Protocol
+
+import msgspec
+
+from ...server_free.errors import PlanError
+from .values import RESULT, Trial
+from .worker import PROGRAM, TrialJob
+
+_THREADS = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
+
+
+class Runner(Protocol):
+    """Runs up to ``width`` trials at once, each for a thread that calls :meth:`run`."""
+
+    width: int
+
+    def run(self, trial: Trial, folder: Path) -> str:
+        """Have a trial write its files into a folder; return why it could not, or else ""."""
+
+    def close(self) -> None:
+        """End all trials at once."""
+
+
+def num_cores() -> int:
+    """Return the number of cores that this process may use."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+class LocalRunner:
+    """Runs trials in worker processes, which start when they are first needed."""
+
+    def __init__(self, app: Path, libraries: Sequence[str], width: int) -> None:
+        self.width = width
+        self._app = app
+        self._libraries = libraries
+        self._idle: SimpleQueue[subprocess.Popen[bytes]] = SimpleQueue()
+        self._started: list[subprocess.Popen[bytes]] = []
+        self._lock = Lock()
+        self._is_closed = False
+
+    def run(self, trial: Trial, folder: Path) -> str:
+        """See :class:`Runner`."""
+        try:
+            worker: subprocess.Popen[bytes] | None = self._idle.get_nowait()
+        except Empty:
+            worker = self._start()
+        if not (worker and worker.stdin and worker.stdout):
+            return "it was interrupted."
+        answer = b""
+        with suppress(OSError, ValueError):  # the worker has died, or was closed
+            worker.stdin.write(msgspec.json.encode(TrialJob(trial, str(folder))) + b"\n")
+            worker.stdin.flush()
+            answer = worker.stdout.readline()
+        if answer:
+            self._idle.put(worker)
+        code = int(answer) if answer else worker.wait()
+        if (folder / RESULT).exists():
+            return ""
+        advice = " If memory ran out, use fewer --workers." if code < 0 else ""
+        return f"its process ended with exit code {code}.{advice}"
+
+    def close(self) -> None:
+        """See :class:`Runner`."""
+        with self._lock:
+            self._is_closed = True
+            workers, self._started = self._started, []
+        for worker in workers:
+            if worker.returncode is None and hasattr(os, "killpg"):
+                with suppress(ProcessLookupError, PermissionError):  # macOS, for zombies
+                    os.killpg(worker.pid, signal.SIGKILL)  # with its trial
+            worker.kill()
+            worker.wait()
+            for pipe in filter(None, (worker.stdin, worker.stdout)):
+                with suppress(OSError):
+                    pipe.close()
+
+    def _start(self) -> subprocess.Popen[bytes] | None:
+        threads = dict.fromkeys(_THREADS, str(max(1, num_cores() // self.width)))
+        # The trials have another working directory.
+        entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+        path = os.pathsep.join(os.path.abspath(one) for one in entries if one)
+        own = {"PYTHONPATH": path, "FLWR_TELEMETRY_ENABLED": "0"}
+        with self._lock:
+            if self._is_closed:
+                return None
+            worker = subprocess.Popen(
+                [sys.executable, "-P", "-c", PROGRAM, *self._libraries],
+                cwd=self._app,
+                env=threads | dict(os.environ) | own,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                start_new_session=True,  # Ctrl-C would end a trial early, as if it were complete
+            )
+            self._started.append(worker)
+        return worker
+
+
+class RayRunner:
+    """Runs each trial as a task of Ray, on any machine of the cluster."""
+
+    def __init__(self, app: Path, libraries: Sequence[str]) -> None:
+        if find_spec("ray") is None:
+            raise PlanError("--ray needs Ray: install flwr-gossip[simulation], or leave --ray out.")
+        import ray
+
+        from ...server_free.simulation.sharded import start_ray
+
+        start_ray(app)
+        self.width = max(1, int(ray.cluster_resources().get("CPU", 1)))
+        self._ray: Any = ray
+        self._task = self._ray.remote(num_cpus=1, max_retries=0)(_files_of_trial)
+        self._libraries = list(libraries)
+        self._tasks: list[Any] = []
+
+    def run(self, trial: Trial, folder: Path) -> str:
+        """See :class:`Runner`."""
+        task = self._task.remote(msgspec.json.encode(trial), self._libraries)
+        self._tasks.append(task)
+        try:
+            failure, files = self._ray.get(task)
+        except self._ray.exceptions.RayError as error:
+            return f"Ray could not run it: {str(error).strip().splitlines()[-1]}"
+        for name, content in files.items():
+            file = (folder / name).resolve()
+            if not file.is_relative_to(folder.resolve()):
+                return f"Ray's task returned the file {name!r}, which is outside of its folder."
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_bytes(content)
+        return str(failure)
+
+    def close(self) -> None:
+        """See :class:`Runner`."""
+        tasks, self._tasks = self._tasks, []
+        for task in tasks:
+            self._ray.cancel(task)
+
+
+def _files_of_trial(encoded: bytes, libraries: list[str]) -> tuple[str, dict[str, bytes]]:
+    """Run a trial in Ray's copy of the app; return the failure, and the files by name."""
+    runner = LocalRunner(Path.cwd(), libraries, num_cores())
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        try:
+            failure = runner.run(msgspec.json.decode(encoded, type=Trial), folder)
+        finally:
+            runner.close()
+        files = (file for file in folder.rglob("*") if file.is_file())
+        return failure, {file.relative_to(folder).as_posix(): file.read_bytes() for file in files}

@@ -1,0 +1,180 @@
+"""The steps of a comparison, from the flags to the report."""
+
+from __future__ import annotations
+
+import hashlib
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass, replace
+from math import inf
+from pathlib import Path
+
+import msgspec
+
+from ...server_free.errors import PlanError, RunError
+from ...server_free.files import FolderInUse, FolderLock, flower_home
+from ...server_free.support.logs import printable
+from ...server_free.support.validation import check_int, check_number, check_size
+from ...server_free.support.versions import flower_version, plugin_version
+from ..cli.network_flags import NetworkFlags
+from ..cli.node_configs import node_configs
+from ..report import Reading, read_all, write_report
+from ..report.reading import SERVED, plain
+from .answer import Answer, answer_of
+from .output import ProgressLine, advice_lines, print_answer
+from .project import AppFlags, ProjectCopy, copy_project
+from .runners import LocalRunner, RayRunner, Runner, num_cores
+from .tournament import Standings, Tournament
+from .trials import Trials
+from .values import Goal
+
+INCOMPLETE, INTERRUPTED = 1, 130
+
+
+@dataclass(frozen=True)
+class Request:
+    """The arguments of the command."""
+
+    project: Path
+    app: AppFlags
+    network: NetworkFlags
+    target: str | None
+    budget_s: float | None
+    out: Path | None
+    workers: int | None
+    ray: bool
+
+    def check(self) -> None:
+        """Raise ``PlanError`` for an invalid flag."""
+        check_size("--nodes", check_int("--nodes", self.app.nodes, least=2))
+        if self.network.network is None:
+            raise PlanError("--network is missing; give lan, sites, home, mobile or a file.")
+        if self.budget_s is not None:
+            check_number("--budget-seconds", self.budget_s, above=0.0)
+        if self.workers is not None:
+            check_int("--workers", self.workers)
+            if self.ray:
+                raise PlanError("--workers does not go with --ray, which uses all cores.")
+        if self.app.node_config:
+            node_configs(self.app.node_config, self.app.nodes)
+
+    def folder(self) -> Path:
+        """Return the folder for the results; the default is outside of the project."""
+        if self.out:
+            return self.out.expanduser().absolute()
+        project = self.project.resolve()
+        flags = repr((project, self.app, self.network, self.target))
+        name = f"{project.name}-{hashlib.sha256(flags.encode()).hexdigest()[:8]}"
+        return flower_home().absolute() / "gossip" / "compare" / name
+
+
+def compare(request: Request, as_json: bool) -> int:
+    """Run a comparison, print its answer, and return the exit code."""
+    try:
+        with _ending_on_sigterm():
+            answer = answer_to(request)
+    except KeyboardInterrupt:
+        print("Interrupted. The same command goes on from the finished runs.", file=sys.stderr)
+        return INTERRUPTED
+    if as_json:
+        print(msgspec.json.format(msgspec.json.encode(answer)).decode())
+    else:
+        print_answer(answer)
+    return INCOMPLETE if answer.verdict == "incomplete" else 0
+
+
+def answer_to(request: Request) -> Answer:
+    """Run a comparison, and write its report."""
+    began = time.monotonic()
+    request.check()
+    network = request.network.build()
+    network.check(request.app.nodes)
+    folder, budget_s = request.folder(), request.budget_s
+    with ExitStack() as stack:
+        scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="flwr-gossip-compare-"))
+        copy = copy_project(request.project, Path(scratch), request.app, request.network, folder)
+        for note in copy.notes:
+            print(printable(note), file=sys.stderr, flush=True)
+        stack.enter_context(_locked(folder))
+        runner = stack.enter_context(closing(_runner(request, copy)))
+        with ProgressLine(request.app.nodes, runner.width, budget_s) as progress:
+            digest = f"{copy.digest} {plugin_version()} {flower_version()}"
+            trials = Trials(folder, digest, runner, progress, began + (budget_s or inf))
+            limits = request.target, request.network.max_seconds, budget_s
+            standings = Tournament(
+                trials, copy.setup, network, *limits, progress.begin_stage
+            ).play()
+        answer = answer_of(standings, copy.was_scripts)
+        answer = msgspec.structs.replace(
+            answer,
+            assumptions=[request.network.assumptions(), *answer.assumptions],
+            report=str(folder / "report.html"),
+        )
+        _write_report(standings, answer)
+    return answer
+
+
+@contextmanager
+def _ending_on_sigterm() -> Iterator[None]:
+    """Treat SIGTERM like Ctrl-C in the block, so that the copy of the project is deleted."""
+    with ExitStack() as stack:
+        with suppress(ValueError):  # only the main thread may
+            before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+            stack.callback(signal.signal, signal.SIGTERM, before)
+        yield
+
+
+@contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise RunError(f"{folder} cannot be created: {error.strerror}. Give --out.") from None
+    with ExitStack() as stack:
+        try:
+            stack.callback(FolderLock(folder).release)
+        except FolderInUse as error:
+            raise RunError(f"{error}. Wait for that comparison, or give another --out.") from None
+        except OSError:  # this system has no locks
+            pass
+        yield
+
+
+def _runner(request: Request, copy: ProjectCopy) -> Runner:
+    if request.ray:
+        return RayRunner(copy.folder, copy.libraries)
+    return LocalRunner(copy.folder, copy.libraries, request.workers or min(num_cores(), 4))
+
+
+def _write_report(standings: Standings, answer: Answer) -> None:
+    named = [
+        (folder, row.name)
+        for row in answer.rows
+        for one in standings.results.get(row.settings, ())
+        if (folder := one.run_folder)
+    ]
+    readings = read_all([folder for folder, _ in named])
+    goal = standings.goal
+    readings = [
+        _for_report(one, name, goal) for one, (_, name) in zip(readings, named, strict=True)
+    ]
+    code = "    " + "\n".join(answer.code) if answer.code else ""
+    lines = [answer.headline, answer.reason, answer.turning, *advice_lines(answer)[:1], code]
+    lines += [*answer.cautions, *answer.warnings, *answer.assumptions[1:]]
+    target = repr(goal.value)
+    write_report(readings, Path(answer.report), target, answer=[one for one in lines if one])
+
+
+def _for_report(reading: Reading, name: str, goal: Goal) -> Reading:
+    """Return a run with its entrant's name, and with the metric of the race only."""
+    wanted = plain(goal.metric + SERVED, 40)
+    evaluations = tuple(
+        replace(one, metrics={wanted: one.metrics[wanted]})
+        for one in reading.evaluations
+        if wanted in one.metrics
+    )
+    return replace(reading, name=name, evaluations=evaluations)

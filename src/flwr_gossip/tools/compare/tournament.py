@@ -1,0 +1,254 @@
+"""Decides which entrants run on which draws of the network, and drops the losers early.
+
+1. The project's own strategy runs its rounds on all three draws. That gives the target, and the
+   simulated time that the others get: twice as much as it has needed.
+2. The same strategy without a server, and the favourite of each side, run on the first draw.
+3. So do the other entrants, and then a variation of each side's leader, unless the forecast leaves
+   them no hope. They are ended once they are well behind the fastest so far.
+4. The leader of each side runs on the second draw, and then on the third. So do those that chance
+   may have put behind the fastest, judging by the spread of the project's own runs.
+
+A run ends when it has reached the target. Only completed stages set limits, so the number of
+workers changes no result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from math import ceil, inf
+from statistics import fmean, median
+
+from msgspec import structs
+
+from ...server_free.errors import RunError
+from ...server_free.secure.protocol import SMALLEST_GROUP
+from ...server_free.simulation.network.networks import Network
+from ..report.race_rules import default_target, parse_target, wrong_direction
+from ..report.reading import is_loss, metric_kind
+from ..report.verdicts import as_text
+from .entrants import first_entrants, variation
+from .forecast import Predictor
+from .trials import FinishedTrial, Trials
+from .values import CONVERTED, OWN, Entrant, Goal, Setup, Trial
+
+NUM_DRAWS = 3
+
+_MORE_TIME = 2.0
+_MORE_ROUNDS = 8
+_BEHIND = 1.3
+_EQUALLY_GOOD = 1.1
+_MOST_CLOSE = (3, 2)
+"""The number of the fastest entrants that may go on after the first and the second draw."""
+
+_STAGES = (3, 3, 2, 1, 3, 2)
+"""The usual number of trials in each stage, to estimate the remaining time."""
+
+
+@dataclass
+class Standings:
+    """The results so far, as entrant -> its trials in the order of the draws."""
+
+    goal: Goal
+    forecast: Predictor
+    horizon_s: float
+    results: dict[Entrant, list[FinishedTrial]] = field(default_factory=dict)
+    skipped: list[Entrant] = field(default_factory=list)
+    is_complete: bool = False
+
+    @property
+    def setup(self) -> Setup:
+        """The setup of the project's own runs, which may have a lower minimum of nodes."""
+        return self.results[OWN][0].trial.setup
+
+    def best_s(self) -> float:
+        """Return the best time in the first draw."""
+        return self.score(self.ranked(1)[0], 1)
+
+    def times(self, entrant: Entrant) -> list[float]:
+        """Return the seconds to the target in each draw; infinite if it was not reached."""
+        return [one.result.seconds_to(self.goal) for one in self.results[entrant]]
+
+    def ranked(self, num_draws: int) -> list[Entrant]:
+        """Return the entrants that have so many draws, the fastest in these first."""
+        able = [one for one, own in self.results.items() if len(own) >= num_draws]
+        able = [one for one in able if not self.cannot_run(one)]
+        return sorted(able, key=lambda one: self.score(one, num_draws))
+
+    def score(self, entrant: Entrant, num_draws: int) -> float:
+        """Return the median time of the first draws."""
+        return median(self.times(entrant)[:num_draws])
+
+    def leaders(self, num_draws: int) -> list[Entrant]:
+        """Return the fastest entrant of each side that has one, the faster of them first."""
+        sides: dict[bool, Entrant] = {}
+        for one in self.ranked(num_draws):
+            sides.setdefault(one.has_server, one)
+        return list(sides.values())
+
+    def cannot_run(self, entrant: Entrant) -> bool:
+        """Return True if an entrant fails in its first draw. A later failure counts as slow."""
+        return self.failure(entrant) is self.results[entrant][0]
+
+    def failure(self, entrant: Entrant) -> FinishedTrial | None:
+        """Return the first trial of an entrant that has ended with an error."""
+        failed = (one for one in self.results[entrant] if one.result.error)
+        return next((one for one in failed if not one.result.is_too_slow), None)
+
+
+@dataclass
+class Tournament:
+    """A comparison. ``on_stage`` is told how many trials will probably follow each stage."""
+
+    trials: Trials
+    setup: Setup
+    network: Network
+    target: str | None
+    max_seconds: float | None
+    budget_s: float | None
+    on_stage: Callable[[int, Goal | None], None]
+
+    def play(self) -> Standings:
+        """Return the final standings; raise ``RunError`` if the project's own strategy fails."""
+        standings = self._own_runs()
+        others = [one for one in first_entrants(standings.forecast) if one != OWN]
+        # The first stage sets the limits of the second, so it has each side's favourite.
+        favourites = {one.has_server: one for one in reversed(others) if one != CONVERTED}
+        first = [CONVERTED, *favourites.values()]
+        stages: list[Callable[[], list[Trial]]] = [
+            lambda: [self._trial(standings, one, 0) for one in first],
+            lambda: self._challenges(standings, [one for one in others if one not in first]),
+            lambda: self._variations(standings),
+            lambda: [self._trial(standings, one, 1) for one in _survivors(standings, 1)],
+            lambda: [self._trial(standings, one, 2) for one in _survivors(standings, 2)],
+        ]
+        for number, choose in enumerate(stages, start=1):
+            self.on_stage(sum(_STAGES[number + 1 :]), standings.goal)
+            trials = choose()
+            finished = self.trials.run(trials)
+            for one in finished:
+                standings.results.setdefault(one.trial.entrant, []).append(one)
+            if len(finished) < len(trials) or any(one.result.is_lost for one in finished):
+                return standings
+        standings.skipped = [one for one in others if one not in standings.results]
+        standings.is_complete = True
+        return standings
+
+    def _own_runs(self) -> Standings:
+        self.on_stage(sum(_STAGES[1:]), None)
+        runs = self.trials.run(self._own_trials(self.setup))
+        if self.network.availability and any(one.result.lacks_nodes for one in runs):
+            least = max(SMALLEST_GROUP, self.setup.nodes // 2)
+            runs = self.trials.run(self._own_trials(structs.replace(self.setup, least=least)))
+        _check(runs, self.budget_s)
+        goal = _goal(runs, self.target)
+        arrivals = [point for one in runs if (point := one.result.arrival(goal))]
+        result = runs[0].result
+        if not (result.strategy and result.work):
+            raise RunError(f"no node has trained; see {runs[0].log}")
+        rounds = median(point.round for point in arrivals)
+        forecast = Predictor(self.network, self.setup.nodes, result.strategy, result.work, rounds)
+        horizon_s = self.max_seconds or _MORE_TIME * max(point.seconds for point in arrivals)
+        return Standings(goal, forecast, horizon_s, {OWN: runs})
+
+    def _own_trials(self, setup: Setup) -> list[Trial]:
+        share_s = None
+        if self.budget_s:  # the other trials are about as long
+            share_s = self.budget_s * min(self.trials.width, NUM_DRAWS) / (1.5 * sum(_STAGES))
+        limits = {"max_seconds": self.max_seconds, "budget_s": share_s}
+        seeds = range(self.network.seed, self.network.seed + NUM_DRAWS)
+        return [structs.replace(Trial(setup=setup, entrant=OWN, seed=s), **limits) for s in seeds]
+
+    def _trial(
+        self, standings: Standings, entrant: Entrant, draw: int, limit_s: float = inf
+    ) -> Trial:
+        own_rounds = max(one.result.curve[-1].round for one in standings.results[OWN])
+        return Trial(
+            setup=standings.setup,
+            entrant=entrant,
+            seed=self.network.seed + draw,
+            goal=standings.goal,
+            num_rounds=_MORE_ROUNDS * own_rounds,
+            max_seconds=min(limit_s, standings.horizon_s),
+        )
+
+    def _challenges(self, standings: Standings, entrants: Iterable[Entrant]) -> list[Trial]:
+        """Return first trials for those of the entrants that may come close to the fastest."""
+        limit_s = _BEHIND * standings.best_s()
+        hopeful = (one for one in entrants if standings.forecast.hopeful_seconds(one) < limit_s)
+        return [self._trial(standings, one, 0, limit_s) for one in hopeful]
+
+    def _variations(self, standings: Standings) -> list[Trial]:
+        """Return variations of the leaders that are in the running, if the budget allows them."""
+        limit_s = _BEHIND**2 * standings.best_s()
+        leaders = [one for one in standings.leaders(1) if standings.score(one, 1) <= limit_s]
+        found = (variation(standings.forecast, one, standings.results) for one in leaders)
+        trials = self._challenges(standings, filter(None, found))
+        trial_s = fmean(one.result.wall_s for own in standings.results.values() for one in own)
+        num_turns = sum(ceil(count / self.trials.width) for count in _STAGES[-3:])
+        if num_turns * trial_s < self.trials.seconds_left():
+            return trials
+        return [one for one in trials if self.trials.stored(one)]
+
+
+def _survivors(standings: Standings, num_draws: int) -> list[Entrant]:
+    """Return the entrants that run on the next draw; the project's own has done so."""
+    own = standings.times(OWN)
+    chance = min(_BEHIND, max(own) / min(own) / _EQUALLY_GOOD)
+    ranked = standings.ranked(num_draws)[: _MOST_CLOSE[num_draws - 1]]
+    limit_s = chance * standings.score(ranked[0], num_draws)
+    close = [one for one in ranked if standings.score(one, num_draws) < limit_s]
+    return [one for one in dict.fromkeys([*close, *standings.leaders(num_draws)]) if one != OWN]
+
+
+def _check(runs: Sequence[FinishedTrial], budget_s: float | None) -> None:
+    for one in runs:
+        if one.result.error:
+            log = f"\nIts output: {one.log}" if one.log.exists() else ""
+            raise RunError(f"with a server, {one.result.error}{log}")
+        if len(one.result.curve) < 2:
+            reason = one.result.client_error or "no trained model was evaluated"
+            raise RunError(f"with a server, the app does not train: {reason}\nSee {one.log}")
+    if len(runs) < NUM_DRAWS:
+        raise RunError(
+            f"--budget-seconds is {budget_s:g}, in which the app's own strategy has finished "
+            f"{len(runs)} of its {NUM_DRAWS} runs. Run the command again to go on, with a larger "
+            "budget if it has finished none."
+        )
+
+
+def _goal(runs: Sequence[FinishedTrial], target: str | None) -> Goal:
+    """Return the target, which each run of the project's own strategy reaches by training."""
+    points = [point for one in runs for point in one.result.curve]
+    names = sorted(dict.fromkeys(name for one in points for name in one.metrics), key=metric_kind)
+    if target is None:
+        metric = names[0]
+        value = default_target([list(_values([one], metric)) for one in runs], is_loss(metric))
+    else:
+        metric, value = parse_target(target, {one: list(_values(runs, one)) for one in names})
+    if reason := wrong_direction(metric, [list(_values([one], metric)) for one in runs]):
+        raise RunError(reason)
+    goal = Goal(metric, value, is_loss(metric))
+    for one in runs:
+        arrival = one.result.arrival(goal)
+        if arrival and arrival.round:
+            continue
+        best = (min if goal.is_loss else max)(_values([one], metric), default=None)
+        if arrival is None:
+            raise RunError(
+                f"--target is {target!r}, but with a server, the {metric} only gets to "
+                f"{as_text(metric, best)}. Choose an easier target, or give the app more rounds."
+            )
+        if target is None:
+            raise RunError(
+                f"with a server, the app does not improve its {metric} of {as_text(metric, best)}, "
+                "so there is nothing to compare; --target chooses another metric. The app's "
+                f"output: {one.log}"
+            )
+        raise RunError(f"--target is {target!r}, which the untrained model reaches already.")
+    return goal
+
+
+def _values(runs: Iterable[FinishedTrial], metric: str) -> Iterable[float]:
+    points = (point for one in runs for point in one.result.curve)
+    return (point.metrics[metric] for point in points if metric in point.metrics)

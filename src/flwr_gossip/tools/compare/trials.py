@@ -1,0 +1,133 @@
+"""Gets the results of trials: from an earlier call of the command, or else from a runner."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+import tempfile
+import time
+from collections.abc import Sequence
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from pathlib import Path
+from typing import Protocol
+
+import msgspec
+
+from ...server_free.runs.reader import CONFIG
+from .runners import Runner
+from .values import LOG, RESULT, Trial, TrialResult
+
+_TICK_S = 0.5
+_UNFINISHED = "unfinished-trial-"
+
+
+@dataclass(frozen=True)
+class FinishedTrial:
+    """A trial with its result, and the folder that has its files."""
+
+    trial: Trial
+    result: TrialResult
+    folder: Path
+    is_reused: bool = False
+
+    @property
+    def run_folder(self) -> Path | None:
+        """The folder for the report; None if the trial has failed."""
+        found = None if self.result.error else next(self.folder.glob(f"*/{CONFIG}"), None)
+        return found and found.parent
+
+    @property
+    def log(self) -> Path:
+        """The file with all that the app has printed."""
+        return self.folder / LOG
+
+
+class Progress(Protocol):
+    """Is told how the trials get on."""
+
+    def add(self, finished: FinishedTrial) -> None:
+        """Take note of a result."""
+
+    def show(self, num_open: int) -> None:
+        """Show the state, in which ``num_open`` trials of the current stage have no result."""
+
+
+class Trials:
+    """The trials of one comparison, with their files in ``folder``.
+
+    ``digest`` stands for all that a result depends on beside its :class:`.Trial`. After
+    ``deadline``, a value of ``time.monotonic``, no trial runs any more.
+    """
+
+    def __init__(
+        self, folder: Path, digest: str, runner: Runner, progress: Progress, deadline: float = inf
+    ) -> None:
+        self._folder = folder
+        self._digest = digest
+        self._runner = runner
+        self._progress = progress
+        self._deadline = deadline
+        for left in folder.glob(f"{_UNFINISHED}*"):
+            shutil.rmtree(left, ignore_errors=True)
+
+    @property
+    def width(self) -> int:
+        """The number of trials that run at once."""
+        return self._runner.width
+
+    def seconds_left(self) -> float:
+        """Return the rest of the budget."""
+        return self._deadline - time.monotonic()
+
+    def run(self, trials: Sequence[Trial]) -> list[FinishedTrial]:
+        """Return the results in order, without those for which the budget has no time."""
+        done = {place: one for place, trial in enumerate(trials) if (one := self.stored(trial))}
+        for one in done.values():
+            self._progress.add(one)
+        places = [p for p in range(len(trials)) if p not in done and self.seconds_left() > 0]
+        with ThreadPoolExecutor(self.width) as threads:
+            running = {threads.submit(self._run, trials[place]): place for place in places}
+            try:
+                while running and self.seconds_left() > 0:
+                    self._progress.show(len(running))
+                    for future in wait(running, _TICK_S, FIRST_COMPLETED).done:
+                        done[running.pop(future)] = future.result()
+                        self._progress.add(future.result())
+            finally:
+                if running:  # by the budget, or by Ctrl-C
+                    threads.shutdown(wait=False, cancel_futures=True)
+                    self._runner.close()
+        return [done[place] for place in sorted(done)]
+
+    def stored(self, trial: Trial) -> FinishedTrial | None:
+        """Return the result of an earlier call. Failures are tried again: they may be mended."""
+        for was_cut in (False, True):
+            folder = self._place(trial, was_cut)
+            with suppress(OSError, msgspec.MsgspecError):
+                result = _read(folder)
+                found = FinishedTrial(trial, result, folder, is_reused=True)
+                if found.run_folder or result.is_too_slow:
+                    return found
+        return None
+
+    def _run(self, trial: Trial) -> FinishedTrial:
+        unfinished = Path(tempfile.mkdtemp(prefix=_UNFINISHED, dir=self._folder))
+        failure = self._runner.run(trial, unfinished)
+        result = TrialResult(error=failure, is_lost=True) if failure else _read(unfinished)
+        folder = self._place(trial, result.was_cut)
+        shutil.rmtree(folder, ignore_errors=True)
+        unfinished.rename(folder)
+        return FinishedTrial(trial, result, folder)
+
+    def _place(self, trial: Trial, was_cut: bool) -> Path:
+        """Return a trial's folder. The budget matters only if it has ended the run."""
+        described = trial if was_cut else msgspec.structs.replace(trial, budget_s=None)
+        name = hashlib.sha256(self._digest.encode() + msgspec.json.encode(described)).hexdigest()
+        return self._folder / f"trial-{name[:16]}"
+
+
+def _read(folder: Path) -> TrialResult:
+    return msgspec.json.decode((folder / RESULT).read_bytes(), type=TrialResult)

@@ -1,0 +1,71 @@
+"""An entrant as a name in the table, and as code to paste."""
+
+from __future__ import annotations
+
+from .values import Entrant, StrategyFacts, call_of, fraction_for, sampling
+
+_WIDTH = 76
+
+
+def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
+    """Return a short name, such as "Gossip (groups:8, momentum 0.9)"."""
+    if entrant.is_converted:
+        if strategy.written not in ("", "serverless"):
+            return f"{strategy.written} (yours)"
+        return f"serverless({strategy.name})"
+    mixing, count = entrant.mixing, entrant.active or strategy.num_active
+    if mixing is None:
+        name = "FedAvgM" if entrant.server_momentum else strategy.name
+        details = {
+            f"{count} active": bool(entrant.active),
+            f"deadline {entrant.deadline_s or 0:g} s": bool(entrant.deadline_s),
+            f"at least {entrant.least}": bool(entrant.least) and not entrant.deadline_s,
+        }
+    else:
+        name, arguments = call_of(strategy, entrant, num_nodes)
+        details = {
+            f"{count} active": name != "Gossip",
+            mixing.topology: count == num_nodes and "topology" in arguments,
+            "momentum": bool(mixing.momentum) and not mixing.for_devices,
+            mixing.codec.removeprefix("update:"): mixing.codec != "none",
+            "overlap": mixing.overlap,
+            "wait_for": mixing.wait_for < 1,
+        }
+    shown = ", ".join(text for text, applies in details.items() if applies)
+    return f"{name} ({shown})" if shown else name
+
+
+def code_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int, rounds: int) -> list[str]:
+    """Return the lines that turn the project's ``strategy`` into the entrant's."""
+    if entrant.is_converted:
+        return []
+    lines = []
+    if strategy.is_stand_in:
+        fraction, package = ("fit", "server") if strategy.is_old else ("train", "serverapp")
+        arguments = [f"fraction_{fraction}={fraction_for(strategy.num_active, num_nodes)}"]
+        arguments += strategy.stand_in_code
+        if entrant.server_momentum:
+            arguments.append(f"server_momentum={entrant.server_momentum}")
+        name = "FedAvgM" if entrant.server_momentum else "FedAvg"
+        lines.append(f"from flwr.{package}.strategy import {name}")
+        lines.append(f"strategy = {name}({', '.join(arguments)})")
+    elif entrant.server_momentum:
+        call = f"FedAvgM(..., server_momentum={entrant.server_momentum})"
+        lines.append(f"strategy = {call}  # with the arguments of your FedAvg")
+    changed = sampling(strategy, entrant, num_nodes)
+    lines += [f"strategy.{name} = {value!r}" for name, value in changed.items()]
+    if entrant.mixing:
+        name, options = call_of(strategy, entrant, num_nodes)
+        options["evaluate_every"] = rounds
+        arguments = [f"{key}={value!r}".replace("'", '"') for key, value in options.items()]
+        own = "strategy" if name == "serverless" else "strategy=strategy"
+        text = ", ".join([own, *arguments, *strategy.kept_code])
+        call = f"strategy = {name}({text})"
+        lines.insert(0, f"from flwr_gossip.strategies import {name.partition('.')[0]}")
+        lines += [call] if len(call) <= _WIDTH else [f"strategy = {name}(", f"    {text}", ")"]
+    elif entrant.deadline_s and strategy.is_old:
+        timeout = f"round_timeout={entrant.deadline_s:g}"
+        lines.append(f"config = ServerConfig(num_rounds={rounds}, {timeout})")
+    elif entrant.deadline_s:
+        lines.append(f"strategy.start(..., num_rounds={rounds}, timeout={entrant.deadline_s:g})")
+    return lines

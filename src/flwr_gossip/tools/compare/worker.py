@@ -1,0 +1,123 @@
+"""The process that runs trials: each in a child of its own, since apps keep state in modules.
+
+It reads one job per line, and answers each with the exit code of its child. Forking saves the
+seconds in which Flower and torch are imported. Without a safe ``fork``, the process runs one job
+and ends.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from typing import NoReturn
+
+import msgspec
+
+from ...clients.mod import gossip_mod
+from ...server_free.errors import GossipError, NoNodesLeft, NoRoundFits
+from ...server_free.files import write_whole
+from ...server_free.support.tracebacks import with_place
+from ..cli.network_flags import NetworkFlags
+from ..cli.node_configs import node_configs
+from .values import LOG, RESULT, Trial, TrialResult
+
+PROGRAM = """\
+import sys
+from flwr_gossip.tools.compare.worker import serve
+from flwr_gossip.tools.compare.in_app.trial import run_trial
+serve(run_trial, sys.argv[1:])
+"""
+"""Joins the two sides of this package, which never import each other, as an app does."""
+
+RunTrial = Callable[..., TrialResult]
+
+_FORKS = hasattr(os, "fork") and sys.platform != "darwin"
+"""On macOS, a forked child can abort in system libraries, or hang in MPS."""
+
+_POLL_S = 0.05
+_ALWAYS = ("flwr.server", "flwr_gossip.strategies.adapted.old_api")
+
+
+class TrialJob(msgspec.Struct, frozen=True):
+    """A trial, and the empty folder for its files."""
+
+    trial: Trial
+    folder: str
+
+
+def serve(run_trial: RunTrial, libraries: list[str]) -> None:
+    """Run jobs until the input ends. The ``libraries`` are imported first."""
+    answers = os.fdopen(os.dup(1), "w")
+    os.dup2(2, 1)  # a library may print when it is imported
+    if "torch" in libraries:
+        libraries = [*libraries, "torch._dynamo"]  # the first optimizer imports it
+    for name in (*_ALWAYS, *libraries):
+        with suppress(Exception):  # if the app needs it, its own import reports the error
+            import_module(name)
+    for line in sys.stdin.buffer:
+        job = msgspec.json.decode(line, type=TrialJob)
+        child = os.fork() if _FORKS else 0
+        if not child:
+            _work(run_trial, job)
+        print(_exit_code(child), file=answers, flush=True)
+
+
+def _exit_code(child: int) -> int:
+    """Wait for a trial. If the command has died meanwhile, end the trial and this process."""
+    while not (ended := os.waitpid(child, os.WNOHANG))[0]:
+        if select.select([sys.stdin], [], [], _POLL_S)[0]:  # during a job, only its end can come
+            os.killpg(0, signal.SIGKILL)
+    return os.waitstatus_to_exitcode(ended[1])
+
+
+def _work(run_trial: RunTrial, job: TrialJob) -> NoReturn:
+    folder = Path(job.folder)
+    code = 1
+    try:
+        with (folder / LOG).open("wb") as log, Path(os.devnull).open("rb") as nothing:
+            os.dup2(nothing.fileno(), 0)
+            os.dup2(log.fileno(), 1)
+            os.dup2(log.fileno(), 2)
+        began_cpu, began = time.process_time(), time.monotonic()
+        result = _result(run_trial, job.trial, folder)
+        costs = {"cpu_s": time.process_time() - began_cpu, "wall_s": time.monotonic() - began}
+        encoded = msgspec.json.encode(msgspec.structs.replace(result, **costs))
+        write_whole(folder / RESULT, [encoded], mode=0o666)
+        code = 0
+    finally:
+        with suppress(Exception):
+            sys.stdout.flush()
+        os._exit(code)  # threads of the app may still be waiting
+
+
+def _result(run_trial: RunTrial, trial: Trial, folder: Path) -> TrialResult:
+    setup = trial.setup
+    sys.argv = sys.argv[:1]
+    # Ahead of an installed version of the app, whose modules are in the project itself.
+    sys.path[:0] = [str(Path.cwd()), *(str(one) for one in Path.cwd().glob("src"))]
+    try:
+        flags = msgspec.convert(
+            setup.network | {"network_seed": trial.seed}, NetworkFlags, strict=False, dec_hook=_path
+        )
+        configs = node_configs(setup.node_config, setup.nodes) if setup.node_config else None
+        return run_trial(trial, folder, flags.build(), configs and configs.__getitem__, gossip_mod)
+    except NoRoundFits as error:
+        return TrialResult(error=str(error), is_too_slow=True)
+    except GossipError as error:
+        traceback.print_exc()
+        return TrialResult(error=str(error), lacks_nodes=isinstance(error, NoNodesLeft))
+    except (Exception, SystemExit) as error:
+        traceback.print_exc()
+        return TrialResult(error=f"the app's code failed: {with_place(error)}")
+
+
+def _path(kind: type, value: str) -> Path:
+    return Path(value)

@@ -1,0 +1,183 @@
+"""The steps of ``flwr-gossip convert``, and what it prints. ``convert/`` plans the changes."""
+
+from __future__ import annotations
+
+import shlex
+import tomllib
+from collections.abc import Mapping, Sequence
+from difflib import unified_diff
+from pathlib import Path
+
+import tomlkit
+import typer
+
+from ...server_free.errors import FlowerVersionError
+from ...server_free.support.logs import printable
+from ..cli.strategy_flag import choice_line
+from .conversion import Conversion
+from .packaging import resolution
+from .packaging.bundle import Bundle, build_bundle, list_files, plan_gitignore
+from .packaging.dependency import VENDORED, conflicts
+from .planning import plan_conversion
+from .scripts.script_project import has_scripts
+
+_PROJECT = "pyproject.toml"
+_BY_HAND = "To check them yourself: uv sync --dry-run --no-install-project"
+_SECURE = (
+    "Secure aggregation needs three or more nodes in each round, and on real machines peers with "
+    "TLS, not --insecure. A site insists on it with gossip-min-group=3 or more in its node-config. "
+    "See docs/secure-aggregation.md."
+)
+
+
+def convert_app(
+    folder: Path,
+    check: bool,
+    apply: bool,
+    server: str | None = None,
+    clients: Sequence[str] = (),
+    strategy: str | None = None,
+) -> int:
+    """Show or apply the changes that make a project decentralized, and return the exit code.
+
+    The code is 1 if something stands in the way, or if Flower cannot build the converted app. A dry
+    run makes the same checks as ``apply``. Raises ``PlanError`` if ``folder`` has no project or
+    several, or if a file cannot be parsed or written.
+    """
+    print("Reading the project's code; a large one may take a minute.\n", flush=True)
+    conversion = plan_conversion(folder, server, clients, strategy)
+    flags = {
+        "--server": [server],
+        "--client": clients,
+        "--strategy": [strategy and strategy.lower()],
+    }
+    again = _repeated(conversion, flags)
+    if conversion.obstacles:
+        _print_advice("In the way", conversion.obstacles)
+        print(f"Nothing was changed. Once this is solved: {again}")
+        return 1
+    bundle = None if conversion.is_loose else _plan_bundle(conversion)
+    for path, (old, new) in {} if check else conversion.changes.items():
+        if path.parent.name != VENDORED:
+            _print_diff(conversion.name(path), old, new)
+    _print_advice("Note", conversion.notes)
+    is_ready = True
+    if bundle:
+        _print_advice("Note", bundle.notes)
+        _print_advice("Stops `flwr run`", bundle.problems)
+        if bundle.is_built:
+            print(printable(bundle.summary(), "\n"), end="\n\n")
+        is_ready = not bundle.problems
+    if not conversion.is_loose:
+        is_ready &= _check_requirements(conversion)
+    if conversion.strategies:
+        print(choice_line(conversion.strategies))
+    code = 1 if bundle and not bundle.is_built else 0
+    if conversion.changes and (check or not apply):
+        print(f"Nothing was changed yet. To apply the changes: {again} --apply")
+        return code
+    existing = [str(path) for path in conversion.changes if path.exists()]
+    conversion.apply()
+    state = "The changes are written" if conversion.changes else "The project is converted"
+    if conversion.outdated:
+        places = printable(", ".join(dict.fromkeys(conversion.outdated)))
+        print(f"{state}, but {places} will fail with this Flower. Update the code as noted above.")
+    elif is_ready:
+        print("Done." if conversion.changes else "Nothing is left to do.")
+    else:
+        print(f"{state}, but `flwr run` needs the corrections above. `simulate` does not.")
+    if existing:
+        files = shlex.join(existing)
+        print(f"In a Git repository, this returns to your last commit: git checkout {files}")
+    if conversion.is_secure:
+        print(_SECURE)
+    if not conversion.is_loose:
+        _print_commands(conversion)
+    return code
+
+
+def _repeated(conversion: Conversion, flags: Mapping[str, Sequence[str | None]]) -> str:
+    """Return the command for the next attempt, without the flags that an obstacle asks for."""
+    words = ["flwr-gossip", "convert", str(conversion.folder)]
+    for flag, values in flags.items():
+        if not any(flag in advice for advice in conversion.obstacles):
+            words += [word for value in values if value for word in (flag, value)]
+    return shlex.join(words)
+
+
+def _plan_bundle(conversion: Conversion) -> Bundle | None:
+    """Add .gitignore to the plan, and return the app's bundle; None if Flower cannot tell."""
+    print("Building the app's bundle, as `flwr run` does.\n", flush=True)  # slow beside much data
+    try:
+        files = list_files(conversion)
+        text, notes = plan_gitignore(conversion, files)
+        if text:
+            conversion.write(conversion.folder / ".gitignore", text)
+        for note in notes:
+            conversion.notes[note].append(".gitignore")
+        return build_bundle(conversion, files)
+    except FlowerVersionError as error:
+        advice = f"Could not check what `flwr run` sends; `flwr build` shows it. {error}"
+        conversion.notes[advice].append(_PROJECT)
+        return None
+
+
+def _check_requirements(conversion: Conversion) -> bool:
+    """Say whether the sites can install the requirements; return False if they certainly cannot."""
+    print(
+        f"Waiting for uv to resolve the requirements (at most {resolution.DEADLINE_S} s; nothing "
+        "is installed).",
+        flush=True,
+    )
+    after = resolution.resolve(conversion.text(_PROJECT))
+    if after.is_solved:
+        others = f" Left out, since they have no wheel on the index: {', '.join(after.skipped)}."
+        print(f"The requirements resolve.{others if after.skipped else ''}\n")
+        return not conflicts(conversion.own_project)  # such a pin may be among those left out
+    if after.is_solved is None:
+        advice = f"Could not check that the requirements resolve: {after.reason}\n{_BY_HAND}"
+        _print_advice("Note", {advice: [_PROJECT]})
+        return not conflicts(conversion.own_project)
+    print("They do not. Waiting for uv to try them without flwr-gossip.\n", flush=True)
+    before = resolution.resolve(conversion.own_project, with_us=False)
+    reason = after.reason
+    if before.is_solved:
+        cause = "The requirements resolve without flwr-gossip, but not with it."
+    elif before.is_solved is None:
+        cause = "The requirements do not resolve. Whether they did before could not be checked."
+    else:
+        cause = "The requirements do not resolve, and did not without flwr-gossip either."
+        if "flwr-gossip" in reason:  # uv stops at the first conflict, so these are two
+            reason += f"\nWithout flwr-gossip, {before.reason}"
+    advice = f"{cause} Change the requirements that uv names, and run this command again. {reason}"
+    _print_advice("Stops `flwr run`", {advice: [_PROJECT]})
+    return False
+
+
+def _print_commands(conversion: Conversion) -> None:
+    name = shlex.quote(str(conversion.folder))
+    nodes = conversion.num_nodes or 8
+    flags = "".join(f" --node-config {shlex.quote(one)}" for one in conversion.node_configs)
+    print(printable(f"To run the app: flwr-gossip simulate {name} --nodes {nodes}{flags}"))
+    if flags:
+        return  # Flower's simulation has no such option
+    command = f"flwr run {name} --stream --federation-config num-supernodes={nodes}"
+    if has_scripts(tomllib.loads(conversion.text(_PROJECT))["tool"]["flwr"]["app"]):
+        path = tomlkit.string(conversion.folder.resolve().as_posix()).as_string()
+        command += f" --run-config {shlex.quote(f'project-dir={path}')}"
+    print(f"With Flower's own simulation: {command}")
+
+
+def _print_advice(kind: str, advice: Mapping[str, Sequence[str]]) -> None:
+    color = typer.colors.YELLOW if kind == "Note" else typer.colors.RED
+    for text, places in advice.items():
+        typer.secho(printable(f"{kind}: {', '.join(dict.fromkeys(places))}"), fg=color)
+        print(printable(text, "\n"), end="\n\n")
+
+
+def _print_diff(name: str, old: str, new: str) -> None:
+    colors = {"+": typer.colors.GREEN, "-": typer.colors.RED, "@": typer.colors.CYAN}
+    lines = old.splitlines(), new.splitlines()
+    for line in unified_diff(*lines, f"a/{name}", f"b/{name}", lineterm=""):
+        typer.secho(line, fg=colors.get(line[0]))
+    print()

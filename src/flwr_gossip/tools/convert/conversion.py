@@ -1,0 +1,151 @@
+"""The changes that ``flwr-gossip convert`` plans for a project, and how they are written."""
+
+from __future__ import annotations
+
+import ast
+from codecs import BOM_UTF8
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from ...server_free.errors import PlanError
+from ...server_free.files import read_text, write_whole
+from .old_flower import missing_fields, moved, renamed_keywords
+from .packaging.dependency import VENDORED, conflicts, local_source, raised_limits, with_dependency
+from .packaging.project_table import with_project_table
+from .source.configured_code import ConfiguredCode
+from .source.modules import Module, Node
+from .source.project_code import Code
+
+_MOVED = "This name is updated for the installed Flower, or removed if it is gone and unused."
+_COMPLETED = "This result gets the fields that Flower has required since 1.0."
+_RENAMED = (
+    "This argument of Flower 0.x is updated. Check the strategy's defaults too: fraction_fit and "
+    "fraction_eval were 0.1, and are now 1."
+)
+
+
+@dataclass(slots=True)
+class Conversion:
+    """The changes that make the project in ``folder`` decentralized, and advice for the user.
+
+    ``changes`` has the old and the new text of each file; the old text of a new file is empty.
+    ``obstacles`` stand in the way of the conversion, ``notes`` do not. Both map advice to the
+    places that it is about.
+    """
+
+    folder: Path
+    changes: dict[Path, tuple[str, str]] = field(default_factory=dict)
+    obstacles: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
+    notes: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
+    num_nodes: int | None = None  # if the project expects a certain number
+    node_configs: list[str] = field(default_factory=list)  # for `simulate --node-config`
+    is_loose: bool = False  # True if scripts start the app, and no pyproject.toml does
+    is_secure: bool = False  # True if the project uses secure aggregation
+    own_project: str = ""  # pyproject.toml before this package is added and limits are raised
+    outdated: list[str] = field(default_factory=list)  # places that fail with the installed Flower
+    code: ConfiguredCode | None = None  # before the changes, with the project's default settings
+    strategies: list[str] = field(default_factory=list)  # "serverless" or the like, after them
+
+    def name(self, path: Path) -> str:
+        """Return the name under which the user sees a file."""
+        return str(path.relative_to(self.folder) if path.is_relative_to(self.folder) else path)
+
+    def place(self, module: Module, node: ast.AST) -> str:
+        """Return the file and the line of a node."""
+        return f"{self.name(module.path)}:{getattr(node, 'lineno', 1)}"
+
+    def write(self, path: Path, text: str) -> None:
+        """Plan to give a file this text, with "\\n" at the ends of lines. It may be a new file."""
+        old = read_text(path).replace("\r\n", "\n") if path.exists() else ""
+        if old and path.suffix == ".toml" and path.read_bytes().startswith(BOM_UTF8):
+            old = f"\ufeff{old}"
+            self.notes["Flower cannot read a byte order mark, so it goes."].append(path.name)
+        if text != old or not path.exists():
+            self.changes[path] = old, text
+
+    def write_code(self, code: Code) -> None:
+        """Plan the edits of these modules, and new names for those that Flower has moved."""
+        keywords = dict(renamed_keywords(code))
+        updates: list[tuple[Node, str, str]] = [(*one, _RENAMED) for one in keywords.items()]
+        for node, text in moved(code):
+            if keywords.keys().isdisjoint(code.around(node)):  # two edits must not overlap
+                updates.append((node, text, _MOVED))
+        for place, text, advice in updates:
+            module = code.module[place]
+            module.replace(*module.span(place), text)
+            self.notes[advice].append(self.place(module, place))
+        for call, arguments in missing_fields(code):
+            module = code.module[call]
+            module.add_argument(call, arguments)
+            module.add_import("import flwr.common", call)
+            self.notes[_COMPLETED].append(self.place(module, call))
+        for module in dict.fromkeys(code.module.values()):
+            text = module.edited()
+            if text != module.text:
+                self.write(module.path, text)
+
+    def text(self, name: str | Path) -> str:
+        """Return the text that a file of the project has once the changes are applied."""
+        path = name if isinstance(name, Path) else self.folder / name
+        return self.changes[path][1] if path in self.changes else read_text(path)
+
+    def write_project(self, text: str, near: Sequence[Path] = ()) -> None:
+        """Plan to give pyproject.toml this text, the project's requirements and this package.
+
+        ``near`` are the folders of the project's scripts, if it has any.
+        """
+        file = self.folder / "pyproject.toml"
+        try:
+            text, notes = with_project_table(text.replace("\r\n", "\n"), self.folder, near)
+            files = with_dependency(text)
+        except ValueError as error:
+            raise PlanError(f"{file}: {' '.join(str(error).split())}; correct this.") from error
+        self.own_project = text
+        for name, new in files.items():
+            self.write(self.folder / name, new)
+        notes += raised_limits(text, files[file.name])
+        for advice in [*(notes if file in self.changes else ()), *conflicts(text)]:
+            self.notes[advice].append(file.name)
+        if path := local_source(text):
+            self.notes[
+                f'flwr-gossip comes from "{path}", which other machines lack. Delete that source '
+                "and run this command again to get one that works everywhere."
+            ].append(file.name)
+        if self.folder / VENDORED / "setup.py" in self.changes:
+            self.notes[
+                "This installation has no URL that other machines can use, so the app gets a copy "
+                "of flwr-gossip in this file, from which `flwr run` installs it. Commit it too."
+            ].append(f"{VENDORED}/setup.py")
+
+    def apply(self) -> None:
+        """Write all files, or raise ``PlanError`` and leave them as they were."""
+        try:
+            with ExitStack() as undo:
+                for path, (_, text) in self.changes.items():
+                    _write(path.resolve(), text, undo)  # else a file would replace a symbolic link
+                undo.pop_all()
+        except OSError as error:
+            raise PlanError(
+                f"{path} cannot be written: {error.strerror}. Nothing was changed."
+            ) from error
+
+
+def _write(path: Path, text: str, undo: ExitStack) -> None:
+    """Write a file in the form that it has, and tell ``undo`` how to take that back."""
+    for folder in reversed(path.parents):
+        if not folder.exists():
+            folder.mkdir()
+            undo.callback(folder.rmdir)
+    if not path.exists():
+        write_whole(path, [text.encode()], mode=0o666)
+        undo.callback(path.unlink)
+        return
+    old = path.read_bytes()
+    mode = path.stat().st_mode
+    mark = BOM_UTF8 if old.startswith(BOM_UTF8) and path.suffix == ".py" else b""
+    text = text.replace("\n", "\r\n") if b"\r\n" in old else text
+    write_whole(path, [mark, text.encode()], mode=mode)
+    undo.callback(write_whole, path, [old], mode=mode)

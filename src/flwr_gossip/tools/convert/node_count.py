@@ -1,0 +1,188 @@
+"""Finds the number of nodes that a project states.
+
+It comes from ``start_simulation``, the scripts' commands, ``num-supernodes``, a setting such as
+``num-clients``, or the strategy's ``min_available_nodes``. A note says which, or that nothing
+states it.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import tomllib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from ...server_free.files import read_text
+from .conversion import Conversion
+from .scripts.script_arguments import COUNT
+from .source.configured_code import ConfiguredCode
+from .source.project_settings import flattened, read_table
+
+_MINIMUM = re.compile(r"min_(available|fit|train|evaluate)_(clients|nodes)")
+_NOT_NODES = re.compile(r".*(worker|device|user|edge|center|centre).*")  # often something else
+
+
+@dataclass(frozen=True)
+class Count:
+    """A number of nodes, and the words that say where it is stated."""
+
+    number: int
+    source: str
+    may_be_more: bool = False  # True for examples, which may stop after the first few
+
+
+def settle_count(
+    code: ConfiguredCode, conversion: Conversion, stated: Sequence[Count], default: int
+) -> tuple[int, str]:
+    """Return the number of nodes for a run, and a note that says where it comes from.
+
+    ``stated`` has numbers from outside of the code, the most reliable first.
+    """
+    exact = next(_simulated(code, conversion), None)
+    if exact:
+        return exact.number, f"The run needs {_nodes(exact)}."
+    counts = [*stated, *_named(code, conversion)]
+    least = minimum(code, conversion)
+    enough = [one for one in counts if not least or one.number >= least.number]
+    if enough and enough[0].may_be_more:
+        enough = [one for one in enough if one.number > enough[0].number] or enough
+    if enough:
+        other = next((one for one in counts if one.number != enough[0].number), None)
+        but = f" Elsewhere it has {_nodes(other)}." if other else ""
+        return enough[0].number, f"The project has {_nodes(enough[0])}.{but}"
+    if least and least.number > 1:
+        advice = "Use more if the project has more."
+        return least.number, f"The strategy waits for at least {_nodes(least)}. {advice}"
+    advice = f"The command below has {default}; give it the number that the data is divided for."
+    return default, f"The project does not seem to state its number of nodes. {advice}"
+
+
+def minimum(code: ConfiguredCode, conversion: Conversion) -> Count | None:
+    """Return the number of nodes without which the strategy does not start."""
+    counts = [
+        _count(code, conversion, node.value, str(node.arg))
+        for node in code.live
+        if isinstance(node, ast.keyword) and _MINIMUM.fullmatch(node.arg or "")
+    ]
+    # The fields of a configuration's class count only if no value reaches the strategy.
+    for node in [] if any(counts) else code.live:
+        match node:
+            case ast.AnnAssign(ast.Name(name), _, ast.expr() as value) if _MINIMUM.fullmatch(name):
+                counts.append(_count(code, conversion, value, name))
+    for table in (node for node in code.live if isinstance(node, ast.Dict)):
+        for key, value in zip(table.keys, table.values, strict=True):
+            if isinstance(key, ast.Constant) and _MINIMUM.fullmatch(str(key.value)):
+                counts.append(_count(code, conversion, value, str(key.value)))
+    counts += [
+        Count(one.value, f"{one.name} in {one.place}")
+        for key, one in code.settings.items()
+        if _MINIMUM.fullmatch(_last_word(key)) and _is_count(one.value)
+    ]
+    return max(filter(None, counts), key=lambda one: one.number, default=None)
+
+
+def federation_counts(folder: Path) -> list[Count]:
+    """Return the sizes of the simulations that an app's files describe, the default one first."""
+    # Flower moves the federations to the user's own config, and leaves them here as comments.
+    text = read_text(folder / "pyproject.toml")
+    commented = re.findall(r"(?m)^# (\[tool\.flwr\.federations.*\n(?:(?:#.*)?\n)*(?:#.*)?)", text)
+    tables = [read_table(folder / "pyproject.toml"), *map(_uncommented, commented)]
+    groups = [
+        (one.get("tool", {}).get("flwr", {}).get("federations"), "pyproject.toml") for one in tables
+    ]
+    for name in (".flwr/config.toml", "config.toml"):
+        groups.append((read_table(folder / name).get("superlink"), name))
+    counts = []
+    for group, place in groups:
+        settings = flattened(group, place) if isinstance(group, dict) else {}
+        default = f"{settings['default'].value}." if "default" in settings else ""
+        for key in sorted(settings, key=lambda key: not key.startswith(default)):
+            if _last_word(key) == "num_supernodes" and _is_count(settings[key].value):
+                counts.append(Count(settings[key].value, f"num-supernodes in {place}"))
+    return counts
+
+
+def documented_counts(folder: Path) -> list[Count]:
+    """Return the size of a simulation in an app's documents and shell scripts, if they agree."""
+    counts = {}
+    for file in sorted(one for kind in ("*.md", "*.sh") for one in folder.glob(kind)):
+        text = file.read_text("utf-8", "replace") if file.is_file() else ""
+        for number in re.findall(r"num[-_]supernodes *[ =] *([1-9]\d{0,5})\b", text):
+            counts[number] = Count(int(number), f"num-supernodes in {file.name}")
+    return list(counts.values()) if len(counts) == 1 else []
+
+
+def _setting_counts(code: ConfiguredCode) -> list[Count]:
+    """Return the settings whose names say that they count the nodes."""
+    return [
+        Count(one.value, f"{one.name} in {one.place}")
+        for key, one in code.settings.items()
+        if _counts_nodes(_last_word(key)) and _is_count(one.value)
+    ]
+
+
+def _uncommented(text: str) -> dict[str, Any]:
+    """Return the longest beginning of commented lines that is TOML."""
+    lines = [line.removeprefix("#") for line in text.split("\n")]
+    for end in range(len(lines), 0, -1):
+        try:
+            return tomllib.loads("\n".join(lines[:end]))
+        except tomllib.TOMLDecodeError:
+            continue
+    return {}
+
+
+def _simulated(code: ConfiguredCode, conversion: Conversion) -> Iterator[Count]:
+    """Yield the numbers of clients that calls of ``start_simulation`` ask for."""
+    for call in code.calls(r"flwr\.(\w+\.)+start_simulation"):
+        for name in ("clients_ids", "num_clients"):
+            argument = code.module[call].argument(call, name)
+            count = argument and _count(code, conversion, argument, name)
+            if count:
+                yield count
+
+
+def _named(code: ConfiguredCode, conversion: Conversion) -> Iterator[Count]:
+    """Yield the settings, variables and arguments whose names say that they count the nodes."""
+    yield from _setting_counts(code)
+    for node in code.live:
+        match node:
+            case (
+                ast.Assign([ast.Name(name)], value)
+                | ast.AnnAssign(ast.Name(name), _, ast.expr() as value)
+                | ast.keyword(str(name), value)
+            ) if _counts_nodes(name.lower()):
+                count = _count(code, conversion, value, name)
+                if count and count.number > 1:  # 1 is often a partitioner of test data
+                    yield count
+
+
+def _count(code: ConfiguredCode, conversion: Conversion, node: ast.expr, name: str) -> Count | None:
+    known = None if code.is_skipped(node) else code.known(node)
+    if known is None:
+        return None
+    number = len(known.value) if isinstance(known.value, list | range) else known.value
+    if not _is_count(number):
+        return None
+    if known.sources and known.sources[0].value == number:
+        return Count(number, f"{known.sources[0].name} in {known.sources[0].place}")
+    return Count(number, f"{name} in {conversion.place(code.module[node], node)}")
+
+
+def _counts_nodes(name: str) -> bool:
+    return bool(COUNT.fullmatch(name) and not _NOT_NODES.fullmatch(name))
+
+
+def _last_word(key: str) -> str:
+    return key.rpartition(".")[2].replace("-", "_").lower()
+
+
+def _is_count(value: Any) -> bool:
+    return type(value) is int and value > 0
+
+
+def _nodes(count: Count) -> str:
+    return f"{count.number} {'node' if count.number == 1 else 'nodes'} ({count.source})"

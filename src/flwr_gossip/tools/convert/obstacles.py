@@ -1,0 +1,387 @@
+"""Decides from a project's source whether it can train without a server, and says why not.
+
+Unused code does not count. Among several strategies, the default decides: that of the run config,
+the server's arguments or Hydra's config. A note names the others that need a server. Flower's
+median, trimmed mean, Krum and Bulyan are also refused as a base class or inside a wrapper.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
+
+from ...server_free.flower_strategies import FIXED_CLIPPING, base_advice, why_unsupported
+from .conversion import Conversion
+from .old_flower import old_calls, refused_arguments, removed
+from .secagg import Doubt, Places, find_secagg
+from .single_models import ADVICE, single_model_uses
+from .source.configured_code import ConfiguredCode
+from .source.modules import Module, is_flower
+from .source.project_code import Code, Value, is_none
+from .source.project_settings import Settings
+from .workflows import judge_workflows, workflow_contexts
+
+STRATEGY = r"flwr\.(compat\.)?server(app)?\.strategy\.(\w+\.)?(?!Result)[A-Z]\w+"
+_SERVER = r"flwr\.(\w+\.)+Server"
+COMPONENTS = r"flwr\.(\w+\.)+ServerApp(Components)?"
+SCRIPTS = r"flwr\.(\w+\.)+start_(server|simulation)"
+
+_MODS = {
+    r"adaptiveclipping_mod": why_unsupported("adaptiveclipping_mod"),
+}
+"""Names in Flower that need a server, as patterns -> advice."""
+
+_OPTIONAL_MOD = "This mod seems to be optional. If it is switched on, the run stops and says:"
+_OWN_FLOWER = (
+    "The project imports this copy of Flower, but the converted app would run with the installed "
+    "one, without any changes that the copy has. If it has none that matter, move the copy away."
+)
+_MAX_TRIALS = 40
+_UNKNOWN = (
+    "The source does not show which strategy this is. It runs, and is stopped if it needs a server."
+)
+_NOT_KEPT = (
+    "{} has {}, which needs one exact average, so {} cannot keep it. --strategy serverless does."
+)
+_SAMPLES = "Gossip trains all nodes in each round. --strategy teleportation keeps this sampling."
+_OWN_METHODS = (
+    "{} chooses the nodes and their weights itself. This class keeps its configs, its metrics and "
+    "code that reads the mean. If it asks idle nodes, drops or reweights replies or changes the "
+    "mean, the run stops; --strategy serverless keeps all that."
+)
+_WITHOUT_STEP = {"server_momentum": 0.0, "server_learning_rate": 1.0}
+
+Advice = Callable[[str, bool], str]
+"""Says what to do instead of a class of Flower, or of a subclass of it; "" if it can run."""
+
+
+def judge(
+    modules: Sequence[Module],
+    conversion: Conversion,
+    settings: Settings,
+    is_imported: bool = False,
+    is_app: bool = False,
+) -> Code:
+    """Add obstacles and notes for all in these modules that needs a server.
+
+    ``settings`` is the project's default configuration, which decides among its strategies.
+    ``is_app`` is False for scripts, whose calls of Flower are not edited.
+    """
+    code = Code(modules, (conversion.folder, conversion.folder / "src"), is_imported)
+    configured = conversion.code = ConfiguredCode(code, settings)
+
+    def place(node: ast.AST) -> str:
+        return conversion.place(code.module[node], node)
+
+    for directory in dict.fromkeys([conversion.folder, modules[0].path.parent]):
+        if is_flower(directory / "flwr"):
+            conversion.obstacles[_OWN_FLOWER].append(conversion.name(directory / "flwr"))
+    for node, advice in [*removed(code), *refused_arguments(code)]:
+        conversion.notes[advice].append(place(node))
+        conversion.outdated.append(place(node))
+    for node, advice in old_calls(code):
+        conversion.notes[advice].append(place(node))
+    for node, advice in _named(code, _MODS):
+        # gossip_mod sees the mods that the app really has, so a doubt can be left to the run.
+        if _is_optional(configured, node):
+            conversion.notes[f"{_OPTIONAL_MOD} {advice}"].append(place(node))
+        else:
+            conversion.obstacles[advice].append(place(node))
+    judge_workflows(code, configured, conversion)
+    secagg = find_secagg(code, strategy_places(code), is_app)
+    conversion.is_secure = secagg is not None or _has_secure_strategy(configured)
+    if isinstance(secagg, Doubt):
+        for node, advice in secagg.advice():
+            conversion.obstacles[advice].append(place(node))
+    if uses(code, r"flwr_gossip\.strategies\.(\w+\.)?(Gossip|Teleportation(Search)?)"):
+        return code  # it was converted by hand, or by an earlier version
+    for node in single_model_uses(code, _server_classes(configured, strategy_places(code))):
+        conversion.notes[ADVICE].append(place(node))
+    _judge_strategies(code, configured, conversion, base_advice)
+    return code
+
+
+def judge_plan(code: ConfiguredCode, conversion: Conversion, name: str) -> None:
+    """Add obstacles and notes for what Gossip or Teleportation cannot keep, unlike serverless."""
+    keywords = [node for node in code.live if isinstance(node, ast.keyword)]
+    given = [(one, getattr(code.known(one.value), "value", None)) for one in keywords]
+    has_step = any(_WITHOUT_STEP.get(one.arg or "", value) != value for one, value in given)
+
+    def why_not(base: str, is_extended: bool) -> str:
+        kind = base.rpartition(".")[2]
+        if kind in ("FedAdam", "FedYogi", "FedAdagrad") or (kind == "FedAvgM" and has_step):
+            return _NOT_KEPT.format(kind, "a server optimizer", name)
+        if re.fullmatch(FIXED_CLIPPING, kind):
+            return _NOT_KEPT.format(kind, "central noise", name)
+        return base_advice(base, is_extended)
+
+    _judge_strategies(code.plain, code, conversion, why_not)
+    for kind in _server_classes(code, strategy_places(code)):
+        if _methods(kind, "(aggregate|configure)_(fit|train)"):
+            place = conversion.place(code.module[kind], kind)
+            conversion.notes[_OWN_METHODS.format(name)].append(place)
+    for node, value in given if name == "Gossip" else ():
+        if node.arg in ("fraction_fit", "fraction_train") and value != 1:
+            conversion.notes[_SAMPLES].append(conversion.place(code.module[node], node))
+
+
+def _judge_strategies(
+    code: Code, configured: ConfiguredCode, conversion: Conversion, why_not: Advice
+) -> None:
+    """Add obstacles if the project's default strategy is refused, and notes if others are."""
+
+    def place(node: ast.AST) -> str:
+        return conversion.place(code.module[node], node)
+
+    places = strategy_places(code)
+    possible = _verdict(code, places, why_not)
+    default = _verdict(configured, places, why_not)
+    for call in default.unknown:
+        conversion.notes[_UNKNOWN].append(place(call))
+    if possible.is_refused:
+        for node, advice in possible.refused:
+            conversion.obstacles[advice].append(place(node))
+    elif default.is_refused:
+        way_out = _other_default(configured, places, why_not)
+        for node, advice in default.refused:
+            text = f"The project chooses this strategy by default. {advice} {way_out}"
+            conversion.obstacles[text].append(place(node))
+    else:
+        for node, advice in possible.refused:
+            text = f"The run will refuse this choice of strategy. {advice}"
+            conversion.notes[text].append(place(node))
+
+
+def _has_secure_strategy(code: Code) -> bool:
+    """Return True if a strategy gets ``secure=True``, or has noise that implies it."""
+    if code.calls(rf"flwr\.(\w+\.)+{FIXED_CLIPPING}"):
+        return True
+    calls = code.calls(r"flwr_gossip\.strategies\..*")
+    return any(ast.unparse(item) == "secure=True" for call in calls for item in call.keywords)
+
+
+def _named(code: Code, table: Mapping[str, str]) -> list[tuple[ast.AST, str]]:
+    """Return the uses of the names in Flower that a table has, each with its advice."""
+    return [
+        (node, advice)
+        for names, advice in table.items()
+        for node in uses(code, rf"flwr\.(\w+\.)*({names})")
+        if not isinstance(getattr(node, "ctx", None), ast.Store)  # as after a failed import
+    ]
+
+
+def _is_optional(code: ConfiguredCode, node: ast.AST) -> bool:
+    """Return True if the settings rule a node out, or leave a condition around it open."""
+    tests = [one.test for one in code.around(node) if isinstance(one, ast.If | ast.IfExp)]
+    is_open = any(not code.known(test) and "__name__" not in ast.unparse(test) for test in tests)
+    return is_open or code.is_skipped(node)
+
+
+@dataclass(frozen=True)
+class _Verdict:
+    """The reasons against the strategies that some code may use, and its calls that hide theirs."""
+
+    refused: list[tuple[ast.AST, str]]
+    unknown: list[ast.Call]
+    has_choice: bool  # True if a strategy that it may use is unknown or needs no server
+
+    @property
+    def is_refused(self) -> bool:
+        return bool(self.refused) and not self.has_choice
+
+
+def _verdict(code: Code, places: Places, why_not: Advice) -> _Verdict:
+    refused: list[tuple[ast.AST, str]] = []
+    unknown = []
+    has_choice = False
+    made = _named_strategies(code)
+    for call, named in places:
+        if code.is_skipped(call):
+            continue
+        given = named or next((item.value for item in call.keywords if item.arg is None), None)
+        choices = _choices(code, given, made) if given else {}
+        if given and (not choices or _is_from_another_library(code, given)):
+            unknown.append(call)
+        verdicts = [
+            _objections(line, node, why_not)
+            for kind, node in _unwrapped(code, choices, made, why_not).items()
+            for line in code.lineages(kind)
+            if _bases(line)
+        ]
+        has_choice |= not choices or not all(verdicts)
+        refused += [one for verdict in verdicts for one in verdict]
+    return _Verdict(list(dict.fromkeys(refused)), unknown, has_choice)
+
+
+def _other_default(code: ConfiguredCode, places: Places, why_not: Advice) -> str:
+    """Return advice on the setting that chooses a strategy which needs no server."""
+    for key, value in islice(dict.fromkeys(code.alternatives()), _MAX_TRIALS):
+        setting = replace(code.settings[key], value=value)
+        verdict = _verdict(ConfiguredCode(code, code.settings | {key: setting}), places, why_not)
+        if verdict.has_choice and not verdict.refused and not verdict.unknown:
+            if setting.name.startswith("-") and not isinstance(value, bool):
+                script = setting.place if setting.place.endswith(".py") else "SCRIPT"
+                flag = f'--server "{script} {setting.name} {value}"'
+                return f"Another choice needs no server: {flag}."
+            change = f"set {setting.name} to {json.dumps(value, default=str)} in {setting.place}"
+            return f"Another choice needs no server: {change}."
+    return "To convert the project, choose another strategy in its code or its configuration."
+
+
+def uses(code: Code, pattern: str) -> list[ast.AST]:
+    """Return the live expressions that have a matching full name."""
+    return [n for n in code.live if re.fullmatch(pattern, code.module[n].full_name(n))]
+
+
+def strategy_places(code: Code) -> list[tuple[ast.Call, ast.expr | None]]:
+    """Return the calls that put a strategy to work, each with the strategy, or None for FedAvg."""
+    places: list[tuple[ast.Call, ast.expr | None]] = []
+    for call in code.live:
+        match call:
+            case ast.Call(func=ast.Attribute(value=owner, attr="start")):
+                classes = [one for one in code.around(call) if isinstance(one, ast.ClassDef)]
+                has_grid = {"grid", "initial_arrays"} & {
+                    *(item.arg for item in call.keywords),
+                    *map(ast.unparse, call.args),
+                }
+                kinds = code.values(owner)
+                is_other = any(_is_plain_class(code, kind) for kind in kinds)
+                starts = any(_is_strategy(code, k) for k in kinds) or (has_grid and not is_other)
+                if starts and not any(_is_strategy(code, kind) for kind in classes):
+                    places.append((call, owner))
+    for call in workflow_contexts(code):
+        places.append((call, code.module[call].argument(call, "strategy", 2)))
+    has_main = any(
+        isinstance(node, ast.FunctionDef) and ast.unparse(decorator).endswith(".main()")
+        for node in code.live
+        for decorator in getattr(node, "decorator_list", ())
+    )
+    servers = code.calls(_SERVER)
+    for call in code.calls(f"{COMPONENTS}|{SCRIPTS}"):
+        module = code.module[call]
+        is_app = any(code.base(one, r".*\.ServerApp") for one in code.values(call.func))
+        strategy = module.argument(call, "strategy", 2)
+        is_elsewhere = has_main or places or not is_none(module.argument(call, "server_fn", 4))
+        if is_app and is_elsewhere and is_none(strategy):
+            continue
+        if is_none(module.argument(call, "server", 0)) or not servers:
+            places.append((call, strategy))
+    for call in servers:
+        # A subclass may take the strategy by position.
+        kinds = [k for one in code.values(call.func) for k in code.ancestry(one)]
+        own = [f for k in kinds if isinstance(k, ast.ClassDef) for f in _methods(k, "__init__")]
+        names = [arg.arg for arg in own[0].args.args[1:]] if own else []
+        position = names.index("strategy") if "strategy" in names else None
+        places.append((call, code.module[call].argument(call, "strategy", position)))
+    return places
+
+
+def _methods(kind: ast.ClassDef, pattern: str) -> list[ast.FunctionDef]:
+    functions = [node for node in kind.body if isinstance(node, ast.FunctionDef)]
+    return [function for function in functions if re.fullmatch(pattern, function.name)]
+
+
+def _is_plain_class(code: Code, value: Value) -> bool:
+    """Return whether this is a class of the project that has no method of a library's class.
+
+    A wrapper with ``__getattr__`` may have all methods of the strategy inside it.
+    """
+    kinds = code.ancestry(value)
+    own = [one for one in kinds if isinstance(one, ast.ClassDef)]
+    is_proxy = any(_methods(one, "__getattr__") for one in own)
+    has_start = any(_methods(one, "start") for one in own)
+    return own == kinds and (has_start or not is_proxy)
+
+
+def _named_strategies(code: Code) -> dict[Value, ast.AST]:
+    """Return the strategies that the code makes or lists, each with the first such place."""
+    named: dict[Value, ast.AST] = {}
+    for node in code.live:
+        parent = code.around(node)[0]
+        is_called = isinstance(parent, ast.Call) and parent.func is node
+        is_listed = isinstance(parent, ast.Dict | ast.List | ast.IfExp | ast.Return)
+        if isinstance(node, ast.Name | ast.Attribute) and (is_called or is_listed):
+            for value in code.values(node):
+                if _is_strategy(code, value):
+                    named.setdefault(value, node)
+    return named
+
+
+def _choices(code: Code, given: ast.expr, named: dict[Value, ast.AST]) -> dict[Value, ast.AST]:
+    """Return the strategies that an expression may be, each with a place that names it."""
+    values = [one for one in code.values(given) if not is_none(one)]
+    if not values:
+        return {"flwr.server.strategy.FedAvg": given}
+    known = {one: named.get(one, given) for one in values if _is_strategy(code, one)}
+    # If the expression cannot be followed, it may be any strategy that the project makes.
+    return known if all(one in known for one in values) else named | known
+
+
+def _unwrapped(
+    code: Code, choices: dict[Value, ast.AST], named: dict[Value, ast.AST], why_not: Advice
+) -> dict[Value, ast.AST]:
+    """Return the choices with the strategies inside each wrapper in its place.
+
+    A wrapper is a strategy that is always made from another one, and is not refused itself.
+    """
+    calls = [n for n in code.live if isinstance(n, ast.Call) and not code.is_skipped(n)]
+    called = {call: code.values(call.func) for call in calls}
+    found = {}
+    waiting = list(choices.items())
+    for kind, node in waiting:  # grows meanwhile
+        inside = [_given_strategies(code, call) for call in calls if kind in called[call]]
+        inner = {one: named.get(one, node) for given in inside for one in given if one != kind}
+        is_refused = why_not(code.base(kind, STRATEGY), isinstance(kind, ast.ClassDef))
+        if inner and all(inside) and not is_refused:
+            waiting += [item for item in inner.items() if item[0] not in dict(waiting)]
+        else:
+            found[kind] = node
+    return found
+
+
+def _given_strategies(code: Code, call: ast.Call) -> list[Value]:
+    arguments = [*call.args, *(item.value for item in call.keywords)]
+    return [one for given in arguments for one in code.values(given) if _is_strategy(code, one)]
+
+
+def _is_from_another_library(code: Code, given: ast.expr) -> bool:
+    """Return True if a library other than Flower may make this strategy, as a wrapper does."""
+    names = [one for one in code.values(given) if isinstance(one, str)]
+    return any(name.partition(".")[0] not in ("flwr", "flwr_gossip", "hydra") for name in names)
+
+
+def _is_strategy(code: Code, value: Value) -> bool:
+    return bool(code.base(value, STRATEGY))
+
+
+def _bases(line: list[Value]) -> list[str]:
+    return [one for one in line if isinstance(one, str) and re.fullmatch(STRATEGY, one)]
+
+
+def _objections(line: list[Value], node: ast.AST, why_not: Advice) -> list[tuple[ast.AST, str]]:
+    """Return the reasons why a class with these bases needs a server, with their places."""
+    kind = line[0]
+    for base in _bases(line):
+        advice = why_not(base, isinstance(kind, ast.ClassDef))
+        if advice and isinstance(kind, ast.ClassDef):
+            return [(kind, f"{kind.name} extends {base.rpartition('.')[2]}. {advice}")]
+        if advice:
+            return [(node, advice)]
+    return []
+
+
+def _server_classes(code: ConfiguredCode, places: Places) -> list[ast.ClassDef]:
+    """Return the used classes that get replies: strategies, mixins, wrappers and servers."""
+    # Hydra's config may name a class that no code mentions.
+    chosen = [value for _, given in places if given for value in code.values(given)]
+    used = [*code.live, *(kind for value in chosen for kind in code.ancestry(value))]
+    classes = [node for node in dict.fromkeys(used) if isinstance(node, ast.ClassDef)]
+    return [
+        kind
+        for kind in classes
+        if code.base(kind, f"{STRATEGY}|{_SERVER}") or _methods(kind, "aggregate_(fit|train)")
+    ]

@@ -1,0 +1,331 @@
+"""The bundle that ``flwr run`` sends to every site, as Flower builds it after a conversion.
+
+Flower's rules for a bundle are not repeated here. Each question is answered by building one, in
+memory, so a dry run gets the same answers and writes nothing.
+
+By default, Flower packs every ``.py``, ``.json``, ``.jsonl``, ``.yaml``, ``.yml``, ``.toml`` and
+``.md`` file that ``.gitignore`` lets pass. It never sends ``lib/``, ``build/``, ``env/``,
+``parts/``, ``test_*.py`` or symbolic links. ``convert`` names each imported module that is left
+out, with the remedy, and prints the ``fab-include`` entry for Hydra's configuration. If Flower
+refuses the bundle, the exit code is 1; ``--apply`` still writes the changes.
+
+For a Flower app, ``convert`` adds run folders, checkpoints and hidden folders with unused code to
+``.gitignore``. Of a run with a ``folder=`` of its own, ``config.json`` is hidden only if it exists
+by then.
+"""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+import tomlkit
+
+from ....server_free.errors import PlanError
+from ....server_free.files import LOCK_FILE, read_text
+from ....server_free.flower_internals.bundles import app_files, bundled_names
+from ..conversion import Conversion
+from ..scripts.script_project import escaped, has_scripts, hydra_patterns, script_modules
+from ..source.modules import Module, find_module, read_modules
+from .project_table import some_of
+
+Files = Mapping[str, Path | bytes]
+
+_PROJECT = "pyproject.toml"
+_IGNORE = ".gitignore"
+_HIDDEN = re.compile(r"((?:[^/]+/)*?\.[^/]+)/")
+_SETTINGS = (".yaml", ".yml", ".json", ".jsonl", ".toml")
+_SMALLEST_APP = """\
+project = { name = "app", version = "1.0.0" }
+[tool.flwr.app]
+publisher = "me"
+components = { serverapp = "app:server", clientapp = "app:client" }
+"""
+# A file of each kind that a run writes -> the line of .gitignore that hides all of that kind.
+_RESULTS = {
+    "runs/2030-01-01-000000-gossip/metrics.jsonl": "**/runs/20??-??-??-*/",
+    "chosen/metrics.jsonl": "metrics.jsonl",  # its config.json has too common a name
+    "chosen/pending.json": "pending.json",
+    "checkpoint/run.jsonl": "run.jsonl",
+}
+_RESULT_FILES = ("config.json", "metrics.jsonl", "pending.json", "run.jsonl")
+
+_HYDRA = (
+    "Only code is sent, so each site needs Hydra's configuration in its project-dir. To send it "
+    "instead, if every site may see these files, add to fab-include: {}"
+)
+_NOT_SENT = (
+    "Not sent: {}. The scripts find such files by relative paths in project-dir. To send one to "
+    "every site, add its path to fab-include."
+)
+_NOT_CODE = (
+    "The bundle has files that are not code; they are listed below. If one holds data or a "
+    "password, name it in .gitignore, or list only what the sites need in fab-include of "
+    "[tool.flwr.app]."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Bundle:
+    """The names of the files in an app's bundle, and advice on it.
+
+    ``is_built`` is False if Flower refuses the app. ``problems`` stop ``flwr run``; ``notes`` do
+    not. Both map advice to the places that it is about.
+    """
+
+    is_built: bool
+    names: Sequence[str] = ()
+    problems: Mapping[str, list[str]] = field(default_factory=dict)
+    notes: Mapping[str, list[str]] = field(default_factory=dict)
+
+    def summary(self) -> str:
+        """Return the list of what is sent: each file, except that code is counted by folder."""
+        code = [name for name in self.names if name.endswith(".py")]
+        folders = Counter(name.partition("/")[0] for name in code if "/" in name)
+        parts = [name for name in code if "/" not in name]
+        parts += [f"{folder}/ ({count})" for folder, count in folders.items()]
+        others = [name for name in self.names if not name.endswith(".py")]
+        return "\n".join(
+            [
+                "`flwr run` sends these files to the SuperLink and to every site:",
+                f"    Python: {', '.join(parts) or 'none'}",
+                *(f"    {name}" for name in others),
+            ]
+        )
+
+
+def plan_gitignore(conversion: Conversion, on_disk: Files) -> tuple[str, list[str]]:
+    """Return the .gitignore that the converted app needs, and notes on what it adds.
+
+    Flower applies that file to the bundle. It must let the conversion's new files pass, and hide
+    the results of runs. The text is empty if nothing has to change.
+    """
+    files = _planned(conversion, on_disk)
+    new = [_name(conversion, path) for path in conversion.changes if not path.exists()]
+    lines = []
+    notes = []
+    if hidden := _ignored(new, files):
+        folders = {name.rpartition("/")[0] for name in hidden} - {""}
+        lines.append("# `flwr run` needs these files, and leaves out what Git ignores.")
+        lines += [f"!/{folder}/" for folder in sorted(folders)]
+        lines += [f"!/{name}" for name in hidden]
+        notes.append(
+            f"{_IGNORE} hides the new {', '.join(hidden)}, so Flower could not build the app. "
+            "Exceptions are added at its end."
+        )
+    if results := _result_patterns(files):
+        lines += ["# Results of flwr-gossip, which `flwr run` would send to every site.", *results]
+    samples = [f"{folder}bin/activate_this.py" for folder in _environments(files)]
+    if sent := _passing(samples, files, _app_table(files)):
+        lines.append("# Virtual environments, which `flwr run` would send too.")
+        lines += [f"/{escaped(name.removesuffix('bin/activate_this.py'))}" for name in sent]
+    if hidden_folders := _hidden_folders(conversion, files):
+        lines.append("# Hidden folders, such as an editor's history, which would be sent as well.")
+        lines += [f"/{escaped(name)}/" for name in hidden_folders]
+    file = conversion.folder / _IGNORE
+    if not lines:
+        return "", []
+    try:
+        old = read_text(file).replace("\r\n", "\n") if file.exists() else ""
+    except PlanError as error:
+        return "", [f"{error} Flower ignores it. Then run this command again."]
+    app = _app_table(files)
+    if not file.exists() and "fab-exclude" in app and "fab-include" not in app:
+        # Flower refuses an app that has these two, unless the list names that file.
+        return "", [
+            '`flwr run` would send the results of runs. Once there are some, add "runs/" to '
+            "fab-exclude."
+        ]
+    if file.is_symlink() or set(lines) <= set(old.splitlines()):
+        return "", [f"Flower does not read this file. It needs these lines: {', '.join(lines)}"]
+    start = f"{old.rstrip(chr(10))}\n\n" if old else ""
+    return start + "\n".join(lines) + "\n", notes
+
+
+def _hidden_folders(conversion: Conversion, files: Files) -> list[str]:
+    """Return the hidden folders whose code the bundle would have, although the app needs none."""
+    app = _app_table(files)
+    environments = tuple(_environments(files))
+    code = [name for name in files if name.endswith(".py") and not name.startswith(environments)]
+    sent = _passing([name for name in code if _HIDDEN.match(name)], files, app)
+    if not sent:
+        return []
+    needed = [_name(conversion, module.path) for module in _modules(conversion.folder, app)]
+    folders = {found[1] for found in map(_HIDDEN.match, sent) if found}
+    return sorted(one for one in folders if not any(n.startswith(f"{one}/") for n in needed))
+
+
+def _result_patterns(files: Files) -> list[str]:
+    """Return the lines of .gitignore that keep the results of runs out of the bundle."""
+    app = _app_table(files)
+    locked = {name.removesuffix(LOCK_FILE) for name in files if name.endswith(f"/{LOCK_FILE}")}
+    ours = [folder + name for folder in sorted(locked) for name in _RESULT_FILES]
+    ours = [name for name in ours if name in files]
+    theirs = {PurePosixPath(name).name for name in files if name not in ours}
+    kinds = {name: line for name, line in _RESULTS.items() if line not in theirs}
+    sent = _passing([*kinds, *ours], files, app)
+    lines = [line for name, line in kinds.items() if name in sent]
+    left = _passing(sent, {_IGNORE: "\n".join(lines).encode()})  # in folders that the user chose
+    return lines + [f"/{escaped(name)}" for name in left]
+
+
+def list_files(conversion: Conversion) -> Files:
+    """Return the project's files on disk; raise ``FlowerVersionError`` if Flower cannot tell."""
+    return app_files(conversion.folder)
+
+
+def build_bundle(conversion: Conversion, on_disk: Files) -> Bundle:
+    """Return the bundle of the app as it is once the conversion is applied."""
+    files = _planned(conversion, on_disk)
+    try:
+        names = bundled_names(files)
+    except (ValueError, OSError) as error:
+        return Bundle(False, problems={_refusal(error, conversion, files): [_PROJECT]})
+    app = _app_table(files)
+    modules = _modules(conversion.folder, app)
+    needed = [_name(conversion, module.path) for module in modules]
+    needed += [_name(conversion, path) for path in conversion.changes if path.suffix == ".py"]
+    needed += _packages(needed, files)
+    lacking = [name for name in dict.fromkeys(needed) if name not in names]
+    problems = _why_lacking(lacking, files)
+    notes = []
+    if has_scripts(app):
+        left_out = [name for name in _passing(_settings(files), {}) if name not in names]
+        if patterns := hydra_patterns(modules, conversion.folder, left_out):
+            notes.append(_HYDRA.format(_quoted(patterns)))
+        if left_out:
+            notes.append(_NOT_SENT.format(some_of(left_out)))
+    elif any(name.endswith(_SETTINGS) and name != _PROJECT for name in names):
+        notes.append(_NOT_CODE)
+    return Bundle(True, names, problems, {note: [_PROJECT] for note in notes})
+
+
+def _refusal(error: Exception, conversion: Conversion, files: Files) -> str:
+    """Return Flower's reason for refusing the app, with the remedy if Flower gives none."""
+    if (conversion.folder / _PROJECT).is_symlink():
+        return f"Flower does not follow symbolic links. Replace {_PROJECT} with a copy."
+    if _ignored([_PROJECT], files):
+        return f"{_IGNORE} hides this file from Flower. Add this line to its end: !/{_PROJECT}"
+    return f"Flower cannot build the app. {error}"
+
+
+def _why_lacking(lacking: Sequence[str], files: Files) -> dict[str, list[str]]:
+    """Return the remedies for modules that the app imports, but that its bundle does not have."""
+    linked = [name for name in lacking if name not in files]
+    present = [name for name in lacking if name in files]
+    allowed = _passing(present, {})
+    ignored = _ignored(allowed, files)
+    unnamed = [name for name in allowed if name not in ignored]
+    exceptions = " ".join(f"!/{escaped(name)}" for name in ignored[:3])
+    causes = {
+        "Flower sends no symbolic links and nothing outside the project. Copy it here.": linked,
+        "Flower never sends lib/, build/, env/, parts/, test_*.py or *_test.py. Rename it.": [
+            name for name in present if name not in allowed
+        ],
+        f"{_IGNORE} hides it from Flower. Remove that rule, or add lines such as {exceptions}": (
+            ignored
+        ),
+        "Add it to fab-include, or take it out of fab-exclude.": unnamed,
+    }
+    start = "The app needs this code, but the sites would not get it."
+    return {f"{start} {remedy}": names for remedy, names in causes.items() if names}
+
+
+def _ignored(names: Sequence[str], files: Files) -> list[str]:
+    """Return those of the names that Flower leaves out only because of .gitignore."""
+    if _IGNORE not in files:
+        return []
+    rules = _content(files[_IGNORE])
+    passing = _passing(names, files)
+    hidden = [name for name in _passing(names, {}) if name not in passing]
+    if _PROJECT in names:
+        try:
+            bundled_names({_PROJECT: _SMALLEST_APP.encode(), _IGNORE: rules})
+        except ValueError:
+            hidden.insert(0, _PROJECT)
+    return hidden
+
+
+def _passing(names: Iterable[str], files: Files, app: Mapping[str, Any] | None = None) -> list[str]:
+    """Return the names that a bundle would have, given the .gitignore among ``files``.
+
+    With ``app``, its fab-include and fab-exclude count too.
+    """
+    probes = {name: b"" for name in names if name != _PROJECT}
+    if not probes:
+        return []
+    project: Any = tomlkit.parse(_SMALLEST_APP)
+    rules = {key: app[key] for key in ("fab-include", "fab-exclude") if app and key in app}
+    project["tool"]["flwr"]["app"].update(rules)
+    # Flower refuses a pattern without a match, so the project's files take part, but empty.
+    trial = dict.fromkeys(files if rules else (), b"") | probes
+    trial[_PROJECT] = tomlkit.dumps(project).encode()
+    if _IGNORE in files:
+        trial[_IGNORE] = _content(files[_IGNORE]) + f"\n!/{_PROJECT}\n".encode()
+    try:
+        return [name for name in bundled_names(trial) if name in probes]
+    except ValueError:  # the real build reports it
+        return []
+
+
+def _modules(folder: Path, app: Mapping[str, Any]) -> list[Module]:
+    """Return the project's modules that the app imports or runs."""
+    if has_scripts(app):
+        return script_modules(folder, app.get("config", {}))
+    roots = (folder, folder / "src")
+    names = [str(reference).partition(":")[0] for reference in app["components"].values()]
+    return read_modules([path for name in names for path in find_module(name, roots)[:1]], roots)
+
+
+def _packages(names: Sequence[str], files: Files) -> list[str]:
+    """Return the ``__init__.py`` files that Python runs before these modules."""
+    folders = [folder for name in names for folder in PurePosixPath(name).parents[:-1]]
+    return [name for folder in folders if (name := f"{folder}/__init__.py") in files]
+
+
+def _settings(files: Files) -> list[str]:
+    """Return the files that may hold settings or data, except those of tools and environments."""
+    environments = tuple(_environments(files))
+    return [
+        name
+        for name in files
+        if name.endswith(_SETTINGS)
+        and not name.startswith(environments)
+        and not re.search(r"(^|/)(\.|runs/)", name)
+    ]
+
+
+def _environments(files: Files) -> list[str]:
+    """Return the folders of virtual environments, each with a slash at its end."""
+    return [name.removesuffix("pyvenv.cfg") for name in files if name.endswith("/pyvenv.cfg")]
+
+
+def _planned(conversion: Conversion, on_disk: Files) -> Files:
+    changed = {
+        _name(conversion, path): new.encode()
+        for path, (_, new) in conversion.changes.items()
+        if _name(conversion, path) in on_disk or not path.exists()  # Flower skips symbolic links
+    }
+    return {**on_disk, **changed}
+
+
+def _app_table(files: Files) -> dict[str, Any]:
+    text = _content(files.get(_PROJECT, b"")).decode("utf-8-sig")
+    return dict(tomllib.loads(text).get("tool", {}).get("flwr", {}).get("app", {}))
+
+
+def _content(file: Path | bytes) -> bytes:
+    return file.read_bytes() if isinstance(file, Path) else file
+
+
+def _name(conversion: Conversion, path: Path) -> str:
+    return Path(conversion.name(path)).as_posix()
+
+
+def _quoted(patterns: Iterable[str]) -> str:
+    return ", ".join(tomlkit.string(pattern).as_string() for pattern in patterns)

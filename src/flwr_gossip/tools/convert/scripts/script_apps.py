@@ -1,0 +1,485 @@
+"""The part of ``flwr-gossip convert`` that writes an app around a project's scripts."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from ....server_free.errors import PlanError
+from ....server_free.files import read_text
+from ..conversion import Conversion
+from ..node_count import Count, minimum, settle_count
+from ..obstacles import judge
+from ..outside_values import note_environment
+from ..source.configured_code import ConfiguredCode
+from ..source.modules import Module, project_files
+from ..source.project_code import Code
+from ..source.project_settings import strategy_files
+from .commands import Command, as_flags, command_of, script_settings
+from .launches import Launch, LaunchGroup, find_runs
+from .script_arguments import Script, read_script, script_modules
+from .script_children import Parent, as_parent, note_optional_children, note_server_children
+from .script_commands import (
+    Decision,
+    Read,
+    client_commands,
+    shown_count,
+    single_command,
+    stated_count,
+    suggestion,
+)
+from .script_project import APP, plan_project
+from .script_roles import (
+    Roles,
+    at_same_port,
+    families,
+    find_scripts,
+    fixed_ports,
+    likeliest_servers,
+    main_family,
+    own_clients,
+    with_role_switch,
+)
+from .shell import Invocation
+
+_APP_TEXT = '''\
+"""Runs this project's scripts as a Flower app. Their commands are in pyproject.toml."""
+
+from flwr_gossip.clients import Scripts, gossip_mod
+from flwr_gossip.strategies import serverless
+
+
+def wrap(strategy):
+    return serverless(strategy)  # `return strategy` gives the run with a server
+
+
+scripts = Scripts(__file__)
+server_app = scripts.server_app(wrap)
+client_app = scripts.client_app(mods=[gossip_mod])
+'''
+_RESTARTS = (
+    "`flwr-gossip simulate` keeps each client for the whole run. With `flwr run`, a node runs this "
+    "script again in each new process (on a SuperNode, for each lease), so the client loses what "
+    "it keeps between rounds, such as an optimizer's state. Addresses and certificates in the "
+    "scripts are not used."
+)
+_SIDE_EFFECTS = (
+    "The number of nodes must equal num_clients. With `flwr run`, each node also runs this script "
+    "up to start_simulation, including what it writes or uploads before that."
+)
+_MAX_SERVERS = 6  # whose clients are looked at before the user has chosen one
+
+
+def plan_scripts(folder: Path, server: str | None, clients: Sequence[str]) -> Conversion:
+    """Return the app for the scripts in ``folder``; raise ``PlanError`` if there are none.
+
+    ``server`` and ``clients`` are commands that the user has given in place of the inferred ones.
+    """
+    conversion = Conversion(folder)
+    config, modules = _plan_commands(conversion, server, clients)
+    if not config:
+        return conversion
+    file = folder / f"{APP}.py"
+    if file.exists() and "Scripts(" not in read_text(file):
+        conversion.obstacles["The app needs this file name. Rename the file."].append(file.name)
+    elif not file.exists():
+        conversion.write(file, _APP_TEXT)
+    plan_project(conversion, config, modules)
+    return conversion
+
+
+def plan_stored(folder: Path, config: Mapping[str, Any]) -> Conversion:
+    """Return a plan for the commands in the run config of converted scripts, only to be read."""
+    server = f"python {config.get('server-command', '')}"
+    commands = str(config.get("client-command", "")).split(" ; ")
+    scratch = Conversion(folder)
+    with suppress(PlanError):  # the run itself says what is wrong with a command
+        _plan_commands(scratch, server, [f"python {one}" for one in commands if one])
+    return scratch
+
+
+@dataclass(frozen=True)
+class _Project:
+    """The scripts of a project, and how its own files start them."""
+
+    folder: Path
+    roles: Roles
+    runs: Sequence[LaunchGroup]
+    read: Read
+
+    def name(self, path: Path) -> str:
+        return path.relative_to(self.folder).as_posix()
+
+    def ports(self, path: Path) -> set[str]:
+        return fixed_ports(self.read(path))
+
+
+@dataclass(frozen=True)
+class _Given:
+    """A value of --server or --client. A script's name alone leaves its arguments to convert."""
+
+    path: Path
+    text: str
+    call: Invocation
+    is_only_name: bool
+
+
+def _plan_commands(
+    conversion: Conversion, server: str | None, clients: Sequence[str]
+) -> tuple[dict[str, str], list[Module]]:
+    """Return the app's run config and modules, or nothing if there is no server to start."""
+    folder = conversion.folder
+    roles = find_scripts(folder)
+    if not server and not roles:
+        raise PlanError(_no_project(folder))
+
+    @cache
+    def read(path: Path) -> Script:
+        script = read_script(path, folder)
+        return with_role_switch(script) if roles.get(path) == {"server", "client"} else script
+
+    project = _Project(folder, roles, find_runs(folder, roles), read)
+    named_server = _given(server, folder) if server else None
+    named_clients = [_given(command, folder) for command in clients]
+    main = named_server.path if named_server else _choose_server(project, named_clients, conversion)
+    if main is None:
+        return {}, []
+    script = read(main)
+    if named_server and not named_server.is_only_name:
+        for_server = Decision((_parsed(named_server, script),), text=named_server.text)
+    else:
+        launches = _server_launches(project, main, named_clients)
+        for_server = single_command(script, launches, "--server")
+    _report(for_server, script.name, conversion)
+    settings = script_settings(for_server.commands[0], folder)
+    config = {"server-command": for_server.joined}
+    for_clients = Decision()
+    is_pair = bool(clients) or "simulation" not in roles.get(main, ())
+    if is_pair:
+        for_clients, entries = _plan_clients(project, for_server, named_clients, conversion)
+        config |= entries
+    else:
+        conversion.notes[_SIDE_EFFECTS].append(script.name)
+    if "server-target" not in config:
+        note_server_children(script, conversion)
+    commands = [*for_server.commands, *for_clients.commands]
+    paths = [one.script.path for one in commands]
+    modules = script_modules([*paths, *strategy_files(settings, [main.parent, folder])], folder)
+    configured = ConfiguredCode(judge(modules, conversion, settings), settings)
+    conversion.write_code(configured)
+    variables = re.findall(r"(\w+)=", f"{for_server.joined} {for_clients.joined}")
+    note_environment(configured, conversion, variables)
+    others = [
+        project.name(path) for path, own in roles.items() if own - {"client"} and path != main
+    ]
+    if others and not server:
+        advice = conversion.obstacles or conversion.notes  # an obstacle hides the notes
+        text = f"This script is used; --server chooses another: {', '.join(others)}."
+        advice[text].append(script.name)
+    if len(for_clients.commands) > 1:
+        conversion.num_nodes = len(for_clients.commands)
+    else:
+        counts = [for_clients.count, stated_count(for_server.commands[0])]
+        stated = [count for count in counts if count]
+        default = 2 if is_pair else 8  # Flower's strategies wait for two by default
+        conversion.num_nodes, note = settle_count(configured, conversion, stated, default)
+        conversion.notes[note].append("number of nodes")
+    directory = _shown_directory(commands, folder)
+    if directory is None:
+        directory = _working_directory(paths, modules, folder)
+    config["working-dir"] = directory
+    return config, modules
+
+
+def _plan_clients(
+    project: _Project, for_server: Decision, given: Sequence[_Given], conversion: Conversion
+) -> tuple[Decision, dict[str, str]]:
+    """Return the commands of a server's clients and their entries in the run config; add advice."""
+    server = for_server.commands[0]
+    main = server.script.path
+    parent, decision = _decide_parent(project, for_server, given)
+    if parent:
+        parent.report(conversion)
+        command = decision.commands[0]
+        count = parent.count(_configured(command, project.folder), conversion)
+        decision = replace(decision, count=count or stated_count(command))
+    else:
+        least = minimum(_configured(server, project.folder), conversion)
+        decision = _decide_clients(project, for_server, given, least)
+        for path in dict.fromkeys(one.script.path for one in decision.commands):
+            note_optional_children(project.read(path), conversion)
+    used = [one.script.path for one in decision.commands] or own_clients(main, project.roles)
+    places = [project.name(path) for path in used or [main]]
+    _report(decision, ", ".join(dict.fromkeys(places)), conversion)
+    conversion.notes[_RESTARTS] += places
+    return decision, {"client-command": decision.joined, **(parent.config if parent else {})}
+
+
+def _configured(command: Command, folder: Path) -> ConfiguredCode:
+    """Return a script's code as this command runs it."""
+    code = Code(command.script.modules, (folder, folder / "src"), is_imported=False)
+    return ConfiguredCode(code, script_settings(command, folder))
+
+
+def _no_project(folder: Path) -> str:
+    notebooks = [one for one in project_files(folder, "*.ipynb") if b"flwr" in one.read_bytes()]
+    importing = re.compile(rb"(?m)^\s*(import|from) flwr\b")
+    users = [one for one in project_files(folder, "*.py") if importing.search(one.read_bytes())]
+    if users and not notebooks:
+        return (
+            f"{folder} has no Flower project that convert can start. {users[0]} imports flwr, but "
+            "no code makes a ServerApp or calls Flower's own start_server or start_simulation. If "
+            "the project has a copy of such a function, import Flower's instead."
+        )
+    if not notebooks:
+        return f"{folder} has no Flower project; give the folder of a Flower app."
+    return (
+        f"{notebooks[0]} is a notebook, and convert changes only .py files. Export it as a script, "
+        "or write ClientApp(..., mods=[gossip_mod]) and serverless(strategy) in it yourself; see "
+        "docs/convert.md."
+    )
+
+
+def _report(decision: Decision, place: str, conversion: Conversion) -> None:
+    if decision.question:
+        conversion.obstacles[decision.question].append(place)
+    elif decision.note:
+        conversion.notes[decision.note].append(place)
+
+
+def _choose_server(
+    project: _Project, clients: Sequence[_Given], conversion: Conversion
+) -> Path | None:
+    """Return the server's script, or add an obstacle."""
+    named = [one.path for one in clients]
+    servers = likeliest_servers(project.roles, project.runs, named, project.ports)
+    if len(servers) == 1:
+        return servers[0]
+    if not servers:
+        text = "No script starts a server for this client. Name one with --server SCRIPT."
+        conversion.obstacles[text] += map(project.name, project.roles)
+        return None
+    flags = "".join(f"\n  --server {shlex.quote(project.name(path))}" for path in servers)
+    text = f"Several scripts start a server, and none is clearly the main one. Choose one:{flags}"
+    others = [p for p, own in project.roles.items() if own - {"client"} and p not in servers]
+    if others:
+        text += f"\nLess likely: {', '.join(map(project.name, others))}."
+    conversion.obstacles[text] += map(project.name, servers)
+    for path in [] if clients else [*servers, *others][:_MAX_SERVERS]:
+        question = _question_that_chooses(project, path)
+        if question:
+            text = f"For this server, give only --client, which also chooses it. {question}"
+            conversion.obstacles[text].append(project.name(path))
+    return None
+
+
+def _question_that_chooses(project: _Project, server: Path) -> str:
+    """Return the question about a server's clients, if its answer would also choose the server."""
+    own = at_same_port(server, own_clients(server, project.roles), project.ports)
+    if not own or "simulation" in project.roles[server]:
+        return ""
+    for client in own:
+        if likeliest_servers(project.roles, project.runs, [client], project.ports) != [server]:
+            return ""
+    launches = _server_launches(project, server, [])
+    for_server = single_command(project.read(server), launches, "--server")
+    if for_server.question or _decide_parent(project, for_server, [])[0]:
+        return ""
+    return _decide_clients(project, for_server, [], None).question
+
+
+def _server_launches(project: _Project, main: Path, clients: Sequence[_Given]) -> list[Launch]:
+    """Return the starts of a server. Those of a program with clients fit the clients' commands."""
+    whole = [run for run in project.runs if run.is_program and run.clients[1:]]
+    named = {one.path for one in clients}
+    with_named = [run for run in whole if named & {one.script for one in run.clients}]
+    launches = [one for run in with_named or whole for one in run.servers if one.script == main]
+    return launches or [one for run in project.runs for one in run.servers if one.script == main]
+
+
+def _decide_parent(
+    project: _Project, for_server: Decision, given: Sequence[_Given]
+) -> tuple[Parent | None, Decision]:
+    """Return the script that starts all clients by itself, and its command; or else None."""
+    server = for_server.commands[0].script
+    paths = [one.path for one in given] or own_clients(server.path, project.roles) or [server.path]
+    script = project.read(paths[0])
+    parent = as_parent(script) if len(paths) == 1 else None
+    if parent is None:
+        return None, Decision()
+    if given and not given[0].is_only_name:
+        return parent, Decision((_parsed(given[0], script),), text=given[0].text)
+    if script is server:
+        return parent, replace(for_server, note="", question="")
+    launches = [one for run in project.runs for one in run.clients if one.script == script.path]
+    return parent, single_command(script, launches, "--client")
+
+
+def _decide_clients(
+    project: _Project, for_server: Decision, given: Sequence[_Given], least: Count | None
+) -> Decision:
+    """Return the commands of the clients of a server, or the question about them."""
+    server = for_server.commands[0]
+    main = server.script.path
+    if given[1:] or (given and not given[0].is_only_name):
+        return _as_given(project, given)
+    nearby = [given[0].path] if given else own_clients(main, project.roles)
+    own = at_same_port(main, nearby, project.ports)
+    if not own and any(one.selects_role for one in project.read(main).inputs):
+        own = [main]
+    runs = []
+    for run in project.runs:
+        scripts = {one.script for one in run.clients}
+        servers = {one.script for one in run.servers}
+        is_shown_with_main = main in servers and not given
+        is_trusted = run.is_program or scripts == {main}
+        if scripts and (scripts <= set(own) or (is_shown_with_main and is_trusted)):
+            runs.append(run)
+    # The runs of other servers count only if the project shows none of this one.
+    fitting = [
+        run for run in runs if main in [one.script for one in run.servers] or not run.servers
+    ]
+    # A program for each experiment may start the same server with other arguments and clients.
+    same = [run for run in fitting if run.is_program and _starts(run, server)]
+    is_users_choice = bool(for_server.text)
+    runs = same if same and is_users_choice else fitting or runs
+    groups = families(own, project.folder)
+    launched = {one.script for run in runs for one in run.clients}
+    family = main_family(main, [one for one in groups if launched & set(one)] or groups)
+    if len(family) == 1 and not given and not main_family(main, groups):
+        # An example of one client does not show that its siblings are no sites.
+        siblings = [one for one in own if one.name == family[0].name and one != family[0]]
+        family = [] if siblings else family
+    decision = client_commands(family, runs, project.read, least)
+    if not decision.commands and not decision.question:
+        return Decision(question=_which_clients(project, groups))
+    used = {one.script.path for one in decision.commands} or set(family)
+    unused = ", ".join(project.name(path) for path in nearby if path not in used)
+    if decision.question and not family:
+        others = [Command(project.read(path)).completed() for path in own if path not in launched]
+        if others[1:]:
+            text = f"If each of the other scripts is a site:\n  {as_flags('--client', others)}"
+            return replace(decision, question=f"{decision.question}\n{text}")
+    if unused and decision.question and family:
+        return replace(decision, question=f"{decision.question}\nOther client scripts: {unused}.")
+    if unused:
+        return replace(decision, note=f"{decision.note} Not used: {unused}.")
+    return decision
+
+
+def _starts(run: LaunchGroup, server: Command) -> bool:
+    """Return True if a run starts the server with the arguments of this command."""
+    launches = [one for one in run.servers if one.script == server.script.path]
+    commands = [command_of(one, server.script) for one in launches]
+    return any(one and one.meaning == server.meaning for one in commands)
+
+
+def _as_given(project: _Project, given: Sequence[_Given]) -> Decision:
+    commands = [_parsed(one, project.read(one.path)) for one in given]
+    texts = [one.text for one in given]
+    for index, one in enumerate(given):
+        if one.is_only_name:
+            commands[index] = commands[index].completed()
+            texts[index] = str(commands[index])
+            if commands[index].unknown:
+                needs = ", ".join(commands[index].unknown)
+                flag = as_flags("--client", [commands[index]])
+                return Decision(question=f"The script needs {needs}. Fill in {flag}.")
+    text = " ; ".join(texts)
+    is_same = not given[1:] and not re.search(r"\{(?!num-partitions)[\w+-]+\}| ; ", text)
+    note = f"All nodes run the same command, `{text}`." if is_same else ""
+    count = shown_count(text, project.runs, project.read) or stated_count(commands[0])
+    if " ; " in text:
+        count = Count(len(text.split(" ; ")), "the commands of --client")
+    return Decision(tuple(commands), note, count=count, text=text)
+
+
+def _which_clients(project: _Project, groups: Sequence[list[Path]]) -> str:
+    """Return the question which scripts are the clients, with the candidates."""
+    text = (
+        f"{'Several scripts could start' if groups else 'No script starts only'} a client for this "
+        'server. Name it with --client "SCRIPT ARGUMENTS", or give that flag once for each node.'
+    )
+    if not groups:
+        others = [project.name(path) for path, own in project.roles.items() if own == {"client"}]
+        if others:
+            return f"{text} These seem to belong to other servers: {', '.join(others)}."
+        return f"{text} If the same script starts both, give --server its arguments too."
+    lines = []
+    for group in groups:
+        scripts = [project.read(path) for path in group]
+        commands = [Command(one).completed() for one in scripts]
+        lines.append(as_flags("--client", commands if group[1:] else [suggestion(scripts[0])]))
+    if all(len(group) == 1 for group in groups):
+        everyone = [Command(project.read(group[0])).completed() for group in groups]
+        lines.append(f"{as_flags('--client', everyone)}  # if each script is a site")
+    return text + " Candidates:" + "".join(f"\n  {line}" for line in lines)
+
+
+def _given(command: str, folder: Path) -> _Given:
+    """Return a command of the user, without the interpreter before the script."""
+    if os.path.isfile(folder / command):  # a path alone may have spaces without inner quotes
+        command = shlex.quote(command)
+    text = re.sub(r"^((?:\w+=\S* +)*)((poetry|uv) run +)?(python[\d.]* +(-u +)?)?", r"\1", command)
+    text = re.sub(
+        r"^((?:\w+=\S* +)*)-m +([\w.]+)",
+        lambda found: f"{found[1]}{found[2].replace('.', '/')}.py",
+        text,
+    )
+    try:
+        words = shlex.split(text.partition(" ; ")[0].partition("<<<")[0])
+    except ValueError as error:
+        raise PlanError(f"{command!r} is no command: {error}.") from error
+    name = next((word for word in words if word.endswith(".py")), "")
+    if not (folder / name).is_file() or ".." in Path(name).parts or Path(name).is_absolute():
+        raise PlanError(
+            f"{command!r} names no script in {folder}; write its path from there, in quotes of "
+            "its own if it has spaces."
+        )
+    index = words.index(name)
+    environment = tuple(word.partition("=")[::2] for word in words[:index])
+    call = Invocation(tuple(words[index + 1 :]), environment)
+    return _Given(folder / name, text, call, is_only_name=len(shlex.split(command)) == 1)
+
+
+def _parsed(given: _Given, script: Script) -> Command:
+    command = command_of(Launch(given.path, given.call, "", None), script)
+    return Command(script, command.arguments if command else ())
+
+
+def _shown_directory(commands: Sequence[Command], folder: Path) -> str | None:
+    """Return the working directory of the project's own commands; "" for each script's folder."""
+    root = folder.resolve()
+    shown = [(one.script.name, one.launch.directory) for one in commands if one.launch]
+    if not commands[-1].launch or any(one is None for _, one in shown):
+        return None
+    directories = {one for _, one in shown if one}
+    is_at_home = all((root / name).parent == directory for name, directory in shown)
+    if is_at_home and len({one.script.path.parent for one in commands}) > 1:
+        return ""
+    directory = directories.pop()
+    is_usable = not directories and directory.is_relative_to(root)
+    return directory.relative_to(root).as_posix() if is_usable else None
+
+
+def _working_directory(scripts: list[Path], modules: Sequence[Module], folder: Path) -> str:
+    """Return the folder in which most of the code's relative paths exist; "" for each script's."""
+    constants = (n.value for module in modules for n in module.nodes if isinstance(n, ast.Constant))
+    paths = {
+        text.rpartition("/")[0].rstrip(".") or text
+        for text in constants
+        if isinstance(text, str) and re.fullmatch(r"[\w.][\w./-]{2,99}", text)
+    }
+    common = Path(os.path.commonpath([script.parent for script in scripts]))
+    candidates = [common, scripts[-1].parent, *common.parents]
+    inside = [one for one in candidates if one.is_relative_to(folder)]
+    best = max(inside, key=lambda one: sum((one / path).exists() for path in paths))
+    return "" if best == scripts[-1].parent != common else best.relative_to(folder).as_posix()

@@ -1,0 +1,184 @@
+"""The pyproject.toml that ``flwr-gossip convert`` writes for a project of scripts.
+
+As scripts, such a project sent no file anywhere. By default, Flower would send its JSON, YAML, TOML
+and Markdown files to every site, so ``fab-include`` limits the bundle to code.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path, PurePosixPath, PureWindowsPath
+from typing import Any
+
+import tomlkit
+
+from ....server_free.errors import PlanError
+from ....server_free.files import read_text
+from ...scripts.old_bundles import old_code_patterns, old_data_patterns
+from ..conversion import Conversion
+from ..packaging.dependency import NAME, table_at
+from ..packaging.project_table import FIRST_VERSION, flower_name
+from ..source.modules import Module, read_modules
+from ..source.project_settings import constant_text
+
+APP = "serverless_app"
+
+_ONLY_CODE = "`flwr run` sends these to every site"
+_FILES = (
+    "The scripts find their data by relative paths in project-dir. `simulate` uses this folder. "
+    "`flwr run` needs it in --run-config, as shown below, and a SuperNode in "
+    "--node-config 'project-dir=\"FOLDER\"'."
+)
+_LEAKED = (
+    "An earlier release converted this project, and `flwr run` has sent its .json, .jsonl, .yaml "
+    "and .toml files to the SuperLink and every site, unless .gitignore hid them. fab-include now "
+    "allows only code. If such a file holds data or a password, have the copies in ~/.flwr/apps "
+    "of those machines and in the SuperLink's storage deleted, and change the password."
+)
+_ABSOLUTE = 'project-dir was "{}", a path on one machine. It is empty now.'
+_RESTORED = (
+    "An earlier release gave the project its folder's name and no requirements. If the project's "
+    "own files state them, [project] has them now."
+)
+
+
+def plan_project(conversion: Conversion, config: dict[str, str], modules: Sequence[Module]) -> None:
+    """Plan the pyproject.toml of an app with this run config, whose scripts need ``modules``.
+
+    If the project was converted before, the mistakes of earlier releases are repaired, and the
+    user's own entries stay.
+    """
+    folder = conversion.folder
+    file = folder / "pyproject.toml"
+    document: Any = tomlkit.parse(read_text(file).lstrip("\ufeff") if file.exists() else "")
+    if not file.exists():
+        document["project"] = tomlkit.table()  # so that it comes first
+    app = table_at(document, "tool", "flwr", "app")
+    if not isinstance(app.get("fab-include", []), list):
+        raise PlanError(f"fab-include in {file} is {app['fab-include']!r}, allowed is a list.")
+    notes = _repair(document, app) if has_scripts(app) else []
+    app.setdefault("publisher", "local")
+    if "fab-include" not in app:
+        app["fab-include"] = [f"/{APP}.py"]
+        app["fab-include"].comment(_ONLY_CODE)
+    if config or app["fab-include"] == [f"/{APP}.py"]:
+        _include_code(app["fab-include"], folder, modules)
+    if not has_scripts(app):
+        app["components"] = {"serverapp": f"{APP}:server_app", "clientapp": f"{APP}:client_app"}
+    settings = table_at(app, "config")
+    for key in ("client-command", "client-target", "server-target"):
+        if config and key not in config:
+            settings.pop(key, None)
+    settings.update(config)
+    settings.setdefault("project-dir", "")
+    scripts = _scripts(folder, settings)
+    conversion.write_project(tomlkit.dumps(document), [script.parent for script in scripts])
+    for note in [*notes, _FILES] if file in conversion.changes else ():
+        conversion.notes[note].append(file.name)
+
+
+def plan_repair(folder: Path) -> Conversion:
+    """Return the changes for scripts that are converted already, whose commands stay."""
+    conversion = Conversion(folder)
+    app = tomlkit.parse(read_text(folder / "pyproject.toml")).unwrap()["tool"]["flwr"]["app"]
+    plan_project(conversion, {}, script_modules(folder, app.get("config", {})))
+    return conversion
+
+
+def has_scripts(app: Mapping[str, Any]) -> bool:
+    """Return True if ``[tool.flwr.app]`` is that of converted scripts."""
+    return bool(app.get("components", {}).get("serverapp") == f"{APP}:server_app")
+
+
+def script_modules(folder: Path, config: Mapping[str, Any]) -> list[Module]:
+    """Return the scripts in the commands of a run config, and the modules that they import."""
+    modules: dict[Path, Module] = {}
+    for script in _scripts(folder, config):
+        roots = [parent for parent in script.parents if parent.is_relative_to(folder)]
+        with suppress(PlanError):  # a script with a syntax error says so when it runs
+            modules |= {one.path: one for one in read_modules([script], [*roots, folder / "src"])}
+    return list(modules.values())
+
+
+def hydra_patterns(modules: Sequence[Module], folder: Path, left_out: Sequence[str]) -> list[str]:
+    """Return the patterns for fab-include that cover the left-out files which Hydra reads."""
+    patterns = []
+    for module in modules:
+        for call in module.calls:
+            if module.full_name(call.func) not in ("hydra.main", "hydra.initialize"):
+                continue
+            inner = constant_text(module.argument(call, "config_path", 0))
+            place = os.path.relpath(module.path.parent / inner, folder)
+            prefix = "" if place == "." else f"{Path(place).as_posix()}/"
+            found = [name for name in left_out if name.startswith(prefix)]
+            found = [name for name in found if name.endswith(".yaml")]
+            if inner and prefix and found:
+                patterns.append(f"{escaped(prefix)}**/*.yaml")
+                continue
+            # The folder is the script's own or unknown, so other YAML files in it may be data.
+            stem = PurePosixPath(constant_text(module.argument(call, "config_name", 1))).stem
+            patterns += [f"/{escaped(one)}" for one in found if PurePosixPath(one).stem == stem]
+    return list(dict.fromkeys(patterns))
+
+
+def escaped(name: str) -> str:
+    """Return the pattern of .gitignore and fab-include that matches only this name."""
+    return re.sub(r"([\\*?\[\]]|^[!#])", r"\\\1", name)
+
+
+def _scripts(folder: Path, config: Mapping[str, Any]) -> list[Path]:
+    found = []
+    for key in ("server-command", "client-command"):
+        for command in str(config.get(key, "")).split(" ; "):
+            with suppress(ValueError):
+                name = next((word for word in shlex.split(command) if word.endswith(".py")), "")
+                if name and not Path(name).anchor:
+                    found += sorted(folder.glob(re.sub(r"\{.*?\}", "*", name.replace("[", "[[]"))))
+    return list(dict.fromkeys(found))
+
+
+def _include_code(included: Any, folder: Path, modules: Sequence[Module]) -> None:
+    """Add the folder of the scripts' code; the rest of a repository may be too large for Flower."""
+    places = [os.path.relpath(module.path.parent, folder) for module in modules]
+    used = Path(os.path.commonpath(places or ["."]))
+    prefix = "" if used == Path() or ".." in used.parts else f"{escaped(used.as_posix())}/"
+    patterns = [f"{prefix}**/*.py"]
+    if prefix:
+        packages = [parent / "__init__.py" for parent in used.parents[:-1]]
+        patterns += [f"/{escaped(one.as_posix())}" for one in packages if (folder / one).is_file()]
+    if "**/*.py" not in included:
+        included.extend([pattern for pattern in patterns if pattern not in included])
+
+
+def _repair(document: Any, app: Any) -> list[str]:
+    """Take back what releases before 0.9 wrote, and return the notes about it."""
+    notes = []
+    included = app.get("fab-include", [])
+    leaking = old_data_patterns(included)
+    if leaking or "fab-include" not in app:
+        notes.append(_LEAKED)
+    for pattern in leaking:
+        included.remove(pattern)
+    for pattern in old_code_patterns(included):  # so that the user may add those patterns again
+        included[included.index(pattern)] = pattern.removeprefix("/")
+    directory = str(app.get("config", {}).get("project-dir", ""))
+    if not (PurePosixPath(directory).is_absolute() or PureWindowsPath(directory).is_absolute()):
+        return notes
+    app["config"]["project-dir"] = ""
+    notes.append(_ABSOLUTE.format(directory))
+    if _is_generated(document.get("project", {}), PureWindowsPath(directory).name):
+        document["project"].clear()  # it is filled in again, like that of a new project
+        notes.append(_RESTORED)
+    return notes
+
+
+def _is_generated(project: Mapping[str, Any], folder_name: str) -> bool:
+    """Return True for a ``[project]`` table that has only what an earlier release made up."""
+    is_plain = project.keys() <= {"name", "version", "dependencies"}
+    is_plain &= all(re.match(rf"{NAME}(==| @)", line) for line in project.get("dependencies", ()))
+    made_up = (flower_name(folder_name), FIRST_VERSION)
+    return is_plain and (project.get("name"), project.get("version")) == made_up

@@ -1,0 +1,227 @@
+"""Finds the scripts that start a server or a client, and which of them belong together."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+
+from ....server_free.errors import PlanError
+from ..source.modules import Module, importers, project_files
+from ..source.project_settings import constant_text
+from .launches import LaunchGroup
+from .script_arguments import SITE, Script, script_modules
+
+_STARTS = {
+    "start_server": "server",
+    "start_simulation": "simulation",
+    "start_client": "client",
+    "start_numpy_client": "client",
+}
+_NUMBER = re.compile(r"[_-]?(\d+|(?<=[_-])[A-Za-z]\b|(?<=[a-z])[A-Z]\b)")
+# The word before a number that counts sites, and not versions or experiments.
+_NUMBERED = re.compile(rf"(?i).*({SITE})(s/)?|(.*[/_-])?[a-uw-z]")
+_RETIRED = re.compile(r"(?i)_*(archived?|archives|backups?|deprecated|legacy|obsolete|old)_*")
+
+Roles = Mapping[Path, set[str]]
+"""Script -> what it starts: "server", "simulation" or "client"."""
+Ports = Callable[[Path], set[str]]
+
+
+def find_scripts(folder: Path) -> dict[Path, set[str]]:
+    """Return the scripts that reach Flower's functions and their roles."""
+    texts = {path: path.read_bytes() for path in project_files(folder, "*.py")}
+    starts = re.compile("|".join(_STARTS).encode())
+    calling = [path for path, text in texts.items() if b"flwr" in text and starts.search(text)]
+    found, errors = {}, []
+    parse = cache(Module)  # a project's scripts share most of their modules
+    direct = importers(calling, texts)
+    packages = [path for path in direct if path.stem == "__init__"]  # which pass names on
+    for path in sorted({*calling, *direct, *importers(packages, texts)}):
+        try:
+            found[path] = roles_of(script_modules([path], folder, parse))
+        except PlanError as error:  # a script that cannot run may have a sibling that can
+            errors.append(error)
+    started = set().union(*found.values())
+    if errors and "simulation" not in started and started != {"server", "client"}:
+        raise errors[0]
+    return {path: roles for path, roles in found.items() if roles}
+
+
+def roles_of(
+    modules: Sequence[Module],
+    entry: tuple[Module, ast.AST] | None = None,
+    ignored: Collection[ast.AST] = (),
+) -> set[str]:
+    """Return what the first module starts when it runs, judged by the names that it reaches.
+
+    With ``entry``, only that piece of a module runs. The ``ignored`` names lead nowhere.
+    """
+    definitions = [
+        (module, node)
+        for module in modules
+        for node in module.nodes
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
+    ]
+    waiting: list[tuple[Module, ast.AST]] = [
+        (modules[0], statement)
+        for statement in modules[0].tree.body
+        if not isinstance(statement, ast.FunctionDef | ast.ClassDef) or statement.decorator_list
+    ]
+    if entry:
+        waiting = [entry]
+    roles, seen = set(), set()
+    for module, statement in waiting:  # grows meanwhile
+        for node in ast.walk(statement):
+            if isinstance(node, ast.Name | ast.Attribute) and node not in ignored:
+                full = module.full_name(node)
+                name = (full or ast.unparse(node)).rpartition(".")[2]
+                if full.startswith("flwr.") and name in _STARTS:
+                    roles.add(_STARTS[name])
+                elif (module, name) not in seen:
+                    seen.add((module, name))
+                    named = [pair for pair in definitions if pair[1].name == name]
+                    waiting += [pair for pair in named if pair[0] is module and not full] or named
+    return roles
+
+
+def with_role_switch(script: Script) -> Script:
+    """Mark the input by which a script decides whether it starts the server or a client."""
+    module = script.modules[0]
+    tested = set()
+    for node in module.nodes:
+        match node:
+            case ast.If(ast.Compare(left, [ast.Eq()], [ast.Constant("server" | "client" as role)])):
+                roles = [roles_of(script.modules, (module, one)) for one in node.body]
+                if set().union(*roles) == {role}:
+                    text = re.sub(r"\.(lower|strip)\(\)", "", ast.unparse(left))
+                    tested |= {text, text.rpartition(".")[2]}
+    inputs = [
+        replace(one, selects_role=True) if {one.name, one.variable} & tested else one
+        for one in script.inputs
+    ]
+    return replace(script, inputs=tuple(inputs))
+
+
+def likeliest_servers(
+    roles: Roles, runs: Sequence[LaunchGroup], clients: Sequence[Path], ports: Ports
+) -> list[Path]:
+    """Return the project's main server, or several that are equally likely.
+
+    ``clients`` are the scripts that the user has named.
+    """
+    launched = {launch.script for run in runs for launch in run.servers}
+    with_clients = {launch.script for run in runs for launch in run.servers if run.clients}
+    # Shell scripts get run, so they are less often out of date than documents.
+    programs = [run for run in runs if run.is_program and run.clients]
+    in_programs = {launch.script for run in programs for launch in run.servers}
+
+    with_named = {
+        launch.script
+        for run in programs
+        if any(one.script in clients for one in run.clients)
+        for launch in run.servers
+    }
+    wanted_ports = {port for client in clients for port in ports(client)}
+
+    def rank(path: Path) -> list[int]:
+        own = roles[path]
+        is_shown = path in with_clients
+        return [
+            bool(clients) and "server" in own,
+            path in with_named,
+            sum(_nearness(path, client) for client in clients),
+            bool(wanted_ports and wanted_ports & ports(path)),
+            -sum(bool(_RETIRED.fullmatch(name)) for name in path.parts),
+            is_shown or not own >= {"server", "client"},  # else it may only launch the others
+            is_shown or "simulation" in own or bool(own_clients(path, roles)),
+            path in in_programs,
+            path in launched,
+            -len(path.parts),
+            {"main": 2, "server": 1}.get(path.stem.lower(), 0),
+            roles.get(_twin(path)) == {"client"},
+        ]
+
+    return _best([path for path, own in roles.items() if own - {"client"}], rank)
+
+
+def own_clients(server: Path, roles: Roles) -> list[Path]:
+    """Return the clients nearest to a server, without those that belong to another one."""
+    servers = [path for path, own in roles.items() if "server" in own and "client" not in own]
+    found = [
+        path
+        for path, own in roles.items()
+        if own == {"client"}
+        and all(_nearness(path, other) <= _nearness(path, server) for other in servers)
+    ]
+    found = _best(found, lambda path: (_nearness(path, server), path.parent == server.parent))
+    taken = {_twin(other) for other in servers if other != server}
+    return [path for path in found if path not in taken] or found
+
+
+def fixed_ports(script: Script) -> set[str]:
+    """Return the ports that a script's own calls of Flower spell out."""
+    module = script.modules[0]
+    calls = [one for one in module.calls if module.full_name(one.func).split(".")[-1] in _STARTS]
+    addresses = [constant_text(module.argument(one, "server_address", 0)) for one in calls]
+    return {address.rpartition(":")[2] for address in addresses if ":" in address}
+
+
+def at_same_port(server: Path, clients: Sequence[Path], ports: Ports) -> list[Path]:
+    """Leave out the clients that connect to another port, if some connect to the server's."""
+    if not any(ports(one) & ports(server) for one in clients):
+        return list(clients)
+    return [one for one in clients if not ports(one) or ports(one) & ports(server)]
+
+
+def families(clients: Sequence[Path], folder: Path) -> list[list[Path]]:
+    """Group the scripts whose paths differ only in the number of a site."""
+    groups: dict[str, list[Path]] = {}
+    for path in sorted(clients, key=lambda path: (len(str(path)), path)):
+        name = path.relative_to(folder).as_posix()
+        groups.setdefault(_NUMBER.sub("", name), []).append(path)
+    found = []
+    for group in groups.values():
+        names = [path.relative_to(folder).as_posix() for path in group]
+        found += [group] if _counts_sites(names) else [[path] for path in group]
+    return found
+
+
+def main_family(server: Path, groups: Sequence[list[Path]]) -> list[Path]:
+    """Return the only family, or the one that is named after the server; else nothing."""
+    if len(groups) == 1:
+        return groups[0]
+    for wanted in (_twin(server).stem, "client"):
+        # Next to client.py, client2.py may be a second site or a second attempt.
+        named = [one for one in groups if wanted in (one[0].stem, _NUMBER.sub("", one[0].stem))]
+        if len(named) == 1:
+            return named[0]
+    return []
+
+
+def _best(paths: Sequence[Path], rank: Callable[[Path], Sequence[int]]) -> list[Path]:
+    ranks = {path: tuple(rank(path)) for path in paths}
+    highest = max(ranks.values(), default=())
+    return [path for path in paths if ranks[path] == highest]
+
+
+def _counts_sites(names: Sequence[str]) -> bool:
+    """Return True if each number in these paths is the same in all, or that of a site."""
+    numbers = [list(_NUMBER.finditer(name)) for name in names]
+    if len(set(map(len, numbers))) > 1:
+        return False
+    varying = [one for one in zip(*numbers, strict=True) if len({n[1] for n in one}) > 1]
+    is_unique = all(len({number[1] for number in one}) == len(names) for one in varying)
+    return is_unique and all(_NUMBERED.fullmatch(names[0][: one[0].start()]) for one in varying)
+
+
+def _twin(server: Path) -> Path:
+    return server.with_name(server.name.replace("server", "client").replace("Server", "Client"))
+
+
+def _nearness(first: Path, second: Path) -> int:
+    return len(Path(os.path.commonpath([first.parent, second.parent])).parts)

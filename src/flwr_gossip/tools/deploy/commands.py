@@ -1,0 +1,178 @@
+"""``flwr-gossip coordinator``, ``join`` and ``sites``; see :mod:`..app` for their docstrings."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from ...server_free.files import private_folder
+from ...server_free.peers.addresses import HostPort
+from ...server_free.support.logs import printable
+from ...server_free.support.platforms import check_peers_can_run
+from ..cli.flags import DEFAULT_MAX_MEMORY, parse_size
+from ..cli.node_configs import read_config
+from ..cli.peer import STOP_SIGNALS, on_stop_signal
+from . import sites
+from .invitations import public_address, read_invitation
+from .programs import flower_variables
+from .units import unit
+
+_PORT, _RELAY_PORT = 8000, 9443
+_FIRST_FREE_PORT = 1024
+
+_Systemd = Annotated[
+    bool, typer.Option("--systemd", help="Print a unit for this command instead of running it.")
+]
+
+
+def run_coordinator(
+    host: Annotated[str, typer.Argument(metavar="HOST[:PORT]")],
+    names: Annotated[
+        str | None,
+        typer.Option("--sites", metavar="NAME,...", help="The sites to invite, if they are new."),
+    ] = None,
+    relay: Annotated[
+        str | None,
+        typer.Option(metavar="HOST:PORT", help="The relay's address; by default HOST:9443."),
+    ] = None,
+    systemd: _Systemd = False,
+) -> None:
+    """Run the coordinator of a deployment, and invite its sites.
+
+    HOST is the name or IP address at which the sites reach this machine; PORT is 8000 by default.
+    The command runs Flower's SuperLink with TLS and node authentication, nginx and a relay. It
+    writes NAME.invite for each new site into the current folder, where the runs go too.
+
+    It runs until Ctrl-C or SIGTERM. The same command continues with the same sites.
+    """
+    from .coordinator import Coordinator
+
+    check_peers_can_run("A coordinator")
+    address = public_address(host, "HOST", _PORT)
+    relay_address = HostPort(address.host, _RELAY_PORT)
+    if relay is not None:
+        relay_address = public_address(relay, "--relay")
+    invited = [] if names is None else sites.parse_names(names)
+    if systemd:
+        words = ["coordinator", str(address), f"--relay={relay_address}"]
+        words += [f"--sites={','.join(invited)}"] if invited else []
+        folder = private_folder(sites.coordinator_folder(), "the coordinator's folder")
+        print(unit(words, folder, min(address.port, relay_address.port) < _FIRST_FREE_PORT))
+        return
+    ready = (
+        f"The coordinator is ready. The sites must reach {address} and {relay_address}.\n"
+        "To see them: flwr-gossip sites. To train: flwr-gossip run APP."
+    )
+    coordinator = Coordinator(address, relay_address, invited, Path.cwd(), _say)
+    with flower_variables(), _until_signal() as stop:
+        coordinator.serve(stop, partial(_say, ready))
+
+
+def join_coordinator(
+    file: Annotated[Path, typer.Argument(metavar="INVITATION")],
+    advertise: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Listen on this port, and tell the other sites to fetch models from this address. "
+            "Without it, no port is opened, and they use the coordinator's relay.",
+        ),
+    ] = None,
+    node_config: Annotated[
+        list[str] | None,
+        typer.Option(help="Further entries for the app, as in 'data=\"/srv\"', or a TOML file."),
+    ] = None,
+    max_memory: Annotated[
+        str, typer.Option(metavar="SIZE", help="Memory limit for stored models.")
+    ] = DEFAULT_MAX_MEMORY,
+    systemd: _Systemd = False,
+) -> None:
+    """Take part in a deployment as the site of an invitation.
+
+    INVITATION is the file from the coordinator. The command checks the versions, the clock, the
+    certificate, any proxy and the coordinator's two ports. Then it runs a SuperNode and its peer,
+    until Ctrl-C or SIGTERM. The same command continues with the same models.
+    """
+    from .site import Site, site_folder
+
+    check_peers_can_run("A site")
+    file = file.expanduser().absolute()
+    invitation = read_invitation(file)
+    _make_private(file)
+    address = None if advertise is None else public_address(advertise, "--advertise")
+    parse_size(max_memory, "--max-memory")
+    values, _ = read_config("--node-config", node_config or ())
+    site = Site(invitation, address, values, max_memory, _say, _say)
+    if systemd:
+        words = ["join", str(file), f"--max-memory={max_memory}"]
+        words += [f"--advertise={address}"] if address else []
+        words += [f"--node-config={text}" for text in node_config or ()]
+        has_low_port = address is not None and address.port < _FIRST_FREE_PORT
+        print(unit(words, site_folder(invitation), has_low_port))
+        return
+    way = f"from {address}" if address else "through the relay, since there is no --advertise"
+    online = f"{invitation.name} is online. The other sites fetch its models {way}."
+    with flower_variables(), _until_signal() as stop:
+        site.serve(stop, partial(_say, online))
+
+
+def show_sites(
+    add: Annotated[
+        str | None,
+        typer.Option(metavar="NAME,...", help="Invite further sites; this disturbs no run."),
+    ] = None,
+) -> None:
+    """List the sites of this machine's coordinator, or invite another.
+
+    A site is invited, online, offline or revoked. One that has crashed counts as online for up to
+    a minute.
+    """
+    names = [] if add is None else sites.parse_names(add)
+    folder = sites.running_coordinator()
+    with flower_variables():
+        if names:
+            _say(sites.describe(sites.invite(folder, names, Path.cwd())))
+        else:
+            _say(sites.site_table(folder))
+
+
+def revoke_site(name: str) -> None:
+    """Do the work of ``flwr-gossip remove NAME --revoke``."""
+    with flower_variables():
+        sites.revoke(sites.running_coordinator(), name)
+    _say(f"The invitation of {name} is revoked. The site leaves all runs, and cannot join again.")
+
+
+def _make_private(file: Path) -> None:
+    if file.stat().st_mode & 0o077:
+        try:
+            file.chmod(0o600)
+        except OSError as error:
+            text = f"{file} is a secret, but other users may read it: {error.strerror}."
+            print(printable(f"{text} Run chmod 600 on it."), file=sys.stderr)
+
+
+@contextmanager
+def _until_signal() -> Iterator[threading.Event]:
+    """Yield an event that Ctrl-C, SIGTERM and, except under nohup, a closed terminal set."""
+    stop, numbers = threading.Event(), [*STOP_SIGNALS]
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        numbers.append(signal.SIGHUP)
+    # A handler runs in the main thread, which may hold the event's lock at that moment.
+    with on_stop_signal(lambda number: threading.Thread(target=stop.set).start(), numbers):
+        yield stop
+
+
+def _say(text: str) -> None:
+    with suppress(OSError):  # a closed terminal must not keep the programs from being ended
+        sys.stdout.write(printable(text, "\n\t") + os.linesep)
+        sys.stdout.flush()

@@ -1,0 +1,269 @@
+"""Runs the coordinator's programs: Flower's SuperLink, nginx in front of it, and the relay."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import shutil
+import socket
+import threading
+import time
+import tomllib
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import cache, partial
+from importlib.resources import files
+from logging.handlers import RotatingFileHandler
+from pathlib import Path
+
+import tomlkit
+from packaging.specifiers import SpecifierSet
+
+from ...server_free.errors import RunError
+from ...server_free.files import (
+    FolderInUse,
+    FolderLock,
+    flower_home,
+    private_folder,
+    read_text,
+    write_whole,
+)
+from ...server_free.invited import RECORD_VARIABLE, CoordinatorRecord, read_record
+from ...server_free.peers.addresses import HostPort, check_can_listen
+from ...server_free.support.versions import flower_version
+from ..cli.peer import find_program
+from ..supervisor.flwr_cli import Flwr
+from . import certificates, sites
+from .programs import POLL_S, RESTART_S, Program, end_leftovers, free_port
+
+_START_S = 300.0
+_LOG_BYTES = 10 << 20
+_LAST_MARGIN = timedelta(days=30)
+"""A running coordinator renews its certificate only this late, since the SuperLink must restart."""
+_RENEWAL_CHECK_S = 3600.0
+_ACTIVATION = re.compile(r"\[Fleet\.\w+\] (Activated|Deactivated) node_id=(\d+)")
+
+_NO_NGINX = (
+    "nginx is not installed. Without it, whoever reaches the SuperLink could run any code at all "
+    "sites. Install it (apt-get install nginx, dnf install nginx, or without root: conda install "
+    "-c conda-forge nginx), or add its folder to PATH."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _Server:
+    """A program, and the address on which it listens once it is ready."""
+
+    name: str
+    command: Sequence[str]
+    address: HostPort
+
+
+@dataclass(frozen=True, slots=True)
+class Coordinator:
+    """A coordinator that the sites reach at ``address`` and ``relay``.
+
+    Parameters
+    ----------
+    names : sequence of str
+        The sites to invite, unless they were invited before.
+    out : Path
+        The folder for their invitations.
+    is_trial : bool (default: False)
+        True if the sites are on this machine too. Their user can reach the SuperLink anyway, so
+        they do without nginx.
+    """
+
+    address: HostPort
+    relay: HostPort
+    names: Sequence[str]
+    out: Path
+    say: Callable[[str], None]
+    is_trial: bool = False
+
+    def serve(self, stop: threading.Event, on_ready: Callable[[], None]) -> None:
+        """Start all programs, invite the new sites, and supervise the programs until ``stop``."""
+        folder = private_folder(sites.coordinator_folder(), "the coordinator's folder")
+        running = private_folder(folder / sites.RUNNING, "the coordinator's folder")
+        with ExitStack() as stack:
+            try:
+                stack.callback(FolderLock(running, wait_s=3.0).release)
+            except FolderInUse as error:
+                advice = "To add a site, run: flwr-gossip sites --add NAME"
+                raise RunError(f"a coordinator is running already: {error}. {advice}") from None
+            end_leftovers(running)
+            stack.callback(end_leftovers, running)
+            record = self._record(folder)
+            new = [name for name in self.names if name not in record.sites]
+            sites.check_new(new, record, self.out)
+            servers = self._servers(folder)
+            if not record.sites:  # no invitation has the CA or the addresses yet
+                record.write(folder / sites.RECORD)
+                certificates.create_authority(folder)
+            certificates.renew(folder, self.address.host, certificates.LIFETIME / 2)
+            _add_connection(servers[0].address, folder / certificates.CA)
+
+            programs: dict[str, Program] = {}
+            stack.callback(_close, programs)
+            for server in servers:
+                programs[server.name] = self._start(server, folder)
+            if not all(_is_ready(one, programs[one.name], stop) for one in servers):
+                return
+            if new:
+                self.say(sites.describe(sites.invite(folder, new, self.out)))
+            for name in self.names:
+                if name not in new and record.sites[name].is_revoked:
+                    self.say(f"{name} stays revoked. To invite it: flwr-gossip sites --add {name}")
+            on_ready()
+            self._supervise(servers, programs, folder, stop)
+
+    def _record(self, folder: Path) -> CoordinatorRecord:
+        """Return the record of the earlier starts, or a new one."""
+        record = CoordinatorRecord(str(self.address), str(self.relay))
+        # If only the record is lost, a new CA would make all invitations worthless.
+        is_known = sites.has_coordinator() or (folder / certificates.AUTHORITY).exists()
+        stored = read_record(folder / sites.RECORD) if is_known else record
+        if not stored.sites:
+            if not self.names:
+                raise RunError("there are no sites yet. Name them, as in --sites a,b,c.")
+            return record
+        if (stored.address, stored.relay) != (record.address, record.relay):
+            raise RunError(
+                f"the sites were invited to {stored.address} with the relay {stored.relay}, not to "
+                f"{record.address} and {record.relay}. Give these addresses. To begin anew, with "
+                f"new invitations, delete {folder}."
+            )
+        return stored
+
+    def _servers(self, folder: Path) -> list[_Server]:
+        """Return the programs to run, the SuperLink first; raise an error if one cannot run."""
+        if self.address == self.relay:
+            raise ValueError(f"HOST and --relay are both {self.relay}; give them different ports.")
+        # Two servers can share a port, such as 443, only if each keeps to its own address.
+        is_shared = self.address.port == self.relay.port
+        public = self.address if is_shared else self.address.for_listening()
+        relay = self.relay if is_shared else self.relay.for_listening()
+        check_can_listen(public, "HOST")
+        check_can_listen(relay, "--relay")
+
+        has_one_port = flower_version() not in SpecifierSet("<1.40", prereleases=True)
+        beside = 0 if public.port + 1 == relay.port else public.port + 1
+        private = HostPort("127.0.0.1", free_port(beside))
+        if self.is_trial and has_one_port:
+            private = public
+        key, ca = str(folder / certificates.SERVER), str(folder / certificates.CA)
+        superlink = [
+            find_program("flower-superlink"),
+            *("--host", private.host, "--port", str(private.port), "--enable-supernode-auth"),
+            *("--ssl-certfile", key, "--ssl-keyfile", key, "--ssl-ca-certfile", ca),
+            *("--database", str(folder / "superlink.db")),
+            *([] if has_one_port else ["--fleet-api-address", str(public)]),
+        ]
+        servers = [
+            _Server("SuperLink", superlink, private),
+            _Server("relay", [find_program("flwr-gossip"), "relay", f"--listen={relay}"], relay),
+        ]
+        if has_one_port and not self.is_trial:
+            servers.append(_nginx(folder / sites.RUNNING / "nginx", public, private))
+        return servers
+
+    def _start(self, server: _Server, folder: Path) -> Program:
+        owner = folder / sites.RUNNING / server.name
+        log = _log(f"{owner}.log")
+        variables = {RECORD_VARIABLE: str(folder / sites.RECORD)}
+        # The ServerApp works in the operator's folder, so its runs are there too.
+        cwd = owner if server.name == "nginx" else None
+        return Program(server.command, owner, variables, partial(self._note, log, folder), cwd)
+
+    def _note(self, log: logging.Handler, folder: Path, line: str) -> None:
+        """Write a program's line to its log, and tell the operator of sites that come and go."""
+        log.handle(logging.makeLogRecord({"msg": line}))
+        if found := _ACTIVATION.search(line):
+            with suppress(RunError):  # the program would block if its output were not read
+                for name, site in read_record(folder / sites.RECORD).sites.items():
+                    if site.node_id == int(found[2]):
+                        self.say(f"{name} is {'online' if found[1] == 'Activated' else 'offline'}.")
+
+    def _supervise(
+        self,
+        servers: Sequence[_Server],
+        programs: dict[str, Program],
+        folder: Path,
+        stop: threading.Event,
+    ) -> None:
+        checked_at = time.monotonic()
+        while not stop.wait(POLL_S):
+            if time.monotonic() - checked_at > _RENEWAL_CHECK_S:
+                checked_at = time.monotonic()
+                if certificates.renew(folder, self.address.host, _LAST_MARGIN):
+                    self.say("The certificate was renewed, so all programs restart.")
+                    _close(programs)
+                    programs.update({one.name: self._start(one, folder) for one in servers})
+            for server in servers:
+                program = programs[server.name]
+                if program.has_ended:
+                    program.close()
+                    self.say(f"Starting it again: the program {server.name} {program.ending()}")
+                    if stop.wait(RESTART_S):
+                        return
+                    programs[server.name] = self._start(server, folder)
+
+
+@cache
+def _log(path: str) -> logging.Handler:
+    return RotatingFileHandler(path, "a", _LOG_BYTES, 1, "utf-8")
+
+
+def _close(programs: dict[str, Program]) -> None:
+    for program in reversed(programs.values()):
+        program.close()
+
+
+def _is_ready(server: _Server, program: Program, stop: threading.Event) -> bool:
+    """Wait until a server accepts connections; False after ``stop``, ``RunError`` if it fails."""
+    host = "127.0.0.1" if server.address.is_wildcard else server.address.host
+    deadline = time.monotonic() + _START_S
+    while not program.has_ended and time.monotonic() < deadline:
+        with suppress(OSError), socket.create_connection((host, server.address.port), POLL_S):
+            return True
+        if stop.wait(POLL_S):
+            return False
+    program.close()
+    raise RunError(f"the program {server.name} did not start. It {program.ending()}")
+
+
+def _nginx(folder: Path, public: HostPort, superlink: HostPort) -> _Server:
+    """Write the configuration of nginx into a folder, and return that server."""
+    path = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/local/sbin", "/usr/sbin"])
+    program = shutil.which("nginx", path=path)
+    if program is None:
+        raise RunError(_NO_NGINX)
+    listen = f"{public} ipv6only=off" if public.host == "::" else str(public)
+    template = (files(__package__) / "nginx.conf.tmpl").read_text("utf-8")
+    text = template.replace("%listen", listen).replace("%port", str(superlink.port))
+    folder.mkdir(exist_ok=True)
+    write_whole(folder / "nginx.conf", [text.encode()])
+    # It starts in that folder, so no path of the user's appears in its configuration.
+    return _Server("nginx", [os.path.abspath(program), "-p", ".", "-c", "nginx.conf"], public)
+
+
+def _add_connection(address: HostPort, ca: Path) -> None:
+    """Name the SuperLink in Flower's config.toml, and leave the rest of that file as it is."""
+    path = (flower_home() / "config.toml").resolve()
+    if not path.exists():
+        Flwr("").create_config()  # with Flower's own entries, which flwr run needs
+    ours = {"address": str(address), "root-certificates": str(ca)}
+    text = read_text(path)
+    try:
+        expected, config = tomllib.loads(text), tomlkit.parse(text)
+        for one in (expected, config):
+            one.setdefault("superlink", {})[sites.CONNECTION] = ours
+        text = tomlkit.dumps(config)
+        if tomllib.loads(text) != expected:  # tomlkit misplaces a table among dotted keys
+            raise ValueError("its connections are not tables, as in [superlink.NAME]")
+    except (ValueError, TypeError) as error:
+        raise RunError(f"a connection cannot be added to {path}: {error}. Correct it.") from None
+    write_whole(path, [text.encode()], durable=True, mode=path.stat().st_mode)

@@ -1,0 +1,153 @@
+"""An invitation: all that a site needs to join a coordinator, as text that survives being mailed.
+
+Between its two marks is Base64 of a JSON object, followed by that object's CRC-32. A reader ignores
+the text around the marks, and all characters between them that Base64 does not have.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import ipaddress
+import re
+import textwrap
+import zlib
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from ...server_free.errors import PlanError, RunError
+from ...server_free.files import read_saved_text
+from ...server_free.migrations.formats import INVITATION
+from ...server_free.peers.addresses import HostPort, parse_host_port
+from ...server_free.support.logs import brief
+
+_NAME = re.compile(r"[^\W_][\w.-]{0,39}")
+_HOST_NAME = re.compile(r"(?=.{1,253}$)([A-Za-z0-9][\w-]*\.)*(?!\d+$)[A-Za-z0-9][\w-]*", re.ASCII)
+_MARKED = re.compile(r"BEGIN\W+FLWR\W+GOSSIP\W+INVITATION(.*?)END\W+FLWR\W+GOSSIP", re.DOTALL)
+_MOST_BYTES = 1 << 16
+
+_TEXT = """\
+KEEP THIS FILE SECRET. Whoever has it can train as its site, and read the
+models of the other sites. Send it over a private channel. At the site, run:
+
+    flwr-gossip join FILE
+
+-----BEGIN FLWR-GOSSIP INVITATION-----
+{}
+-----END FLWR-GOSSIP INVITATION-----
+"""
+
+Number = Annotated[int, msgspec.Meta(ge=0)]
+
+
+def check_name(name: str) -> str:
+    """Return the name of a site; raise ``ValueError`` unless it is harmless in a path."""
+    if not _NAME.fullmatch(name):
+        raise ValueError(
+            f"a site's name is {brief(name)!r}; allowed are up to 40 letters, digits, dots, "
+            "hyphens and underscores, with a letter or digit first."
+        )
+    return name
+
+
+def public_address(text: str, field: str, default_port: int = 0) -> HostPort:
+    """Return an address for other machines; raise ``ValueError`` if they cannot connect to it."""
+    if default_port and not re.search(r"^[^:]*:\d+$|\]:", text):
+        address = HostPort(text.strip("[]"), default_port)
+    else:
+        address = parse_host_port(text, field)
+    try:
+        is_valid = "%" not in str(ipaddress.ip_address(address.host))  # a zone is this machine's
+    except ValueError:
+        is_valid = bool(_HOST_NAME.fullmatch(address.host))
+    if not is_valid or address.is_wildcard or not address.port:
+        raise ValueError(
+            f"{field} is {brief(text)!r}; give the name or IP address, and the port, at which "
+            "other machines reach this one, such as 10.0.0.1:9400."
+        )
+    return address
+
+
+class Invitation(msgspec.Struct, frozen=True):
+    """A site's name, its partition, its key in OpenSSH's format, and its coordinator."""
+
+    name: str
+    partition: Number
+    num_partitions: Number
+    node_id: Number
+    key: str
+    address: str
+    relay: str
+    ca: str
+    format: int = INVITATION.number
+
+    def __post_init__(self) -> None:
+        check_name(self.name)
+        public_address(self.address, "address")
+        public_address(self.relay, "relay")
+        x509.load_pem_x509_certificate(self.ca.encode("ascii"))
+        self.private_key()
+
+    def __repr__(self) -> str:
+        return f"Invitation(name={self.name!r})"
+
+    @property
+    def folder_name(self) -> str:
+        """A name for the site's folder, which differs between coordinators."""
+        return f"{self.name}-{hashlib.sha256(self.ca.encode()).hexdigest()[:8]}"
+
+    def private_key(self) -> ec.EllipticCurvePrivateKey:
+        """Return the key with which the SuperNode authenticates itself."""
+        key = serialization.load_ssh_private_key(self.key.encode(), None)
+        if not isinstance(key, ec.EllipticCurvePrivateKey):
+            raise ValueError("its key is not on an elliptic curve")
+        return key
+
+    def text(self) -> str:
+        """Return the content of its file."""
+        content = msgspec.json.encode(self)
+        encoded = base64.b64encode(content + zlib.crc32(content).to_bytes(4)).decode()
+        return _TEXT.format(textwrap.fill(encoded, 64))
+
+
+def new_key() -> tuple[str, bytes]:
+    """Return the private and the public key of a SuperNode, in the formats that Flower reads."""
+    key, formats = ec.generate_private_key(ec.SECP384R1()), serialization.Encoding
+    secret = key.private_bytes(
+        formats.PEM, serialization.PrivateFormat.OpenSSH, serialization.NoEncryption()
+    )
+    public = key.public_key().public_bytes(formats.OpenSSH, serialization.PublicFormat.OpenSSH)
+    return secret.decode(), public
+
+
+def read_invitation(path: Path) -> Invitation:
+    """Return the invitation in a file; raise ``RunError``, which never shows the content."""
+    advice = "Ask the coordinator for the file NAME.invite."
+    try:
+        text = read_saved_text(path, _MOST_BYTES)
+    except PlanError as error:
+        reason = error if not path.is_file() else f"{path} is no invitation, or cannot be read."
+        raise RunError(f"{reason} {advice}") from None
+    # Bytes that are not UTF-8, such as a no-break space from Windows, were read as escapes.
+    marked = _MARKED.findall(re.sub(r"\\x..", " ", text))
+    if len(marked) != 1:
+        found = f"{len(marked)} invitations, not one" if marked else "no whole invitation"
+        raise RunError(f"{path} has {found}. {advice}")
+    encoded = re.sub(r"[^A-Za-z0-9+/]", "", marked[0])
+    try:
+        decoded = base64.b64decode(f"{encoded}==")
+        content, checksum = decoded[:-4], decoded[-4:]
+        if zlib.crc32(content).to_bytes(4) != checksum:
+            raise ValueError
+        fields = msgspec.json.decode(content, type=dict)
+        return msgspec.convert(INVITATION.upgrade(fields, fields.get("format"), path), Invitation)
+    except RunError:
+        raise
+    except (ValueError, TypeError, msgspec.DecodeError, RecursionError, UnsupportedAlgorithm):
+        raise RunError(f"the invitation in {path} is damaged. {advice}") from None

@@ -1,0 +1,82 @@
+"""``flwr-gossip run --local``: a coordinator and its sites on loopback, in a temporary folder."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from pathlib import Path
+
+from ...server_free.files import TemporaryFolder, delete_folder
+from ...server_free.peers.addresses import HostPort
+from ...server_free.support.logs import counted
+from ..cli.flags import DEFAULT_MAX_MEMORY
+from .coordinator import Coordinator
+from .invitations import read_invitation
+from .programs import POLL_S, end_leftovers, flower_variables, free_port
+from .site import Site
+
+_LOOPBACK = "127.0.0.1"
+_ROUTINE = ("INFO", "peer ready:")
+
+
+@contextmanager
+def local_deployment(
+    node_configs: Sequence[Mapping[str, object]],
+    say: Callable[[str], None],
+    interrupts: Callable[[], int],
+) -> Iterator[None]:
+    """Run a site for each node config. In the block, Flower's home is that of their coordinator.
+
+    Raises ``KeyboardInterrupt`` if ``interrupts`` counts one before all sites are online.
+    """
+    names = [f"site-{number}" for number in range(len(node_configs))]
+    stop = threading.Event()
+
+    def start(parts: Sequence[Coordinator | Site]) -> None:
+        ready = [threading.Event() for _ in parts]
+        for part, event in zip(parts, ready, strict=True):
+            futures.append(pool.submit(part.serve, stop, event.set))
+        for event in ready:
+            while not event.wait(POLL_S):
+                if interrupts():
+                    raise KeyboardInterrupt
+                for future in filter(Future.done, futures):
+                    future.result()
+
+    def show(name: str, line: str) -> None:
+        if not (line.startswith(_ROUTINE) or " INFO: " in line or stop.is_set()):
+            say(f"{name}: {line}")
+
+    def show_failure(future: Future[None]) -> None:
+        if error := future.exception():
+            say(f"{error} Press Ctrl-C to end the run.")
+
+    futures: list[Future[None]] = []
+    with ExitStack() as stack:
+        temporary = TemporaryFolder(prefix="flwr-gossip-local-", delete=_end_and_delete)
+        home = stack.enter_context(closing(temporary)).path
+        stack.enter_context(flower_variables(home))
+        pool = stack.enter_context(ThreadPoolExecutor(len(names) + 1))
+        stack.callback(stop.set)
+        say(f"Starting a coordinator and {counted(len(names), 'site')} on this machine.")
+        address, relay = (HostPort(_LOOPBACK, free_port()) for _ in range(2))
+        start([Coordinator(address, relay, names, home, lambda text: None, is_trial=True)])
+        sites = []
+        for name, config in zip(names, node_configs, strict=True):
+            invitation, own = read_invitation(home / f"{name}.invite"), partial(show, name)
+            sites.append(
+                Site(invitation, HostPort(_LOOPBACK, 0), config, DEFAULT_MAX_MEMORY, own, own)
+            )
+        start(sites)
+        for future in futures:
+            future.add_done_callback(show_failure)
+        say("All sites are online.")
+        yield
+
+
+def _end_and_delete(folder: Path) -> None:
+    end_leftovers(folder.resolve())
+    delete_folder(folder)

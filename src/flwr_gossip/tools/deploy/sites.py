@@ -1,0 +1,157 @@
+"""The coordinator's folder and its sites: inviting, revoking and listing them.
+
+Only the public key of a site stays here, in the SuperLink's database. The record has its name.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from ...server_free.errors import RunError
+from ...server_free.files import FolderInUse, FolderLock, flower_home, write_whole
+from ...server_free.invited import CoordinatorRecord, InvitedSite, read_record
+from ...server_free.support.logs import listed
+from ..supervisor.flwr_cli import Flwr
+from .certificates import CA
+from .invitations import Invitation, check_name, new_key
+
+CONNECTION = "gossip-coordinator"
+"""The name of the SuperLink in Flower's config.toml."""
+
+RECORD = "coordinator.json"
+RUNNING = "running"
+"""The folder with the logs. A running coordinator keeps it locked."""
+
+_STATES = {"registered": "invited", "unregistered": "revoked"}
+
+
+def coordinator_folder() -> Path:
+    """Return the folder of this user's coordinator."""
+    return (flower_home() / "gossip" / "coordinator").resolve()
+
+
+def has_coordinator() -> bool:
+    """Return whether this user has ever started a coordinator with this Flower home."""
+    return (coordinator_folder() / RECORD).exists()
+
+
+def is_running() -> bool:
+    """Return whether this user's coordinator is running."""
+    try:
+        FolderLock(coordinator_folder() / RUNNING).release()
+    except OSError as error:
+        return isinstance(error, FolderInUse)
+    return False
+
+
+def running_coordinator() -> Path:
+    """Return the folder of the coordinator; raise ``RunError`` unless it is running."""
+    if is_running():
+        return coordinator_folder()
+    raise RunError(
+        f"no coordinator is running in {flower_home()}. Start flwr-gossip coordinator, or work as "
+        "its user and with its FLWR_HOME."
+    )
+
+
+def parse_names(text: str) -> list[str]:
+    """Return the names between commas; raise ``ValueError`` for an invalid one."""
+    return [check_name(name.strip()) for name in text.split(",")]
+
+
+def check_new(names: Sequence[str], record: CoordinatorRecord, out: Path) -> None:
+    """Raise ``RunError`` unless these sites can get an invitation in the folder ``out``."""
+    # Some file systems ignore the case, so that one invitation would replace another.
+    taken = {name.casefold() for name, site in record.sites.items() if not site.is_revoked}
+    for name in names:
+        if name.casefold() in taken:
+            raise RunError(
+                f"the name {name} is taken. Choose another, or replace that site's invitation: "
+                f"flwr-gossip remove {name} --revoke, then flwr-gossip sites --add {name}."
+            )
+        taken.add(name.casefold())
+        if os.path.lexists(file := out / f"{name}.invite"):
+            raise RunError(f"{file} exists. Move it away, or delete it if it was revoked.")
+        if not os.access(out, os.W_OK):
+            raise RunError(f"{file} cannot be written. Work in a folder of your own.")
+
+
+def invite(folder: Path, names: Sequence[str], out: Path) -> dict[Path, Invitation]:
+    """Register new sites, and write their invitations into ``out``; the SuperLink must run.
+
+    The sites get the next free partition-ids in this order. A revoked one gets its numbers again.
+    """
+    written = {}
+    with _locked(folder) as record:
+        check_new(names, record, out)
+        places = {name: (one.partition, one.num_partitions) for name, one in record.sites.items()}
+        total = len({*places, *names})
+        for name in names:
+            places.setdefault(name, (len(places), total))
+        for name in names:
+            key, public = new_key()
+            write_whole(folder / "new-site.pub", [public])
+            node_id = Flwr(CONNECTION).register(folder / "new-site.pub")
+            ca = (folder / CA).read_text("ascii")
+            invitation = Invitation(
+                name, *places[name], node_id, key, record.address, record.relay, ca
+            )
+            # The record comes first: after a crash, no key that has left must be without a name.
+            sites = record.sites | {name: InvitedSite(*places[name], node_id)}
+            record = replace(record, sites=sites)
+            record.write(folder / RECORD)
+            write_whole(out / f"{name}.invite", [invitation.text().encode()], durable=True)
+            written[out / f"{name}.invite"] = invitation
+    return written
+
+
+def describe(written: dict[Path, Invitation]) -> str:
+    """Return what the operator must know about new invitations."""
+    lines = [f"    {file}  (partition-id {one.partition})\n" for file, one in written.items()]
+    return (
+        f"Wrote these invitations:\n{''.join(lines)}Each is a secret. Send it to its site over a "
+        "private channel, and then delete it here. The site runs: flwr-gossip join FILE"
+    )
+
+
+def revoke(folder: Path, name: str) -> None:
+    """Make the SuperLink refuse the key of a site, and all runs go on without it."""
+    with _locked(folder) as record:
+        site = record.sites.get(name)
+        if site is None:
+            raise RunError(f"SITE is {name!r}, but the sites are {listed([*record.sites], 20)}.")
+        flwr = Flwr(CONNECTION)
+        if flwr.node_states().get(site.node_id, "unregistered") != "unregistered":
+            flwr.unregister(site.node_id)
+        sites = record.sites | {name: replace(site, is_revoked=True)}
+        replace(record, sites=sites).write(folder / RECORD)
+
+
+def site_table(folder: Path) -> str:
+    """Return a line for each site, and for each SuperNode that was registered by hand."""
+    sites = read_record(folder / RECORD).sites
+    states = Flwr(CONNECTION).node_states()
+    rows = [("site", "partition-id", "state", "Flower node id")]
+    for name, site in sites.items():
+        state = states.pop(site.node_id, "unregistered")
+        rows.append((name, str(site.partition), _STATES.get(state, state), str(site.node_id)))
+    for node_id, state in states.items():
+        if state != "unregistered":
+            rows.append(("(by hand)", "", state, str(node_id)))
+    width = max(len(row[0]) for row in rows)
+    return "\n".join(f"{a:{width}}  {b:12}  {c:10}  {d}" for a, b, c, d in rows)
+
+
+@contextmanager
+def _locked(folder: Path) -> Iterator[CoordinatorRecord]:
+    """Yield the record, which no other command changes during the block."""
+    lock = FolderLock(folder, wait_s=30.0)
+    try:
+        yield read_record(folder / RECORD)
+    finally:
+        lock.release()

@@ -1,0 +1,1 @@
+"""The option ``rehearsal``: a few measured rounds, and a forecast for the whole run."""

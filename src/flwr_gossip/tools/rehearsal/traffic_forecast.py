@@ -1,0 +1,255 @@
+"""Counts the bytes that each node of a deployment will exchange with the others."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import permutations
+
+from ...server_free.arrays import mean_trees, parts, trees
+from ...server_free.arrays.serialization import encoded_bytes
+from ...server_free.arrays.trees import edges
+from ...server_free.forecast import fetches
+from ...server_free.ordered_models import passing_tree
+from ...server_free.plans import VACANT, Plan, holders
+from ...server_free.run_forecast import Pair
+from ...server_free.secure.sizes import StepBytes, SumSizes, pair_bytes
+from ...strategies.loop.start_arguments import StartArguments
+from ...strategies.loop.training_run import TrainingRun
+from ...strategies.planning.mean_model import is_common, is_shared
+
+Transfers = tuple[Counter[Pair], float]
+"""(reader, holder) -> the number of their transfers, and the bytes of each."""
+
+NodeBytes = tuple[Counter[int], Counter[int]]
+"""Node -> the bytes that it receives, and node -> those that it sends."""
+
+
+@dataclass(frozen=True, slots=True)
+class TrafficForecast:
+    """The traffic of a run with ``plan`` and ``arguments``, after the rehearsal ``run``."""
+
+    run: TrainingRun
+    plan: Plan
+    arguments: StartArguments
+    num_computed: int
+    """The rounds that are counted one by one; the others have the same traffic on average."""
+
+    @property
+    def _share(self) -> float:
+        """The number of rounds for which a counted one stands, except the last."""
+        return (self.plan.num_rounds - 1) / max(1, self.num_computed - 1)
+
+    @property
+    def _mean_bytes(self) -> int:
+        """The size of a model without a codec, and without the arrays that do not travel."""
+        spec = self.run.spec
+        return encoded_bytes(spec.signature) - spec.model_bytes + self.run.state.sent_bytes(spec)
+
+    @property
+    def _coded_bytes(self) -> int:
+        return self.run.codecs.sizes[self.run.codecs.current]
+
+    @property
+    def _cutting(self) -> parts.Cutting:
+        """The cutting to which the rehearsal has led."""
+        return parts.cutting_in(self.run.state.cuttings, self.run.state.last + 1)
+
+    def of_plan(self, half_step: float) -> NodeBytes:
+        """Return the traffic of nodes that mix by the plan; a model has ``half_step`` bytes.
+
+        If they average in parts, that is the size of some parts, so the codec's size counts.
+        """
+        if self.run.spec.sum_sizes:
+            return _by_node(self._secure(self.run.spec.sum_sizes))
+        rehearsed = self.run.state.plan
+        if parts.group(rehearsed, 0, 1, self.run.spec.bytes_in_parts) or self._group(
+            rehearsed, 0, 1
+        ):
+            half_step = self._coded_bytes
+        return _by_node(self._planned(half_step))
+
+    def of_orders(self) -> NodeBytes:
+        """Return the traffic of a strategy that orders each step, and trains the plan's nodes."""
+        rounds = range(1, self.num_computed)
+        transfers = [one for t in rounds for one in _times(self._share, self._ordered(t))]
+        return _by_node([*transfers, *self._ordered(self.plan.num_rounds)])
+
+    def _group(self, plan: Plan, slot: int, round: int) -> tuple[int, ...]:
+        """Return the slots that average in parts with ``slot``."""
+        return parts.group(plan, slot, round, self.run.spec.bytes_in_parts, self._cutting)
+
+    def _planned(self, half_step: float) -> Iterator[Transfers]:
+        plan, arguments, run = self.plan, self.arguments, self.run
+        last, every = plan.num_rounds, arguments.evaluate_every
+        share = self._share
+        evaluations = run.evaluations
+        for t in range(1, self.num_computed):
+            yield from _times(share, self._mixing(t, half_step, closes=False))
+            if not every or t % every:
+                continue
+            if arguments.evaluate_fn or arguments.should_stop:
+                yield from _times(share, self._mixing(t, half_step, closes=True))
+            if arguments.evaluate_fn:
+                yield from _times(share, self._averaged(t)[1])
+            if arguments.should_stop:
+                evaluators = evaluations.evaluators.sample(plan, t)
+                yield from _times(share, [self._evaluated(t, evaluators, half_step)])
+        yield from self._mixing(last, half_step, closes=True)
+        mean_holder, averaged = self._averaged(last)
+        yield from averaged
+        yield from self._final(mean_holder, half_step)
+
+    def _secure(self, sizes: SumSizes) -> Iterator[Transfers]:
+        """Yield the sums of all rounds, and the means for the nodes that were not in them."""
+        plan, every, mean = self.plan, self.arguments.evaluate_every, self._mean_bytes
+        for t in range(1, self.num_computed):
+            members, active = holders(plan, t), plan.active(t)
+            following = holders(plan, t + 1).items()
+            moved = Counter((node, active[s]) for node, s in following if node not in members)
+            transfers = [self._summed(sizes, t), (moved, (1 + len(plan.algorithm.own)) * mean)]
+            if every and t % every == 0:
+                evaluators = self._evaluators(t)
+                transfers.append(self._evaluated(t, evaluators, mean))
+                transfers.append(_all_to_all(evaluators, sizes.of_evaluation))
+            yield from _times(self._share, transfers)
+        last = plan.num_rounds
+        yield self._summed(sizes, last)
+        yield from self._final(self._averaged(last)[0], mean)
+        yield _all_to_all(self._evaluators(last), sizes.of_evaluation)
+
+    def _summed(self, sizes: SumSizes, round: int) -> Transfers:
+        """Return the messages of the secure sums of a training."""
+        members = holders(self.plan, round)
+        body_bytes = sizes.body_bytes(len(members), self.run.codecs.omitted)
+        return _all_to_all(members, partial(sizes.of_training, body_bytes=body_bytes))
+
+    def _evaluators(self, round: int) -> Mapping[int, int]:
+        evaluations = self.run.evaluations
+        return evaluations.evaluators.sample(self.plan, round) if evaluations.enabled else {}
+
+    def _final(self, mean_holder: int, half_step: float) -> Iterator[Transfers]:
+        """Yield the transfers by which nodes get the final model, to evaluate or to save it."""
+        plan, run, last, mean = self.plan, self.run, self.plan.num_rounds, self._mean_bytes
+        evaluators = self._evaluators(last)
+        if is_shared(run.spec, run.state.plan) and not plan.robust:
+            nodes = list(dict.fromkeys([*evaluators, *run.roster.saving]))
+            sources = run.planner.mean_sources(run.spec, run.state, nodes, mean_holder)
+            whole = encoded_bytes(run.spec.signature)
+            for node in sources.keys() - {mean_holder}:
+                source = sources[node]
+                yield Counter([(node, source)]), mean if source == mean_holder else whole
+        else:
+            yield self._evaluated(last, evaluators, half_step)
+
+    def _evaluated(self, round: int, slots: Mapping[int, int], half_step: float) -> Transfers:
+        """Return the transfers by which nodes get the mixed models of ``slots``, node -> slot."""
+        if self.plan.robust:
+            return fetches(self.plan, round, slots), half_step
+        active = self.plan.active(round)
+        return Counter((n, active[s]) for n, s in slots.items() if n != active[s]), self._mean_bytes
+
+    def _mixing(self, round: int, half_step: float, closes: bool) -> Iterator[Transfers]:
+        """Yield the transfers of the next holders, or of the round's own if it ``closes``."""
+        plan, active = self.plan, self.plan.active(round)
+        slots = holders(plan, round if closes else round + 1)
+        readers = {slot: node for node, slot in slots.items()}
+        is_exact = closes or plan.algorithm.keeps_errors
+        # Only on a complete graph do the round's own holders share the work.
+        left = set(readers) if plan.is_complete or not closes else set()
+        while left:
+            group = self._group(plan, left.pop(), round)
+            if group:
+                left.difference_update(group)
+                own = {s: readers.pop(s) for s in group if s in readers}
+                yield from self._in_trees(group, active, own, is_exact)
+                moved = Counter((node, active[s]) for s, node in own.items() if node != active[s])
+                yield moved, len(plan.algorithm.own) * self._mean_bytes
+        yield fetches(plan, round, {node: slot for slot, node in readers.items()}), half_step
+
+    def _in_trees(
+        self,
+        group: Sequence[int],
+        active: Sequence[int],
+        readers: Mapping[int, int],
+        is_exact: bool,
+    ) -> Iterator[Transfers]:
+        """Yield the parts, the sums and the averages of a group; ``readers`` is slot -> node."""
+        nodes = [readers.get(slot, VACANT) for slot in group]
+        count = parts.count(len(group), self.run.spec.model_bytes, self._cutting)
+        top = trees.tree(tuple(float(node != VACANT) for node in nodes), count)
+        models, sums, averages = Counter[Pair](), Counter[Pair](), Counter[Pair]()
+        for level, term, owner, num_parts in edges(top):
+            sender = nodes[term] if level else active[group[term]]
+            if sender != nodes[owner]:
+                (sums if level else models)[nodes[owner], sender] += num_parts
+            if term != owner and nodes[term] != VACANT:
+                averages[nodes[term], nodes[owner]] += num_parts
+        yield models, self._coded_bytes / count
+        yield sums, self._mean_bytes / count
+        yield averages, (self._mean_bytes if is_exact else self._coded_bytes) / count
+
+    def _averaged(self, round: int) -> tuple[int, list[Transfers]]:
+        """Return the node that computes the mean model after ``round``, and the transfers."""
+        run, plan, active = self.run, self.plan, self.plan.active(round)
+        slots = run.planner.serving(run.spec, list(holders(plan, round).values()))
+        serving = [active[slot] for slot in slots]
+        able = list(run.roster.live) if run.runtime.sequential else serving
+        reader = run.planner.averagers(able)[0]
+        in_parts = bool(self._group(plan, slots[0], round))
+        if plan.robust or is_common(plan, in_parts):  # robust: the server gets all
+            return reader, []
+        if not run.planner.mean_team(run.spec, plan, round, slots, self._cutting).adders:
+            whole = Counter((reader, holder) for holder in serving if holder != reader)
+            return reader, [(whole, self._mean_bytes)]
+        count = mean_trees.num_parts(plan, round, run.spec.model_bytes, self._cutting)
+        top = mean_trees.tree((1.0,) * len(serving), count)
+        pairs: Counter[Pair] = Counter()
+        for step in mean_trees.transfers(top, serving.index(reader)):
+            for sender, owner, share in zip(*(one.tolist() for one in step), strict=True):
+                pairs[serving[owner], serving[sender]] += int(share * count + 0.5)
+        return reader, [(pairs, self._mean_bytes / count)]
+
+    def _ordered(self, round: int) -> Iterator[Transfers]:
+        """Yield the transfers for the one mean of a round, and for passing it on."""
+        run, plan, every = self.run, self.plan, self.arguments.evaluate_every
+        is_last = round == plan.num_rounds
+        trainers = sorted(holders(plan, round))
+        is_evaluated = run.evaluations.enabled and (is_last or (every and round % every == 0))
+        evaluators = set(range(plan.num_nodes)) if is_evaluated else set()
+        followers = set(run.roster.saving if is_last else holders(plan, round + 1))
+        size, secure = self._coded_bytes, run.spec.sum_sizes
+        if secure:
+            yield self._summed(secure, round)
+            yield _all_to_all(evaluators, secure.of_evaluation)
+            size = 0  # the trainers have the mean
+        if group := self._group(plan, 0, round):
+            # The slots of an order are in the order of its nodes.
+            yield from self._in_trees(range(len(group)), trainers, dict(enumerate(trainers)), False)
+        else:
+            yield Counter(permutations(trainers, 2)), size
+        readers = sorted((evaluators | followers).difference(trainers))
+        sources = {node: trainers[node % len(trainers)] for node in readers}
+        sources |= passing_tree(trainers, readers, has_it=True)
+        yield Counter(sources.items()), self._mean_bytes
+
+
+def _all_to_all(nodes: Collection[int], sums: Callable[[int], list[StepBytes]]) -> Transfers:
+    """Return the messages of secure sums, which ``sums`` returns for a number of members."""
+    return Counter(permutations(nodes, 2)), pair_bytes(sums(len(nodes))) if nodes else 0
+
+
+def _times(factor: float, transfers: Iterable[Transfers]) -> Iterator[Transfers]:
+    return ((pairs, factor * nbytes) for pairs, nbytes in transfers)
+
+
+def _by_node(transfers: Iterable[Transfers]) -> NodeBytes:
+    received: Counter[int] = Counter()
+    sent: Counter[int] = Counter()
+    for pairs, nbytes in transfers:
+        for (reader, holder), number in pairs.items():
+            received[reader] += round(number * nbytes)
+            sent[holder] += round(number * nbytes)
+    return received, sent

@@ -1,0 +1,223 @@
+"""The contestants of a race: their draws of the network, and what keeps them from a fair race.
+
+Runs of the same name are draws of one contestant. Two contestants can be compared if they have the
+same model, devices and network, and share a draw. A relay is no difference to a run with a server,
+which does not use it. Models differ if their bytes, parameters or shapes do, as far as recorded.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+
+from ...server_free.errors import PlanError
+from ...server_free.plans import VACANT
+from ...server_free.runs.display import time_text
+from ...server_free.support.logs import size_text
+from .reading import Evaluation, Reading, is_loss
+from .simulated_network import differences, is_random
+
+Draw = tuple[object, int]
+"""The seed of a network, None if it has no randomness, and the number of earlier runs with it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Arrival:
+    """The first evaluation of a run that ``reached`` the target, if any, and its ``best`` value.
+
+    Between two evaluations nothing is known, so the run may have got there from ``not_before`` on.
+    """
+
+    reading: Reading
+    reached: Evaluation | None
+    not_before: float
+    best: float
+
+    @property
+    def seconds(self) -> float:
+        """The simulated time of the arrival; infinite if there was none."""
+        return self.reached.seconds if self.reached else math.inf
+
+    @property
+    def round(self) -> int:
+        """The round of the arrival, or else that of the last evaluation."""
+        return (self.reached or self.reading.evaluations[-1]).round
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Contestant:
+    """A strategy with its settings, and its arrival in each draw of the network."""
+
+    draws: dict[Draw, Arrival]
+
+    @property
+    def arrivals(self) -> list[Arrival]:
+        """The arrivals, the earliest first."""
+        return sorted(self.draws.values(), key=lambda one: one.seconds)
+
+    @property
+    def typical(self) -> Arrival:
+        """The median draw; of two in the middle, the slower one."""
+        return self.arrivals[len(self.draws) // 2]
+
+    @property
+    def name(self) -> str:
+        """The name of its runs."""
+        return self.typical.reading.name
+
+    @property
+    def has_server(self) -> bool:
+        """True if a server averages its models."""
+        return self.typical.reading.has_server
+
+    @property
+    def seconds(self) -> float:
+        """The median time of the arrivals."""
+        return median(one.seconds for one in self.draws.values())
+
+    @property
+    def range_text(self) -> str:
+        """The earliest and the latest arrival, as in "5 s to 7 s"; "" for a single draw."""
+        if len(self.draws) == 1:
+            return ""
+        ends = self.arrivals[0], self.arrivals[-1]
+        texts = (time_text(one.seconds) if one.reached else "never" for one in ends)
+        return " to ".join(dict.fromkeys(texts))
+
+    def against(self, other: Contestant) -> Contestant:
+        """Return this contestant in the draws that the other has too; in all if there is none."""
+        shared = sorted(self.draws.keys() & other.draws.keys(), key=repr)
+        return Contestant({draw: self.draws[draw] for draw in shared}) if shared else self
+
+
+def draws_of(readings: Iterable[Reading]) -> list[dict[Draw, Reading]]:
+    """Return the runs of each contestant by their draw."""
+    found: dict[tuple[str, bool], dict[Draw, Reading]] = {}
+    for reading in readings:
+        own = found.setdefault((reading.name, reading.has_server), {})
+        seed = reading.network_seed if is_random(reading) else None
+        own[seed, sum(earlier == seed for earlier, _ in own)] = reading
+    return list(found.values())
+
+
+def gains(reading: Reading, metric: str) -> list[tuple[Evaluation, float]]:
+    """Return the evaluations with the metric, negated if it is a loss, so that more is better."""
+    found = (e for e in reading.evaluations if metric in e.metrics)
+    return [(e, sign(metric) * e.metrics[metric].mean) for e in found]
+
+
+def sign(metric: str) -> int:
+    """Return -1 if less of the metric is better, and else 1."""
+    return -1 if is_loss(metric) else 1
+
+
+def arrival(reading: Reading, metric: str, target: float) -> Arrival:
+    """Return when a run that has the metric reached the target."""
+    found = gains(reading, metric)
+    best = sign(metric) * max(gain for _, gain in found)
+    ends = {row.round: row.simulated_seconds for row in reading.run.rounds}
+    round, seconds = 0, 0.0
+    for one, gain in found:
+        if gain >= sign(metric) * target:
+            earliest = one.seconds
+            if one.round > round + 1:
+                collection_s = one.collection_s if one.collection_s > 0 else 0.0
+                end = ends.get(round + 1)
+                earliest = min(earliest, end + collection_s if end else seconds)
+            return Arrival(reading, one, earliest, best)
+        round, seconds = one.round, one.seconds
+    return Arrival(reading, None, seconds, best)
+
+
+def mismatches(a: dict[Draw, Reading], b: dict[Draw, Reading]) -> list[str]:
+    """Return what differs between two contestants, although it must not."""
+    one, other = next(iter(a.values())), next(iter(b.values()))
+    found = differences([one, other])
+    if not found and not a.keys() & b.keys() and one.run.config.network:
+        found = ["the seed of the network"] if other.run.config.network else []
+    return _model_mismatches(one, other) + found
+
+
+def _model_mismatches(one: Reading, other: Reading) -> list[str]:
+    configs = one.run.config, other.run.config
+    sizes = [config.model_bytes for config in configs]
+    if all(sizes) and sizes[0] != sizes[1]:
+        texts = [size_text(size) for size in sizes]
+        texts = texts if texts[0] != texts[1] else [f"{size:,} bytes" for size in sizes]
+        return [f"the size of the model ({texts[0]} against {texts[1]})"]
+    counts = [config.parameters for config in configs]
+    if all(counts) and counts[0] != counts[1]:
+        return [f"the model's parameters ({counts[0]:,} against {counts[1]:,})"]
+    shapes = _shapes(one.run.model), _shapes(other.run.model)
+    # A saved model lacks the arrays that are private to the nodes.
+    is_same_size = len({sum(map(math.prod, own)) for own in shapes}) == 1
+    return ["the shapes of the model"] if is_same_size and shapes[0] != shapes[1] else []
+
+
+def _shapes(model: Path | None) -> list[list[int]]:
+    """Return the sorted shapes in a model file; its names depend on Flower's API."""
+    from safetensors import SafetensorError, safe_open
+
+    if model is None:
+        return []
+    try:
+        with safe_open(model, framework="numpy") as file:
+            return sorted(file.get_slice(name).get_shape() for name in file.keys())  # noqa: SIM118
+    except (OSError, SafetensorError):
+        return []
+
+
+def isolation(contestant: Contestant) -> str:
+    """Return how a contestant's devices failed to train together until it arrived, or ""."""
+    for one in contestant.arrivals:
+        if reason := how_isolated(one.reading, one.round):
+            return f"In {one.reading.name}, {reason}."
+    return ""
+
+
+def how_isolated(reading: Reading, round: int) -> str:
+    """Return how the devices of a run failed to train together up to a round, as a clause."""
+    run = reading.run
+    if reading.has_server or not round:
+        return ""
+    turns = _turns(reading, round)
+    lone_rounds = sum(len(nodes) < 2 for nodes in turns) if run.config.num_slots > 1 else 0
+    is_one = len(set[int]().union(*turns)) == 1 or len(reading.verdict.few_trainers) == 1
+    if is_one or 2 * lone_rounds > round:
+        return "a device trained alone"
+    totals = [row.bytes_between_clients for row in run.segments if row.last >= round]
+    if reading.verdict.no_exchange or totals[:1] == [0]:
+        return "the devices exchanged no model"
+    return ""
+
+
+def num_devices(one: Arrival) -> tuple[int, int]:
+    """Return the least and the most devices that can have trained until an arrival.
+
+    The folder of a run with a server only tells how many trained in a round.
+    """
+    config = one.reading.run.config
+    if turns := _turns(one.reading, one.round):
+        count = len(set[int]().union(*turns))
+        return count, count
+    return config.num_slots, min(config.num_nodes, config.num_slots * one.round or config.num_nodes)
+
+
+def _turns(reading: Reading, last: int) -> Sequence[frozenset[int]]:
+    """Return the nodes of each round up to ``last``; nothing if they are unknown."""
+    plan = reading.plan
+    if plan is None:
+        return []
+    known: dict[tuple[int, ...], frozenset[int]] = {}  # in Gossip, most rounds have the same
+    turns = []
+    try:
+        for active in map(plan.active, range(1, min(last, plan.num_rounds) + 1)):
+            if active not in known:
+                known[active] = frozenset(active) - {VACANT}
+            turns.append(known[active])
+    except PlanError:  # a run that is still going has not written the nodes that it chose
+        return []
+    return turns

@@ -1,0 +1,100 @@
+"""The simulated time at which somebody held the model of an evaluation.
+
+- A server holds the model of each round.
+- The mean that ``evaluate_fn`` gets is held once it has reached the ServerApp.
+- Nodes that average exactly hold the model that they evaluate, from the end of the round on.
+- On a sparse graph, the nodes have different models, and nobody has their mean. The time for which
+  the run collected its final model is added, as if it had ended with that round.
+
+That time is unknown if a run has not finished, if its network has no ``server_bytes_per_s``, and in
+vectorized runs that ``save`` or an earlier release has written. The race then says so.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from ...server_free.plans import Plan
+from ...server_free.runs.reader import Run
+
+
+class Held(NamedTuple):
+    """The time at which a model was held, and the part of it that was added for collecting it.
+
+    ``collection_s`` is NaN if such a part is lacking, since the run has not recorded it.
+    """
+
+    seconds: float
+    collection_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Delivery:
+    """The times of a run on a simulated network: round -> its end, and its mean at the server."""
+
+    ends: dict[int, float]
+    served: dict[int, float]
+    last: int
+    collection_s: float
+    is_common: bool
+
+    @staticmethod
+    def of(run: Run, plan: Plan | None) -> Delivery:
+        """Return the times in the rows of a run."""
+        rows = [(row.last, row.simulated_seconds) for row in run.segments]
+        rows += [(row.round, row.simulated_seconds) for row in run.rounds]
+        ends = {round: seconds for round, seconds in rows if seconds is not None}
+        served = {}
+        if _pays_for_mean(run, ends):
+            timed = ((row.round, row.simulated_seconds) for row in run.server_evaluations)
+            served = {round: seconds for round, seconds in timed if seconds is not None}
+        last = run.end.round if run.end else -1
+        return Delivery(ends, served, last, _collection_s(run, ends), _is_common(run, plan))
+
+    def held(self, round: int, seconds: float) -> Held:
+        """Return when the model was held that an evaluation at this round and time has seen."""
+        if round in self.served:
+            seconds = self.served[round]
+            # In older folders, the last row has the time of the round, without the mean's way.
+            if round == self.last and seconds == self.ends.get(round) and self.collection_s > 0:
+                return Held(seconds + self.collection_s)
+            return Held(seconds)
+        if self.is_common or not round:
+            return Held(seconds)
+        added_s = 0.0 if math.isnan(self.collection_s) else self.collection_s
+        return Held(seconds + added_s, self.collection_s)
+
+
+def _is_common(run: Run, plan: Plan | None) -> bool:
+    """Return whether each round ends with one model."""
+    if plan is None:
+        return not run.config.plan_json
+    options = run.config.strategy.get("settings")
+    if isinstance(options, dict) and (options.get("robust") or options.get("max_staleness")):
+        return False
+    if plan.mixer or plan.has_decided_rows:
+        return False
+    return plan.topology.spec == "complete" or plan.num_slots == 1
+
+
+def _after_last_round(run: Run, ends: dict[int, float]) -> float:
+    end = run.end
+    if not end or end.status != "finished" or end.simulated_seconds is None:
+        return math.nan
+    return end.simulated_seconds - ends.get(end.round, math.nan)
+
+
+def _pays_for_mean(run: Run, ends: dict[int, float]) -> bool:
+    """Return whether the clock charged the way to the server; an unlimited link is not recorded."""
+    return "server_bytes_per_s" in (run.config.network or {}) or _after_last_round(run, ends) > 0
+
+
+def _collection_s(run: Run, ends: dict[int, float]) -> float:
+    """Return the time for which the run collected its final model, or would have; else NaN."""
+    if not run.config.plan_json:
+        return 0.0
+    if run.end and run.end.collection_s is not None:
+        return run.end.collection_s
+    return _after_last_round(run, ends) if _pays_for_mean(run, ends) else math.nan

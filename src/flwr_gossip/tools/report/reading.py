@@ -1,0 +1,543 @@
+"""Runs as a report sees them: each evaluation with what the run had cost by then.
+
+Runs are named by what differs between them, such as ``learning-rate=0.3``. Seconds count from the
+start of the run, also across resumes. Runs in one process have no chart over time without a
+simulated network, since their time says nothing about real machines.
+
+A mean over the nodes is that of the run's log: weighted by examples with a server or with
+``weighting="examples"``, and otherwise with all nodes alike. If one run of a comparison is
+weighted, all are, so the means of the others may differ from the ones in their logs.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice, product
+from operator import itemgetter
+from pathlib import Path
+from typing import Any, NamedTuple, TypeGuard
+
+import numpy as np
+
+from ...server_free.arrays.weighting import EXAMPLES
+from ...server_free.compat.arguments import current_value
+from ...server_free.errors import PlanError, RunError
+from ...server_free.messages import SITS_OUT, MissingModel
+from ...server_free.plans import Plan
+from ...server_free.reachability import relayed_text
+from ...server_free.runs.reader import ALONE, CONFIG, Run, RunConfig, read_run
+from ...server_free.runs.single_file import read_single_file
+from ...server_free.runs.verdict import MissingTally, Verdict
+from ...server_free.schedules import Batches, Chosen, Teleport
+from ...server_free.topologies.live import num_parts
+from ...server_free.topologies.specs import SIDE_BY_SIDE
+from .delivery import Delivery
+from .wall_clock import WallClock
+
+MAX_SETTINGS = 100
+_LOSS = re.compile(
+    "loss|error|perplexity|ms[el]|mae|nll|entropy|(?<![a-z])(wer|cer|ppl)(?![a-z])", re.IGNORECASE
+)
+_GAIN = re.compile("acc|f1|auc|precision|recall|score|r2|iou|dice|bleu", re.IGNORECASE)
+_FOLDERS = re.compile(r"(?<![\w/.:])/(?:[^\s/'\"]+/)+")
+SERVED = " of the mean model"
+
+
+class Spread(NamedTuple):
+    """A metric over the nodes."""
+
+    mean: float
+    worst: float
+    best: float
+
+
+@dataclass(frozen=True, slots=True)
+class Evaluation:
+    """An evaluation, and what the run had cost by then; NaN if unknown.
+
+    ``updates`` are trainings of one node in one round. ``seconds`` are those since the start, on
+    the simulated clock if the run had one. There, they last until somebody held the model, which
+    took ``collection_s`` after the round; see :mod:`.delivery`.
+    """
+
+    round: int
+    updates: float
+    bytes: float
+    seconds: float
+    metrics: dict[str, Spread]
+    nodes: Mapping[int, Mapping[str, Any]]
+    collection_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """One run in a report.
+
+    ``name`` tells it from the others. ``distance`` is the root mean square distance of the nodes'
+    models from their mean, divided by the norm of that mean; it is measured before the nodes get
+    the final mean model. Unknown numbers are NaN. If ``is_weighted``, means over the nodes are
+    weighted by examples; else all nodes count alike.
+    """
+
+    run: Run
+    plan: Plan | None
+    name: str
+    settings: dict[str, str]
+    evaluations: tuple[Evaluation, ...]
+    updates: float
+    bytes_between: float
+    bytes_through: float
+    distance: float
+    is_weighted: bool
+
+    @property
+    def verdict(self) -> Verdict:
+        """The run's own verdict on its final model, with the missing models that its rows have."""
+        verdict = _verdict(self.run)
+        return verdict if verdict.incomplete_rounds else _with_missing_rows(verdict, self.run)
+
+    @property
+    def compared(self) -> str:
+        """The subject of a claim of agreement: "the nodes", or only those that were compared."""
+        count, slots = self.verdict.num_compared, self.run.config.num_slots
+        return f"the {count:,} nodes that were compared" if 0 < count < slots else "the nodes"
+
+    @property
+    def has_one_model(self) -> bool:
+        """True if all nodes evaluated the same model at the end, that of a server or the mean."""
+        options = self.run.config.strategy.get("settings")
+        if self.plan is None or not isinstance(options, dict):
+            return not self.run.config.plan_json
+        if self.verdict.no_exchange or self.verdict.without_final_model or self.verdict.older_round:
+            return False
+        own = options.get("robust") or options.get("private") or not options.get("final_average")
+        own = own or self.plan.mixer
+        is_connected = num_parts(self.plan.topology, range(self.plan.num_slots)) == 1
+        return is_connected and not own and self.run.config.status == "finished"
+
+    @property
+    def ends_with_mean(self) -> bool:
+        """True if only the last evaluation at the nodes is one of the mean model."""
+        plan, rows = self.plan, self.run.evaluations
+        if plan is None or len(self.evaluations) < 2 or not rows:
+            return False
+        if plan.topology.spec.startswith(SIDE_BY_SIDE):  # each candidate of a search has its mean
+            averages = self.settings.get("final_average") == "True"
+            return averages and self.run.config.status == "finished"
+        is_exact = plan.is_complete or len(plan.group(0, 1, least=1)) == plan.num_slots
+        return self.has_one_model and (not is_exact or any(row.idle for row in rows))
+
+    @property
+    def missing_models(self) -> tuple[MissingModel, ...]:
+        """The models that did not arrive, also those before a resume."""
+        earlier = self.run.earlier.missing_models if self.run.earlier else ()
+        return earlier + self.run.missing_models
+
+    @property
+    def lacks_missing_models(self) -> bool:
+        """True if further models did not arrive, of which the folder has only the number."""
+        return self.run.missing_left_out > 0 or any(r.get("missing") for r in self.run.simulated)
+
+    @property
+    def is_alone(self) -> bool:
+        """True if the nodes trained without the others."""
+        return self.plan is not None and self.plan.topology.spec == "alone"
+
+    @property
+    def has_server(self) -> bool:
+        """True if a server averaged the models."""
+        return not self.run.config.plan_json
+
+    @property
+    def network_seed(self) -> str:
+        """The seed of the simulated network; "" if none is recorded."""
+        return plain((self.run.config.network or {}).get("seed", ""))
+
+    @property
+    def is_simulated(self) -> bool:
+        """True if it ran on a simulated network, so that its times are simulated."""
+        return _is_simulated(self.run)
+
+    @property
+    def is_timed(self) -> bool:
+        """False if its time says nothing about real machines, as one process was all nodes."""
+        known = any(math.isfinite(e.seconds) for e in self.evaluations)
+        is_one_process = self.run.config.runtime in ("in-process", "sharded")
+        return known and (self.is_simulated or not is_one_process)
+
+    @property
+    def seconds(self) -> float:
+        """The duration of the run so far, simulated if it had a network; NaN if it is unknown."""
+        run = self.run
+        if self.is_simulated and run.simulated:
+            times = [record.get("seconds", math.nan) for record in run.simulated[-1:]]
+            return max(times + [evaluation.seconds for evaluation in self.evaluations[-1:]])
+        times = [_seconds(run, row) for row in (*run.rounds, *run.segments, run.end) if row]
+        before_s = _seconds_before(run)
+        times = [before_s + seconds for seconds in times]
+        times += [evaluation.seconds for evaluation in self.evaluations]
+        return max(filter(math.isfinite, times), default=math.nan)
+
+    @property
+    def epsilon(self) -> Mapping[str, Mapping[int, float]]:
+        """Mechanism -> node -> its epsilon; empty if the nodes train without noise."""
+        return self.run.segments[-1].epsilon if self.run.segments else {}
+
+    @property
+    def outliers(self) -> Mapping[int, tuple[int, int]]:
+        """Node -> its models (clipped, sent), if robust mixing clipped most of them."""
+        return self.run.segments[-1].outliers if self.run.segments else {}
+
+    @property
+    def bytes_relayed(self) -> float:
+        """The part of ``bytes_between`` that passed a relay; a simulated one passes on all."""
+        if (self.run.config.network or {}).get("relay_bytes_per_s"):
+            return self.bytes_between
+        return sum(size for row in self.run.segments for _, _, size in row.relayed)
+
+    @property
+    def relay_note(self) -> str:
+        """A sentence on the pairs of nodes that used a relay, or "" if there are none."""
+        relayed: Counter[tuple[int, int]] = Counter()
+        for row in self.run.segments:
+            relayed.update({(reader, holder): n for reader, holder, n in row.relayed})
+        return relayed_text(relayed) if relayed else ""
+
+    @property
+    def idle_note(self) -> str:
+        """A sentence that says if the metrics include idle nodes, or "" if there are none."""
+        if self.plan is None or not self.plan.has_idle_nodes:
+            return ""
+        simulated = set[str]().union(*self.run.simulated)
+        if "nodes_loss" in simulated or any(row.idle for row in self.run.evaluations):
+            return "Idle nodes of Teleportation count with their older models."
+        if "test_loss" in simulated:
+            return "Without evaluate_nodes, a vectorized simulation shows only the active nodes."
+        return ""
+
+    def last(self, metric: str) -> Evaluation | None:
+        """Return the last evaluation with this metric."""
+        return next((e for e in reversed(self.evaluations) if metric in e.metrics), None)
+
+    def at_nodes(self, metric: str) -> str:
+        """Return the nodes' own form of a metric of the mean model, if it is as recent."""
+        last, own = self.last(metric), metric.removesuffix(SERVED)
+        return own if last and own in last.metrics else metric
+
+    def node(self, index: int) -> str:
+        """Return the name of a node."""
+        names = self.run.config.nodes
+        name = plain(names[index]) if 0 <= index < len(names) else ""
+        return f"{index}: {name}" if name and name != f"partition-id {index}" else f"node {index}"
+
+    def site(self, index: int) -> str:
+        """Return the short name of a node, for a picture."""
+        return re.sub(r"peer-name ['\"](.*?)['\"]?$", r"\1", self.node(index))
+
+    def received(self, node: int) -> int:
+        """Return the bytes that a node got from other clients."""
+        return sum(one.node_bytes.get(node, (0, 0))[0] for one in self.run.segments)
+
+
+def plain(text: object, most: int = 80) -> str:
+    """Return text of a run as one short printable line.
+
+    Paths lose their folders, which may contain the name of a user.
+    """
+    line = "".join(c if c.isprintable() else " " for c in str(text)[:4000])
+    line = _FOLDERS.sub("", line).strip()
+    return line if len(line) <= most else f"{line[: most - 1]}…"
+
+
+def is_loss(metric: str) -> bool:
+    """Return whether less of the metric is better, judging by its name."""
+    return bool(_LOSS.search(metric)) and not _GAIN.search(metric)
+
+
+def metric_kind(metric: str) -> int:
+    """Return 0 for an accuracy or its like, 1 for a loss, and 2 for any other metric."""
+    return 0 if _GAIN.search(metric) else 1 if is_loss(metric) else 2
+
+
+def common_metrics(readings: Sequence[Reading], most: int = 3) -> list[str]:
+    """Return the metrics that most runs have; accuracies come before losses."""
+    known = [dict.fromkeys(name for e in r.evaluations for name in e.metrics) for r in readings]
+
+    def order(name: str) -> tuple[int, int]:
+        return -sum(name in own for own in known), metric_kind(name)
+
+    return sorted(dict.fromkeys(name for own in known for name in own), key=order)[:most]
+
+
+def read_all(paths: Sequence[Path]) -> list[Reading]:
+    """Read runs, and name them by the settings that differ between them.
+
+    Runs that differ only in the seed of the simulated network get the same name. Adds the runs in
+    which the nodes trained alone for comparison. Raises ``RunError`` if a path is not a run or is
+    named twice.
+    """
+    places = [path.expanduser().resolve() for path in paths]
+    for place, path in enumerate(paths):
+        if places[place] in places[:place]:
+            raise RunError(f"{path} is named twice; name each run once.")
+    baselines = [path / ALONE for path in places if (path / ALONE / CONFIG).is_file()]
+    runs = [_read(path) for path in dict.fromkeys([*places, *baselines])]
+    weighted = any(map(logs_weighted_means, runs))  # the others have both kinds of mean
+    readings = [_reading(run, weighted) for run in runs]
+    firsts = _first_draws(readings)
+    named = {first: readings[first] for first in firsts}
+    settings = [{"strategy": "", "base": base_of(r)} | r.settings for r in named.values()]
+    names = dict(zip(named, _names(settings), strict=True))
+    return [replace(r, name=names[first]) for r, first in zip(readings, firsts, strict=True)]
+
+
+def logs_weighted_means(run: Run) -> bool:
+    """Return whether the run itself shows means that are weighted by examples, as Flower does."""
+    if _settings(run.config, None).get("weighting") == EXAMPLES:
+        return True
+    has_server = not run.config.plan_json
+    return any(
+        has_server or name.removesuffix("-weighted") not in row.metrics
+        for row in run.evaluations
+        for name in row.metrics
+        if name.endswith("-weighted")
+    )
+
+
+def _first_draws(readings: Sequence[Reading]) -> list[int]:
+    """Return for each run the place of the first that differs at most in the network's seed."""
+    firsts: dict[tuple[str, int], int] = {}
+    repeats: Counter[tuple[str, str]] = Counter()
+    found = []
+    for place, reading in enumerate(readings):
+        config, settings = reading.run.config, dict(reading.settings)
+        settings.pop("folder", None)
+        if reading.plan and isinstance(reading.plan.schedule, Chosen):
+            del settings["active nodes"]  # the strategy chose among those that were online
+        network = {**config.network, "seed": None} if config.network else place
+        setup = repr((settings, network, config.parameters, config.model_bytes))
+        # A run with the seed of an earlier one differs in something that is not recorded.
+        found.append(firsts.setdefault((setup, repeats[setup, reading.network_seed]), place))
+        repeats[setup, reading.network_seed] += 1
+    return found
+
+
+def _read(path: Path) -> Run:
+    is_file = path.suffix.lower() == ".jsonl" and not path.is_dir()
+    return read_single_file(path) if is_file else read_run(path)
+
+
+def base_of(reading: Reading) -> str:
+    """Return the built-in strategy from which that of a run is derived."""
+    if reading.plan is None:
+        return plain(reading.run.config.strategy.get("base") or "with a server", 40)
+    return "Teleportation" if isinstance(reading.plan.schedule, Teleport | Batches) else "Gossip"
+
+
+def _names(settings: Sequence[dict[str, str]]) -> list[str]:
+    """Return names such as "Gossip (ring)", with as few settings as tell the runs apart."""
+    keys = dict.fromkeys(key for own in settings for key in own if key != "run")
+    # A run of an earlier release lacks the newer options, which must not hide a real difference.
+    # So settings that all runs of a group have come first. The number is the last resort.
+    attempts = [*product([True, False], keys), (False, "run")]
+    settings = [{**own, "run": str(number)} for number, own in enumerate(settings, start=1)]
+    parts: list[tuple[str, ...]] = [()] * len(settings)
+    for only_if_shared, key in attempts:
+        for group in {part for part in parts if parts.count(part) > 1}:
+            alike = [place for place, part in enumerate(parts) if part == group]
+            if only_if_shared and any(key not in settings[place] for place in alike):
+                continue
+            values = [settings[place].get(key, "default") for place in alike]
+            for place, value in zip(alike, values, strict=True):
+                if len(set(values)) > 1:
+                    text = value if key in ("strategy", "base", "topology") else f"{key}={value}"
+                    parts[place] = (*group, text)
+    named = (own or (settings[0]["strategy"],) for own in parts)
+    return [plain(f"{a} ({', '.join(more)})" if more else a, 60) for a, *more in named]
+
+
+def _reading(run: Run, weighted: bool) -> Reading:
+    config = run.config
+    try:
+        plan = config.plan if config.plan_json else None
+    except PlanError:
+        plan = None  # damaged, or of another version; the metrics are shown all the same
+    before_s = _seconds_before(run)
+    rows: list[tuple[int, float, Mapping[str, Any], Mapping[int, Any], str]] = [
+        *((e.round, before_s + _seconds(run, e), e.metrics, e.nodes, "") for e in run.evaluations),
+        *(
+            (e.round, before_s + _seconds(run, e), e.metrics, {}, SERVED)
+            for e in run.server_evaluations
+        ),
+        *_earlier_evaluations(run),
+    ]
+    for record in run.simulated:
+        models = "nodes_" if "nodes_loss" in record else "test_"  # of all nodes, or of the slots
+        for prefix, suffix in ((models, ""), ("served_", SERVED)):
+            own = {k.removeprefix(prefix): v for k, v in record.items() if k.startswith(prefix)}
+            own = {re.sub("_(min|max)$", r"-\1", name): value for name, value in own.items()}
+            rows.append((int(record["round"]), record.get("seconds", math.nan), own, {}, suffix))
+    rounds, *totals = _costs(run, max((row[0] for row in rows), default=0))
+    evaluations: dict[int, Evaluation] = {}
+    delivery = Delivery.of(run, plan) if _is_simulated(run) else None
+    for round, seconds, values, nodes, suffix in sorted(rows, key=itemgetter(0)):
+        held_s, collection_s = delivery.held(round, seconds) if delivery else (seconds, 0.0)
+        updates, between, through = (float(np.interp(round, rounds, total)) for total in totals)
+        new = Evaluation(round, updates, between + through, float(held_s), {}, nodes, collection_s)
+        evaluations.setdefault(round, new).metrics.update(_spreads(values, nodes, suffix, weighted))
+    found = tuple(evaluation for evaluation in evaluations.values() if evaluation.metrics)
+    updates, between, through = (float(total[-1]) for total in totals)
+    settings, distance = _settings(config, plan), _distance(run)
+    return Reading(run, plan, "", settings, found, updates, between, through, distance, weighted)
+
+
+def _is_simulated(run: Run) -> bool:
+    return run.config.network is not None or any("seconds" in one for one in run.simulated)
+
+
+def _seconds(run: Run, row: Any) -> float:
+    """Return the time of a row, on the simulated clock if the run had one."""
+    seconds = row.seconds if run.config.network is None else row.simulated_seconds
+    return math.nan if seconds is None else float(seconds)
+
+
+def _seconds_before(run: Run) -> float:
+    """Return the wall time from the start of the training to that of the run which resumed it."""
+    if run.earlier is None or run.config.network is not None:
+        return 0.0
+    clock = WallClock.of(run)
+    return clock.opened - clock.times[0]
+
+
+def _earlier_evaluations(
+    run: Run,
+) -> Iterator[tuple[int, float, Mapping[str, Any], Mapping[int, Any], str]]:
+    """Yield those before a resume, unless the run has them again; their times are interpolated."""
+    if run.earlier is None:
+        return
+    clock = WallClock.of(run)
+    is_timed = run.config.network is None and clock.rounds[0] == 0
+    for by_round, own, suffix in (
+        (run.earlier.evaluations, run.evaluations, ""),
+        (run.earlier.server_evaluations, run.server_evaluations, SERVED),
+    ):
+        for round in by_round.keys() - {row.round for row in own}:
+            seconds = clock.end_of(round) - clock.times[0] if is_timed else math.nan
+            yield round, seconds, by_round[round], {}, suffix
+
+
+def _costs(run: Run, last: int) -> list[tuple[float, ...]]:
+    """Return the ends of segments, and the totals of updates and of both kinds of bytes then."""
+    slots = run.config.num_slots or math.nan
+    updates, sent = 0.0, 0.0
+    steps = [(float(run.config.resumed_after), 0.0, 0.0, 0.0)]
+    if earlier := run.earlier:
+        updates = run.config.resumed_after * slots
+        totals = earlier.bytes_between_clients, earlier.bytes_through_server
+        steps = [(0.0, 0.0, 0.0, 0.0), (run.config.resumed_after, updates, *totals)]
+    for record in run.simulated:
+        updates, sent = updates + record.get("active", 0), sent + record.get("bytes", 0)
+        steps.append((record["round"], updates, sent, 0.0))
+    for one in run.segments:
+        updates += (one.last - one.first + 1) * min(slots, one.live)
+        steps.append((one.last, updates, one.bytes_between_clients, one.bytes_through_server))
+    if len(steps) == 1:  # saved from a result of Flower, which does not tell the traffic
+        steps.append((last, slots * last, math.nan, math.nan))
+    return list(zip(*steps, strict=True))
+
+
+def _spreads(
+    values: Mapping[str, Any], nodes: Mapping[int, Any], suffix: str, weighted: bool
+) -> dict[str, Spread]:
+    """Return each metric over the nodes, without those that are not finite."""
+    found = {}
+    names = dict.fromkeys(re.sub("-(weighted|min|max)$", "", name) for name in values)
+    of_active_nodes = {f"{name}-active" for name in names}
+    for name in islice((name for name in names if name not in of_active_nodes), MAX_SETTINGS):
+        kinds = (f"{name}-weighted", name) if weighted else (name, f"{name}-weighted")
+        mean = next((values[kind] for kind in kinds if kind in values), None)
+        if is_finite(mean) and name.replace("_", "-") != "num-examples":
+            given = [values.get(f"{name}-min"), values.get(f"{name}-max")]
+            given += [measured(node, name) for node in nodes.values()]
+            ends = [value for value in given if is_finite(value)] or [math.nan]
+            worst, best = (max, min) if is_loss(name) else (min, max)
+            found[plain(name + suffix, 40)] = Spread(mean, worst(ends), best(ends))
+    return found
+
+
+def is_finite(value: Any) -> TypeGuard[float]:
+    """Return whether a metric is a finite number; it may also be a list or missing."""
+    return isinstance(value, int | float) and math.isfinite(value)
+
+
+def measured(metrics: Mapping[str, Any], name: str) -> float:
+    """Return a metric of a node; NaN if it is no finite number, or the node has no examples."""
+    is_empty = metrics.get("num-examples", metrics.get("num_examples")) == 0
+    return value if is_finite(value := metrics.get(name)) and not is_empty else math.nan
+
+
+def _settings(config: RunConfig, plan: Plan | None) -> dict[str, str]:
+    """Return the settings of a run, the most important ones first."""
+    found = {"strategy": plain(config.strategy.get("name") or "run", 40)}
+    if plan:
+        found["topology"] = plain(plan.topology.spec, 40)
+        found["active nodes"] = f"{plan.num_slots:,}"
+    found |= {"nodes": f"{config.num_nodes:,}", "rounds": f"{config.num_rounds:,}"}
+    for group in (config.hyperparameters, config.strategy.get("settings")):
+        for key, stored in islice(group.items() if isinstance(group, dict) else (), MAX_SETTINGS):
+            value = current_value(key, stored)  # or an old run would differ from its repetition
+            text = "default" if value is None else "none" if value in ("", []) else plain(value)
+            found.setdefault(plain(key, 40), text)
+    return found
+
+
+def _verdict(run: Run) -> Verdict:
+    """Return the verdict of a run, or what its rows tell if it has none."""
+    if run.end and run.end.verdict:
+        return run.end.verdict
+    is_cut_off = bool(run.end and run.segments and not run.segments[-1].bytes_between_clients)
+    no_exchange = is_cut_off and any(one.holder != one.reader for one in run.missing_models)
+    return Verdict(no_exchange=no_exchange, num_compared=run.config.num_slots)
+
+
+def _with_missing_rows(verdict: Verdict, run: Run) -> Verdict:
+    """Add the rounds that lacked models, for a run that is unfinished or of an earlier release."""
+    holders: defaultdict[int, set[int]] = defaultdict(set)
+    for one in run.missing_models:
+        if not one.reason.endswith(SITS_OUT):
+            holders[one.round].add(one.holder)
+    # The rows tell nothing of the rounds before a resume, nor of those after the last row that fit.
+    is_cut = run.end is not None and run.end.missing_left_out > 0
+    last = max(holders, default=0) if is_cut else run.last_round
+    tally = MissingTally()
+    for round, nodes in holders.items():
+        if run.config.resumed_after < round <= last:
+            tally.add(nodes)
+    return tally.added_to(verdict, last - run.config.resumed_after)
+
+
+def _distance(run: Run) -> float:
+    """Return ``Reading.distance``; NaN unless several of the last models were compared."""
+    verdict = _verdict(run)
+    if verdict.num_compared < 2 or verdict.no_exchange:
+        return math.nan
+    found = [d for segment in run.segments for _, d in sorted(segment.consensus_distances.items())]
+    found += [r["consensus_distance"] for r in run.simulated if "consensus_distance" in r]
+    if not found or run.model is None:
+        return math.nan
+    from safetensors import SafetensorError, safe_open
+
+    square = 0.0
+    try:
+        with safe_open(run.model, framework="numpy") as file:
+            for name in file.keys():  # noqa: SIM118
+                array = file.get_tensor(name)
+                if np.issubdtype(array.dtype, np.floating):
+                    square += float(np.square(array, dtype=np.float64).sum())
+    except (OSError, SafetensorError, TypeError, ValueError):
+        return math.nan  # the file is damaged, or numpy lacks the type of its numbers
+    return math.sqrt(found[-1] / square) if square > 0 and found[-1] >= 0 else math.nan

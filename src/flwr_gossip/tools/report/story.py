@@ -1,0 +1,334 @@
+"""The story of a run: what has happened to its coordinator and its sites, and when.
+
+The timeline shows outages and resumes, and when each site paused, was away, joined or was removed.
+The report of a resumed run also covers the rounds before the resume.
+
+Times are those of the ServerApp's machine. Of more than 24 nodes, those with the most episodes get
+a lane. A folder of an earlier release has no events; its plan shows absences and joins, but a
+removed node looks absent. Runs on a simulated network have the timeline of their devices instead.
+
+A model that went missing while its node kept working counts against the link. A site that was cut
+off is called unreachable, not failed.
+
+A resume is drawn from the last saved round until the new ServerApp starts, although sites may have
+trained on. Such rounds get the time of their adoption, and earlier times are interpolated.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple, get_args
+
+from ...server_free.runs.events import Event, OfSum
+from ...server_free.support.logs import counted, listed, node_list, rounds_text, time_text
+from .faults import Failure, failures, link_ends, link_text
+from .reading import Reading, plain
+from .wall_clock import WallClock, events_of
+
+MAX_LANES = 24
+MAX_LISTED = 100
+
+LABELS = {
+    "outage": "outage",
+    "resume": "resume",
+    "pause": "pause",
+    "absence": "absent",
+    "link": "lost link",
+    "failure": "failed",
+    "skip": "skipped sum",
+    "join": "join",
+    "removal": "removal",
+}
+"""Kind of an episode -> its name in the legend and on the curve."""
+
+_WIDTH = 1000  # of a lane
+_MEMBERS = ("join", "removal")
+
+
+@dataclass(frozen=True, slots=True)
+class Episode:
+    """A stretch of the run, or a moment. Times are in seconds since 1970."""
+
+    kind: str
+    nodes: tuple[int, ...]
+    began: float
+    ended: float
+    first: int
+    last: int
+    """The rounds that it affects; ``last`` is ``first`` if it only delays a round.
+
+    It is the round before ``first`` for an absence that has cost no round.
+    """
+    cause: str = ""
+    subject: str = ""
+    """Replaces the list of the nodes in its text."""
+
+    @property
+    def text(self) -> str:
+        """A sentence without its full stop."""
+        nodes = node_list(self.nodes) if self.nodes else "the nodes"
+        are = "was" if len(self.nodes) == 1 else "were"
+        said = {
+            "outage": f"the coordinator could not reach {nodes}",
+            "resume": "no ServerApp ran, until a new one resumed the run",
+            "pause": f"{nodes} paused",
+            "absence": f"{nodes} {are} absent",
+            "link": f"the {self.subject} lost models",
+            "failure": f"{nodes} failed",
+            "skip": f"the secure sum of the {self.subject} was skipped",
+            "join": f"{nodes} joined",
+            "removal": f"{nodes} {are} removed",
+        }[self.kind]
+        return said[0].upper() + said[1:] + (f": {self.cause}" if self.cause else "")
+
+    @property
+    def rounds(self) -> str:
+        """Its rounds as text."""
+        if self.last < self.first:
+            return f"after round {self.last}"
+        return rounds_text(self.first, self.last)
+
+    @property
+    def duration(self) -> str:
+        """Its duration as text, or "" for a moment."""
+        return time_text(self.ended - self.began) if self.ended > self.began else ""
+
+
+class Shape(NamedTuple):
+    """A line in a lane, from x = 0 to 1,000."""
+
+    kind: str
+    path: str
+
+
+@dataclass(frozen=True, slots=True)
+class Story:
+    """The episodes of a run, in the order of their beginnings."""
+
+    reading: Reading
+    clock: WallClock
+    episodes: Sequence[Episode]
+    began: float
+    ended: float
+    lost: Sequence[Failure]
+    """The failures that are nothing but absences."""
+
+    @property
+    def kinds(self) -> dict[str, str]:
+        """Kind -> label, for the kinds that the run has."""
+        found = {one.kind for one in self.episodes}
+        return {kind: label for kind, label in LABELS.items() if kind in found}
+
+    @property
+    def told(self) -> list[Episode]:
+        """The episodes for a list and for the curve. Failed trainings have a table of their own."""
+        return _joined(one for one in self.episodes if one.kind != "failure")
+
+    @property
+    def summary(self) -> str:
+        """A sentence or two about all episodes, or "" if nodes have only failed."""
+        by_kind: defaultdict[str, list[Episode]] = defaultdict(list)
+        lost = {one.node for one in self.lost}  # see `losses`
+        for one in self.told:
+            if one.kind != "absence" or not lost.issuperset(one.nodes):
+                by_kind[one.kind].append(one)
+        counts = []
+        for kind in ("outage", "resume", "pause"):
+            if found := by_kind[kind]:
+                seconds = sum(one.ended - one.began for one in found)
+                took = f" ({time_text(seconds)})" if seconds else ""
+                counts.append(f"{counted(f'{len(found):,}', kind)}{took}")
+        texts = [f"The run had {listed(counts)}."] if counts else []
+        clauses = [_clause(kind, by_kind[kind]) for kind in ("absence", *_MEMBERS) if by_kind[kind]]
+        if clauses:
+            texts.append(f"{'; '.join(clauses).capitalize()}.")
+        return " ".join(texts)
+
+    def losses(self) -> Iterator[str]:
+        """Yield a sentence for each cause of the absences that have cost models."""
+        by_cause: defaultdict[str, set[int]] = defaultdict(set)
+        for failure in self.lost:
+            # The words of the network library are in the table of failures.
+            cause = "no connection." if failure.blame == "unreachable" else failure.cause
+            by_cause[cause].add(failure.node)
+        for cause, nodes in by_cause.items():
+            own = [e for e in self.episodes if e.kind == "absence" and nodes.intersection(e.nodes)]
+            yield f"{_clause('absence', own).capitalize()}: {cause}"
+
+    def nodes(self) -> list[int]:
+        """Return the nodes with a lane: all of a few, else those with the most episodes."""
+        count = self.reading.run.config.num_nodes
+        if count <= MAX_LANES:
+            return list(range(count))
+        often = Counter(node for one in self.episodes for node in one.nodes)
+        return sorted(node for node, _ in often.most_common(MAX_LANES))
+
+    def name(self, node: int | None) -> str:
+        """Return the short name of a lane."""
+        return "coordinator" if node is None else self.reading.site(node)
+
+    def lane(self, node: int | None) -> list[Shape]:
+        """Return the shapes for a node, or for the coordinator; later ones cover earlier ones."""
+        if node is None:
+            own = [one for one in self.episodes if one.kind in ("outage", "resume")]
+        else:
+            own = [one for one in self.episodes if one.kind != "outage" and node in one.nodes]
+        begin = max((one.began for one in own if one.kind == "join"), default=self.began)
+        end = min((one.began for one in own if one.kind == "removal"), default=self.ended)
+        shapes = [Shape("present", self._path([(begin, end)]))]
+        for kind in ("link", "skip", "failure", "absence", "outage", "resume", "pause", *_MEMBERS):
+            if spans := [(one.began, one.ended) for one in own if one.kind == kind]:
+                shapes.append(Shape(kind, self._path(spans)))
+        return shapes
+
+    def ticks(self) -> list[str]:
+        """Return the times at the left end, in the middle and at the right end."""
+        length = self.ended - self.began
+        format = "%b %d, %H:%M" if length > 12 * 3600 else "%H:%M:%S"
+        return [self.clock.text(self.began + part * length, format) for part in (0, 0.5, 1)]
+
+    def _path(self, spans: Iterable[tuple[float, float]]) -> str:
+        """Return lines that stay visible however short they are; many may share one."""
+        scale = _WIDTH / ((self.ended - self.began) or 1.0)
+        lines = set()
+        for span in spans:
+            left, right = (min(_WIDTH, max(0.0, (at - self.began) * scale)) for at in span)
+            length = max(5, round(right - left))
+            lines.add((min(round(left), _WIDTH - length), length))
+        return "".join(f"M{left} 0h{length}" for left, length in sorted(lines))
+
+
+def story_of(reading: Reading) -> Story | None:
+    """Return the timeline of a run; None if nothing has happened, or if its time is simulated."""
+    run = reading.run
+    if reading.is_simulated or run.simulated:
+        return None
+    clock = WallClock.of(run)
+    events = events_of(run, reading.plan, clock)
+    times = [*clock.times, *(at for one in events for at in (one.began, one.ended) if at)]
+    episodes = list(_of_events(events, clock, max(times), run.last_round))
+    absent: defaultdict[int, list[Episode]] = defaultdict(list)
+    for one in episodes:
+        for node in one.nodes if one.kind == "absence" else ():
+            absent[node].append(one)
+    found = failures(reading)
+    lost = [one for one in found if one.blame != "link" and _is_within(one, absent[one.node])]
+    episodes += _of_failures(found, clock)
+    episodes += _of_skips(events, clock)
+    if not episodes:
+        return None
+    episodes.sort(key=lambda one: one.began)
+    return Story(reading, clock, episodes, min(times), max(times), lost)
+
+
+def _is_within(failure: Failure, absences: Sequence[Episode]) -> bool:
+    """Return whether all its rounds are in absences; the last model before one may be unread."""
+    return all(any(one.first - 1 <= t <= one.last for one in absences) for t in failure.rounds)
+
+
+def _of_events(
+    events: Sequence[Event], clock: WallClock, end: float, last: int
+) -> Iterator[Episode]:
+    """Yield the episodes of events, in a run that has got to round ``last`` by ``end``."""
+    absent: dict[int, Event] = {}
+    for place, event in enumerate(events):
+        if event.kind == "absence":
+            absent = dict.fromkeys(event.nodes, event) | absent
+        elif event.kind in ("return", "removal"):
+            over = {node: absent.pop(node) for node in event.nodes if node in absent}
+            yield from _absences(over, clock, event.began, event.round - 1)
+        if event.kind in ("start", "absence", "return", *get_args(OfSum)):
+            continue
+        ended = event.began if event.ended is None else event.ended
+        if event.kind in ("outage", "pause") and event.ended is None:  # its run has died meanwhile
+            resumes = (one.began for one in events[place:] if one.kind == "resume")
+            ended = max(event.began, next(resumes, end))
+        cause, round = plain(event.cause, 200), event.round
+        yield Episode(event.kind, event.nodes, event.began, ended, round, round, cause)
+    yield from _absences(absent, clock, end, last)
+
+
+def _absences(
+    absent: dict[int, Event], clock: WallClock, end: float, last: int
+) -> Iterator[Episode]:
+    """Yield the absences of nodes, each since its event, up to the time ``end``."""
+    together: defaultdict[int, list[int]] = defaultdict(list)
+    for node, event in absent.items():
+        together[id(event)].append(node)
+    for nodes in together.values():
+        event = absent[nodes[0]]
+        # The ServerApp may learn of it many rounds later, and an outage may come in between.
+        began = min(event.began, clock.end_of(event.round))
+        cause = plain(event.cause, 200)
+        yield Episode("absence", tuple(nodes), began, end, event.round, last, cause)
+
+
+def _of_failures(found: Sequence[Failure], clock: WallClock) -> Iterator[Episode]:
+    """Yield an episode for each stretch of rounds in which a node failed, or links did."""
+    links: defaultdict[int, list[Failure]] = defaultdict(list)
+    for failure in found:
+        if failure.blame == "link":
+            for round in failure.rounds:
+                links[round].append(failure)
+        elif failure.blame == "failed":
+            for first, last in _stretches(failure.rounds):
+                span = clock.start_of(first), clock.end_of(last)
+                yield Episode("failure", (failure.node,), *span, first, last, failure.cause)
+    # With a topology that changes, a link is not used in every round.
+    for first, last in _stretches(sorted(links), most_apart=3):
+        group = list({id(f): f for t in range(first, last + 1) for f in links.get(t, ())}.values())
+        ends, others = link_ends(group)
+        nodes = tuple(sorted(ends | others if len(others) <= len(ends) else ends))
+        span = clock.start_of(first), clock.end_of(last + 1)  # they are read in the next round
+        yield Episode("link", nodes, *span, first, last, group[0].cause, link_text(group))
+
+
+def _of_skips(events: Sequence[Event], clock: WallClock) -> Iterator[Episode]:
+    """Yield an episode for each stretch of rounds whose secure sums were skipped."""
+    for kind, subject in (("skip", "training"), ("evaluation skip", "evaluation")):
+        skipped = {event.round: event for event in events if event.kind == kind}
+        for first, last in _stretches(sorted(skipped)):
+            event, span = skipped[first], (clock.start_of(first), clock.end_of(last))
+            yield Episode("skip", event.nodes, *span, first, last, plain(event.cause, 200), subject)
+
+
+def _stretches(rounds: Sequence[int], most_apart: int = 1) -> list[tuple[int, int]]:
+    """Return the first and the last of each group of close rounds, which are sorted."""
+    found: list[tuple[int, int]] = []
+    for round in rounds:
+        if found and round - found[-1][1] <= most_apart:
+            found[-1] = found[-1][0], round
+        else:
+            found.append((round, round))
+    return found
+
+
+def _joined(episodes: Iterable[Episode]) -> list[Episode]:
+    """Return the episodes with one pause in place of those of several nodes that overlap."""
+    found: list[Episode] = []
+    latest = -1  # the place of the last pause
+    for one in episodes:
+        if one.kind == "pause" and latest >= 0 and one.began <= found[latest].ended:
+            before = found[latest]
+            nodes = tuple(sorted({*before.nodes, *one.nodes}))
+            found[latest] = replace(before, nodes=nodes, ended=max(before.ended, one.ended))
+            continue
+        if one.kind == "pause":
+            latest = len(found)
+        found.append(one)
+    return found
+
+
+def _clause(kind: str, episodes: Sequence[Episode]) -> str:
+    """Return a clause about the absences, the joins or the removals of a run."""
+    nodes = {node for one in episodes for node in one.nodes}
+    are = "was" if len(nodes) == 1 else "were"
+    verb = {"absence": f"{are} absent", "join": "joined", "removal": f"{are} removed"}[kind]
+    if len(episodes) == 1:
+        (one,) = episodes
+        when = one.rounds if one.last < one.first else f"in {one.rounds}"
+        return f"{node_list(nodes)} {verb} {when}"
+    often = f" {len(episodes):,} times in all" if kind == "absence" else ""
+    return f"{node_list(nodes)} {verb}{often}"

@@ -1,0 +1,327 @@
+"""Judgements about runs: the best one, nodes with problems, and failures.
+
+There is no clear winner if the best accuracies differ only by chance. The page also says if a
+cheaper run was better at the same cost.
+
+The nodes *agree* if their models were at most 10 % apart after the last round: their root mean
+square distance from the mean model, divided by its norm. With fewer than two models that is not
+known, and if the verdict counts missing models, a small distance is not judged. If they do not
+agree, try more rounds, a smaller learning rate or a better connected topology.
+
+*Nodes with problems* failed, were unreachable, took over twice the median time (in deployments),
+had most of their models clipped, or are *below the others*: their accuracy is lower than chance
+explains with their ``num-examples``. If all nodes evaluated the same model, such a node only has
+*other data*.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import product, takewhile
+from statistics import median
+from typing import Any
+
+import numpy as np
+
+from ...server_free.runs.display import outlier_text, time_text
+from ...server_free.support.logs import counted, listed, node_list, size_text
+from .faults import failure_texts, failures
+from .reading import Evaluation, Reading, is_finite, is_loss, logs_weighted_means, plain
+from .sites import BETTER_ALONE, GAINED, NOTHING, SiteComparison, baseline, overall, sites, summary
+from .story import story_of
+
+MAX_DISTANCE = 0.1  # nodes agree if their models are closer; see Reading.distance
+MAX_FALSE_ALARM = 0.01  # probability that any node is called odd if all are equally good
+MOST_COUNTED = 10_000  # more examples of a node would show differences that do not matter
+
+AXES = {"updates": "local updates", "bytes": "MB sent", "seconds": "time", "round": "rounds"}
+"""Costs in an ``Evaluation``, and their names."""
+
+BELOW, OTHER_DATA = "below the others", "other data"
+
+
+def axes_of(readings: Sequence[Reading]) -> dict[str, str]:
+    """Return the costs by which these runs can be compared, the most telling one first."""
+    others = {axis: name for axis, name in AXES.items() if axis != "seconds"}
+    if count := sum(reading.is_simulated for reading in readings):
+        clock = {"seconds": "simulated time"}
+        return clock | others if 2 * count > len(readings) else others | clock
+    return AXES if all(reading.is_timed for reading in readings) else others
+
+
+def problems(readings: Sequence[Reading]) -> list[str]:
+    """Return what went wrong, in a sentence for each cause."""
+    found: dict[str, list[str]] = {}
+    for reading in readings:
+        for text in _problems(reading):
+            found.setdefault(text, []).append(reading.name)
+    if len(readings) == 1:
+        return list(found)
+    return [f"{listed(names, 2)}: {text}" for text, names in found.items()]
+
+
+def _problems(reading: Reading) -> Iterator[str]:
+    run = reading.run
+    if run.config.status == "failed":
+        reason = plain(run.config.error or "unknown reason", 200)
+        yield f"The run failed after round {run.last_round}: {reason}"
+    training = run.rounds[-1].train if run.rounds else next(reversed(run.simulated), {})
+    if any(is_loss(name) and value != value for name, value in training.items()):
+        yield "The training loss is not a number any more: try a smaller learning rate."
+    story = story_of(reading)
+    yield from story.losses() if story else ()
+    yield from failure_texts([f for f in failures(reading) if not story or f not in story.lost])
+    for node, counts in reading.outliers.items():
+        yield outlier_text(node, *counts)
+
+
+def odd_nodes(reading: Reading, metric: str) -> dict[int, str]:
+    """Return node -> what is odd about it."""
+    last = reading.last(metric)
+    below = nodes_below(last.nodes, metric) if last else []
+    # If all nodes evaluated the same model, only their data can make the difference.
+    odd = dict.fromkeys(below, OTHER_DATA if reading.has_one_model else BELOW)
+    odd |= dict.fromkeys(_slow_nodes(reading), "slow") | dict.fromkeys(reading.outliers, "clipped")
+    # The most frequent failure of a node counts. A lost link says nothing about its ends.
+    return odd | {one.node: one.blame for one in failures(reading)[::-1] if one.blame != "link"}
+
+
+def odd_nodes_text(reading: Reading, metric: str) -> str:
+    """Return the nodes with problems as text, without those that only have other data."""
+    odd = odd_nodes(reading, metric)
+    reasons = [reason for reason in dict.fromkeys(odd.values()) if reason != OTHER_DATA]
+    texts = [f"{node_list(n for n in odd if odd[n] == reason)} {reason}" for reason in reasons]
+    return ", ".join(texts) or ("none" if reading.run.segments else "not recorded")
+
+
+def nodes_below(nodes: Mapping[int, Mapping[str, Any]], metric: str) -> list[int]:
+    """Return the nodes whose accuracy is lower than chance explains.
+
+    This is Fisher's exact test of each node against the others, with the Bonferroni correction. It
+    needs ``num-examples``, and a metric that is a share of them.
+    """
+    known = [
+        (node, min(size, MOST_COUNTED), own[metric])
+        for node, own in nodes.items()
+        if is_finite(size := own.get("num-examples", own.get("num_examples"))) and size >= 1
+        if is_finite(own.get(metric)) and 0 <= own[metric] <= 1
+    ]
+    if is_loss(metric) or len(known) < 2:
+        return []
+    from scipy.stats import hypergeom  # takes a second
+
+    indices, sizes, shares = zip(*known, strict=True)
+    examples = np.array(sizes, dtype=int)
+    correct = np.rint(examples * shares).astype(int)
+    chances = hypergeom.cdf(correct, examples.sum(), correct.sum(), examples)
+    limit = MAX_FALSE_ALARM / len(known)
+    return [node for node, chance in zip(indices, chances, strict=True) if chance < limit]
+
+
+def _slow_nodes(reading: Reading) -> list[int]:
+    """Return the nodes of a deployment that need over twice the median time to send a byte."""
+    pace: dict[int, list[float]] = {}
+    for segment in reading.run.segments[1:]:  # the first one also loads libraries and data
+        for node, seconds in segment.node_seconds.items():
+            if published := segment.node_bytes.get(node, (0, 0))[1]:
+                pace.setdefault(node, []).append(seconds / published)
+    if reading.run.config.runtime != "deployment" or not pace:
+        return []
+    limit = 2 * median(map(median, pace.values()))
+    return [node for node in pace if median(pace[node]) > limit]
+
+
+def as_text(metric: str, value: Any) -> str:
+    """Return the value of a metric, as a percentage if it is a share."""
+    is_share = is_finite(value) and 0 <= value <= 1 and not is_loss(metric)
+    return f"{100 * value:.1f} %" if is_share else number(value)
+
+
+def number(value: Any) -> str:
+    """Return a number with about four digits; a dash if there is none."""
+    if not is_finite(value):
+        return "-"
+    return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.4g}"
+
+
+def ranked(readings: Sequence[Reading], metric: str) -> list[Reading]:
+    """Return the runs sorted by their last value of the metric, the best one first."""
+
+    def order(reading: Reading) -> float:
+        result = _result(reading, metric)
+        return math.inf if math.isnan(result) else result if is_loss(metric) else -result
+
+    return sorted(readings, key=order)
+
+
+def _beats(one: Evaluation, other: Evaluation, metric: str) -> bool:
+    """Return whether the first is better; accuracies must differ by over two standard errors."""
+    a, b = one.metrics[metric].mean, other.metrics[metric].mean
+    if math.isclose(a, b, rel_tol=1e-5):  # the same training, added up in another order
+        return False
+    if is_loss(metric) or not (0 <= a <= 1 and 0 <= b <= 1):
+        return a < b if is_loss(metric) else a > b
+    sizes = [[own.get("num-examples") for own in e.nodes.values()] for e in (one, other)]
+    totals = [sum(size for size in own if is_finite(size) and size > 0) for own in sizes]
+    examples = min(filter(None, totals), default=math.inf)
+    return a - b > 2 * math.sqrt((a * (1 - a) + b * (1 - b)) / examples)
+
+
+def _mean_site(readings: Sequence[Reading], reading: Reading, metric: str) -> SiteComparison | None:
+    """Return the mean over the sites of a run and its baseline, if it has the two runs' results.
+
+    It has others if a site evaluated only one model, or if the app aggregates the metrics itself.
+    """
+    alone = baseline(readings, reading)
+    if not alone or not (mean := overall(sites(reading, alone, metric), metric, alone.is_weighted)):
+        return None
+    results = _result(reading, metric), _result(alone, metric)
+    return mean if np.allclose(results, (mean.together.value, mean.alone.value)) else None
+
+
+def _is_better(readings: Sequence[Reading], one: Reading, other: Reading, metric: str) -> bool:
+    """Return whether a run is clearly better; the sites decide between a run and its baseline."""
+    for together, alone, wanted in ((one, other, GAINED), (other, one, BETTER_ALONE)):
+        is_pair = baseline(readings, together) is alone
+        if is_pair and (mean := _mean_site(readings, together, metric)):
+            return mean.verdict == wanted
+    end, other_end = one.last(metric), other.last(metric)
+    return bool(end and other_end and _beats(end, other_end, metric))
+
+
+def _result(reading: Reading, metric: str) -> float:
+    """Return the last value of the metric, NaN if there is none."""
+    return last.metrics[metric].mean if (last := reading.last(metric)) else math.nan
+
+
+def _result_text(reading: Reading, metric: str) -> str:
+    """Return "95.0 % with Gossip", or "80.0 % alone"."""
+    how = "alone" if reading.name.lower() == "alone" else f"with {reading.name}"
+    return f"{as_text(metric, _result(reading, metric))} {how}"
+
+
+def _gain_text(mean: SiteComparison, num_sites: int, how: str) -> str:
+    """Return the verdict about the mean over the sites, as a sentence without its full stop."""
+    subject = "On average, the sites" if num_sites > 1 else "The site"
+    if mean.verdict == BETTER_ALONE:
+        return f"{subject} did better alone than {how}"
+    if mean.verdict in (GAINED, NOTHING):
+        return f"{subject} {mean.verdict} by training {how}"
+    whom = "the sites gained on average" if num_sites > 1 else "the site gained"
+    return f"It is not clear whether {whom} by training {how}"
+
+
+def headline(readings: Sequence[Reading], metric: str) -> str:
+    """Return the reasons to distrust the final models, if there are any, and then the result."""
+    doubts = [(reading.name, text) for reading in readings if (text := str(reading.verdict))]
+    texts = [f"{name}: {text}" if len(readings) > 1 else text for name, text in doubts]
+    return " ".join([*texts, verdict(readings, metric)])
+
+
+def verdict(readings: Sequence[Reading], metric: str) -> str:
+    """Return the result in a sentence, with one number for each run that it names."""
+    order = [reading for reading in ranked(readings, metric) if reading.last(metric)]
+    if not order:
+        yet = " yet" if any(reading.run.config.status == "running" for reading in readings) else ""
+        subject = "The run has not" if len(readings) == 1 else "None of the runs has"
+        return f"{subject} been evaluated{yet}."
+    best, *others = order
+    if len(readings) == 1:
+        result = as_text(metric, _result(best, metric))
+        return f"The {metric} is {result}{_agreement(best, metric)}."
+    texts = [_result_text(reading, metric) for reading in order]
+    if not others:
+        return f"The {metric} is {texts[0]}; no other run has this metric."
+    for together in order if len(readings) == 2 else ():
+        if mean := _mean_site(readings, together, metric):
+            gain = _gain_text(mean, together.run.config.num_nodes, "together")
+            return f"{gain}: the {metric} is {listed(texts)}."
+    level = 1 + len([*takewhile(lambda one: not _is_better(readings, best, one, metric), others)])
+    rest = f", followed by {listed(texts[level:], 3)}" if texts[level:] else ""
+    if level == 1:
+        return f"The best {metric} is {texts[0]}{rest}."
+    if len({as_text(metric, _result(reading, metric)) for reading in order[:level]}) == 1:
+        return f"The {metric} is the same: {listed(texts[:level], 3)}{rest}."
+    return f"There is no clear winner: the {metric} is {listed(texts[:level], 3)}{rest}."
+
+
+def _agreement(reading: Reading, metric: str) -> str:
+    """Return a clause on whether the nodes agree, or "" if that is unknown or there is only one."""
+    if math.isnan(reading.distance) or reading.run.config.num_nodes == 1:
+        return ""
+    if reading.distance > MAX_DISTANCE:
+        return ", but the nodes do not agree yet"
+    if below := [*odd_nodes(reading, metric).values()].count(BELOW):
+        return f", but {counted(below, 'node')} {'is' if below == 1 else 'are'} {BELOW}"
+    # Untrained models agree too, and so may those of nodes that were cut off.
+    return "" if str(reading.verdict) else f", and {reading.compared} agree"
+
+
+def _site_remark(readings: Sequence[Reading], reading: Reading, metric: str) -> str:
+    """Return what the sites of a run gained, without what the verdict says; "" if nothing."""
+    alone = baseline(readings, reading)
+    found = sites(reading, alone, metric) if alone else []
+    if not (mean := overall(found, metric, reading.is_weighted)):
+        return ""
+    texts = [summary(found)] if len(found) > 1 else []
+    gain = _gain_text(mean, len(found), f"with {reading.name}")
+    if not _mean_site(readings, reading, metric):
+        values = [as_text(metric, score.value) for score in (mean.together, mean.alone)]
+        why = "In the mean over the sites that evaluated both models"
+        texts.insert(0, f"{gain}. {why}, the {metric} is {values[0]}, against {values[1]} alone.")
+    elif len(readings) > 2:
+        texts.insert(0, f"{gain}.")
+    return " ".join(texts)
+
+
+def _secure_remark(reading: Reading, name: str) -> str:
+    text = f"The run{name} added the nodes' updates in secure sums"
+    if any(one.nodes for one in reading.evaluations) or not reading.evaluations:
+        return f"{text}."
+    return f"{text}, and their metrics too: there are no figures of single nodes."
+
+
+def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
+    """Return what else to know about the result, and what to do if nodes do not agree."""
+    found = []
+    best, *others = ranked(readings, metric)
+    if best.is_weighted and not all(logs_weighted_means(one.run) for one in readings):
+        found.append(
+            "Means over the nodes are weighted by examples here, as in at least one of the runs. "
+            "So they can differ from those in the logs."
+        )
+    for reading in readings:
+        name, row = f" ({reading.name})" if others else "", reading.run.end
+        if row and row.planned_rounds:
+            found.append(
+                f"The run{name} ended early, after round {row.round} of {row.planned_rounds}."
+            )
+        if reading.run.config.status == "running":
+            rounds = f"{reading.run.last_round} of {reading.run.config.num_rounds}"
+            found.append(f"The run{name} is still going, or was killed, after round {rounds}.")
+        if reading.verdict.is_secure:
+            found.append(_secure_remark(reading, name))
+    found += filter(None, (_site_remark(readings, reading, metric) for reading in readings))
+    if apart := [reading for reading in readings if reading.distance > MAX_DISTANCE]:
+        where = f" in {listed([reading.name for reading in apart], 3)}" if others else ""
+        found.append(
+            f"The nodes' models were still far apart after the last round{where}. More rounds, a "
+            "smaller learning rate or a better connected topology can help (see flwr-gossip "
+            f"topology --nodes {apart[0].run.config.num_nodes})."
+        )
+    for other, axis in product(others, ("updates", "bytes", "seconds")):
+        if other.is_alone and axis != "updates":
+            continue  # its traffic and time are those of a baseline, not of another method
+        end = other.last(metric)
+        # Simulated times are compared by the race.
+        is_timed = all(one.is_timed and not one.is_simulated for one in (best, other))
+        cost = getattr(end, axis, math.nan)
+        earlier = [e for e in best.evaluations if metric in e.metrics and getattr(e, axis) <= cost]
+        if end and earlier and (is_timed or axis != "seconds") and _beats(end, earlier[-1], metric):
+            amount = counted(number(cost), "local update")
+            if axis != "updates":
+                amount = size_text(cost) if axis == "bytes" else time_text(cost)
+            its, mine = (as_text(metric, e.metrics[metric].mean) for e in (end, earlier[-1]))
+            found.append(f"After {amount}, {other.name} had {its}, while {best.name} had {mine}.")
+    return found[:5]

@@ -1,0 +1,377 @@
+"""The ServerApp and the ClientApp that stand in for the ``start_*`` calls of scripts."""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import shlex
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from logging import INFO, WARNING
+from pathlib import Path
+from threading import RLock
+from typing import Any
+
+from flwr.app import Context, Message
+from flwr.clientapp import ClientApp
+from flwr.serverapp import Grid, ServerApp
+
+from ...clients.noise import as_script
+from ...server_free.errors import PlanError
+from ...server_free.flower_internals import ClientAppCallable, Mod, is_simulation, old, start_grid
+from ...server_free.runs.writer import RUNS_VARIABLE
+from ...server_free.simulation.in_process import InProcessGrid
+from ...server_free.support.logs import WaitLog, listed, log
+from .calls import StartCall, accept_weights, choices_of, needs_no_server
+from .children import SEVERAL_RUNS, Children, Targets
+from .client_script import ClientScript, secret_of
+from .folders import Folders
+from .identities import QUESTION, answer, context_for, simulated_proxies
+from .old_bundles import warn_of_old_bundle
+from .process import Process, Start, copied, refusing
+from .randomness import SECRET_BYTES, GlobalGenerators, generators_in
+
+_ERROR_REPLY = r"Message contains an Error \(reason: (?:PlanError: )?(.*)\)\. It originated .*"
+_REGISTRATION_S = 10.0
+_CONNECTION_S = 86_400.0  # as long as Flower's server waits for the clients of the same script
+
+
+class Scripts:
+    """The two apps of a project that consists of scripts; ``flwr-gossip convert`` writes its use.
+
+    The run config names the scripts: ``server-command``, and ``client-command`` unless the server's
+    script calls ``start_simulation``. If a script starts the clients in processes or threads,
+    ``client-target`` names their function, and ``server-target`` that of the server, if it has one.
+
+    Parameters
+    ----------
+    app_file : str
+        A file next to pyproject.toml, usually ``__file__``. The scripts' paths start there.
+    """
+
+    def __init__(self, app_file: str) -> None:
+        self._root = Path(app_file).resolve().parent
+
+    def server_app(self, wrap: Callable[[Any], Any]) -> ServerApp:
+        """Return an app that runs the server's script, with ``wrap(strategy)`` as its strategy.
+
+        If the script has Gossip, Teleportation or ``serverless`` itself, that runs as it is.
+        """
+        app = ServerApp()
+        app.main()(partial(_serve, self._root, wrap))
+        return app
+
+    def client_app(self, mods: Sequence[Mod] = ()) -> ClientApp:
+        """Return an app that runs a node's script up to Flower's call, and then its client."""
+        return ClientApp(_client, mods=[*mods, partial(_take_turn, self._root)])
+
+
+@dataclass(frozen=True)
+class _LocalServer:
+    """A server's script in this process, with the random generators of its simulated clients."""
+
+    process: Process
+    call: StartCall
+    generators: GlobalGenerators
+    seed: bytes  # with which the script began, if it has children
+
+
+@dataclass
+class _Nodes:
+    """The nodes of this process. They take turns, since a script's state is the interpreter's."""
+
+    lock: RLock = field(default_factory=RLock)
+    clients: dict[tuple[int, int | None], ClientScript] = field(default_factory=dict)  # run, node
+    local: _LocalServer | None = None
+    client_fn: Any = None  # of the node whose turn it is
+
+
+_nodes = _Nodes()
+
+
+def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context) -> None:
+    warn_of_old_bundle(root)
+    is_sharded = any(one.__name__ == "ShardedGrid" for one in type(grid).__mro__)  # it needs Ray
+    is_local = isinstance(grid, InProcessGrid) and not is_sharded
+    is_pair = bool(context.run_config.get("client-command"))
+    targets = Targets.of(context)
+    seed = secrets.token_bytes(SECRET_BYTES) if is_local else _common_seed(context)
+    calls: list[str] = []
+
+    def start(name: str, /, *in_order: Any, **by_name: Any) -> Any:
+        with ExitStack() as stack:
+            with refusing():
+                if name not in ("start_server", "start_simulation"):
+                    raise PlanError(f"server-command {command!r} starts a client.")
+                if calls and targets.client:  # the nodes would run the first clients again
+                    raise PlanError(SEVERAL_RUNS)
+                call = StartCall.of(name, in_order, by_name)
+                config, strategy = call.config, call.strategy
+                accept_weights(strategy)
+                calls.append(name)
+                if not is_local:
+                    _tell_of_restarts(calls)
+                _await_nodes(grid, call, getattr(strategy, "min_available_clients", 1))
+                if name == "start_simulation":
+                    stack.enter_context(simulated_proxies(call, grid))
+            call.log_unused()
+            if is_local:
+                generators = stack.enter_context(process.generators.branch())
+                _nodes.local = _LocalServer(process, call, generators, seed)
+                stack.callback(_forget_nodes)
+                call.initialize_actor()
+            elif name == "start_simulation":
+                _warn_of_known_numbers(process, call)
+                process.generators.renew()  # the nodes know the seed
+            history = _run_server(grid, call, config, strategy, wrap)
+            for client in _nodes.clients.values() if is_local else ():
+                client.finish()
+        return history
+
+    command = str(context.run_config.get("server-command", ""))
+    children = Children(targets, None)
+    process = _process(root, context, command, start, children)
+    if process.folders.warning:
+        log(WARNING, "%s", process.folders.warning)
+    runs = os.environ.get(RUNS_VARIABLE, "runs")
+    runs = runs and str(Path(runs).expanduser().absolute())
+    with process.active():
+        os.environ[RUNS_VARIABLE] = runs  # not in the script's working directory
+        process.generators.seed(None if is_pair and not targets.client else seed)
+        process.run()
+    if not calls:
+        raise PlanError(
+            f"server-command {command!r} has ended without starting a server in its own process. "
+            "If it hands the server to a pool or another process, call that function directly."
+        )
+    if children.num_clients:
+        _warn_of_left_out_clients(children.num_clients, grid)
+
+
+def _warn_of_left_out_clients(num_clients: int, grid: Grid) -> None:
+    num_nodes = grid.num_nodes if isinstance(grid, InProcessGrid) else len([*grid.get_node_ids()])
+    if num_clients > num_nodes:
+        text = "The script starts %d clients, but only %d nodes ran one. Use as many nodes."
+        log(WARNING, text, num_clients, num_nodes)
+
+
+def _run_server(grid: Grid, call: StartCall, config: Any, strategy: Any, wrap: Any) -> Any:
+    """Return the ``History`` of Flower's server, with the wrapped strategy."""
+    server = call.given.get("server")
+    wrapped = _wrapped(strategy, wrap)
+    try:
+        if server is None:
+            parts = {"strategy": wrapped, "client_manager": call.given.get("client_manager")}
+            return start_grid(grid=grid, config=config, **parts)
+        server.set_strategy(wrapped)
+        return start_grid(grid=grid, config=config, server=server)
+    except ValueError as error:
+        # Usually the first node that is asked for parameters. The server's script is not to blame.
+        failure = re.fullmatch(_ERROR_REPLY, str(error), re.DOTALL)
+        if failure is None:
+            raise
+        raise PlanError(f"a node has failed: {failure[1]}") from None
+    finally:
+        if server is not None:
+            server.set_strategy(strategy)
+
+
+def _wrapped(strategy: Any, wrap: Callable[[Any], Any]) -> Any:
+    """Return ``wrap(strategy)``, or a script's own Gossip or the like, which cannot be wrapped."""
+    try:
+        wrapped = wrap(strategy)
+    except PlanError:
+        if not needs_no_server(strategy):
+            raise
+        # One of the options may be secure=True, which must not get lost.
+        if choices := choices_of(wrap(old.FedAvg())):
+            raise PlanError(
+                f"the script's strategy needs no server, so {listed(choices)} in wrap in "
+                "serverless_app.py would not apply. Set that in the script, and remove it there."
+            ) from None
+        log(INFO, "The script's strategy needs no server, and runs as it is, without wrap.")
+        return strategy
+    if wrapped is None:  # Flower would run its FedAvg
+        raise PlanError("wrap in serverless_app.py returns nothing; end it with `return strategy`.")
+    return wrapped
+
+
+def _common_seed(context: Context) -> bytes:
+    """Return the seed up to ``start_simulation``, with which all nodes split the data alike."""
+    return str(context.run_id).encode()
+
+
+def _warn_of_known_numbers(process: Process, call: StartCall) -> None:
+    if process.generators.has_drawn() and generators_in([call.given["client_fn"]], process.own()):
+        text = (
+            "The script makes a random generator before start_simulation. If it has a seed, also "
+            "one drawn from a global generator, all clients get the same numbers from it, and the "
+            "server knows them. Make the generator for any noise inside fit, without a seed."
+        )
+        log(WARNING, text)
+
+
+def _forget_nodes() -> None:
+    _nodes.local = None
+    _nodes.clients.clear()
+
+
+def _tell_of_restarts(calls: list[str]) -> None:
+    if calls[-1] == "start_server":
+        text = (
+            "A node runs its script again in each new process, on a SuperNode for each lease. "
+            "What its client keeps between rounds (an optimizer's state, counters, layers that it "
+            "does not send) is then lost, and the code after start_client does not run. "
+            "`flwr-gossip simulate` keeps both."
+        )
+        log(WARNING, text)
+    elif len(calls) == 1:
+        log(INFO, "Each node runs the script up to start_simulation, with its side effects.")
+    else:
+        raise PlanError(
+            "the script calls start_simulation again, but nodes in other processes only have the "
+            "clients of the first call. Use `flwr-gossip simulate`, or one run for each call."
+        )
+
+
+def _await_nodes(grid: Grid, call: StartCall, at_least: int) -> None:
+    """Wait for the nodes that the script expects; raise ``PlanError`` if they cannot come."""
+    exactly = len(call.ids) if call.name == "start_simulation" else None
+    wanted = exactly or at_least
+    waiting = WaitLog()
+    deadline = time.monotonic() + (_REGISTRATION_S if is_simulation(grid) else _CONNECTION_S)
+    known = grid.num_nodes if isinstance(grid, InProcessGrid) else 0  # also those that are offline
+    while (found := known or len(list(grid.get_node_ids()))) < wanted:
+        if known or time.monotonic() > deadline:
+            break
+        waiting.update(f"waiting for {wanted} nodes, of which {found} are connected")
+        time.sleep(0.2)
+    if found < wanted or (exactly and found > exactly):
+        source = "num_clients" if exactly else "min_available_clients"
+        if "clients_ids" in call.given:
+            source = "len(clients_ids)"
+        raise PlanError(
+            f"the script has {source}={wanted}, but "
+            f"there are {found} nodes. Use `flwr-gossip simulate --nodes {wanted}`, `flwr run "
+            f"--federation-config num-supernodes={wanted}`, or {wanted} SuperNodes."
+        )
+
+
+def _take_turn(
+    root: Path, message: Message, context: Context, call_next: ClientAppCallable
+) -> Message:
+    """Call a node's client in the state and in the thread of its script (a Flower mod)."""
+    if message.metadata.message_type == QUESTION:
+        return answer(message, context)
+    is_pair = bool(context.run_config.get("client-command"))
+    with _nodes.lock, ExitStack() as stack:
+        local = _nodes.local
+        if local is not None and not is_pair:
+            stack.enter_context(local.generators.active())
+            return as_script(partial(_reply, local, message, context, call_next))()
+        script = _script_of(root, context, is_pair)
+        stack.enter_context(script.process.active())
+        if is_pair and local is None:
+            stack.enter_context(script.resumed(context))
+        return script.run(as_script(partial(_reply, script, message, context, call_next)))
+
+
+def _reply(
+    script: ClientScript | _LocalServer,
+    message: Message,
+    context: Context,
+    call_next: ClientAppCallable,
+) -> Message:
+    """Return the reply of the client of a script's call."""
+    call = script.call
+    if call.name == "start_server":
+        raise PlanError("client-command is missing in [tool.flwr.app.config].")
+    client_fn = call.given.get("client_fn")
+    with script.process.explaining(), ExitStack() as stack:
+        if call.name == "start_simulation":
+            client_fn = stack.enter_context(copied(client_fn))
+        _nodes.client_fn = partial(call.client, client_fn)
+        return call_next(message, context_for(call, context))
+
+
+def _script_of(root: Path, context: Context, is_pair: bool) -> ClientScript:
+    """Return a node's script, which starts if need be."""
+    key = context.run_id, context.node_id if is_pair else None
+    secret = None
+    if _nodes.local is None:
+        # With the same seed, a random split of the data is the same after each restart.
+        secret = secret_of(context) if is_pair else _common_seed(context)
+    if key in _nodes.clients:
+        return _nodes.clients[key]
+    targets = Targets.of(context)
+    node = 0
+    parent_seed = None
+    if targets.client:
+        node = int(_filled("{partition-id}", context))
+        parent_seed = _nodes.local.seed if _nodes.local else _common_seed(context)
+    make_process = partial(_process, root, context, _command(context, is_pair))
+    script = ClientScript(make_process, targets, node)
+    is_first = not _nodes.clients
+    if is_first and _nodes.local is None and script.process.folders.warning:
+        log(WARNING, "%s", script.process.folders.warning)
+    script.start(secret, parent_seed)
+    if not is_pair:
+        with script.process.active():
+            script.process.generators.seed()  # as in Ray's actors; the server knows the other seed
+            script.run(script.call.initialize_actor)
+    elif is_first:
+        script.call.log_unused()
+    _nodes.clients[key] = script
+    return script
+
+
+def _client(context: Context) -> Any:
+    return _nodes.client_fn(context)
+
+
+def _process(
+    root: Path, context: Context, command: str, start: Start, children: Children
+) -> Process:
+    directory = partial(_directory, root, context)
+    folders = Folders.of(root, context)
+    return Process(folders, command, directory, start, children.replacements(folders.shown))
+
+
+def _command(context: Context, is_pair: bool) -> str:
+    """Return the command of a node. With several, separated by " ; ", each node has its own."""
+    key = "client-command" if is_pair else "server-command"
+    commands = str(context.node_config.get(key, context.run_config.get(key, ""))).split(" ; ")
+    node = int(_filled("{partition-id}", context)) if len(commands) > 1 else 0
+    if node >= len(commands):
+        raise PlanError(f"{key} has {len(commands)} scripts, and none for partition-id {node}.")
+    return _filled(commands[node], context)
+
+
+def _filled(command: str, context: Context) -> str:
+    """Replace ``{key}`` and ``{key+1}`` with the values in the node config."""
+
+    def value(match: re.Match[str]) -> str:
+        if match[1] not in context.node_config:
+            raise PlanError(
+                f"the node config has no {match[1]}, which the script needs. Start the SuperNode "
+                f"with --node-config '{match[1]}=...'."
+            )
+        found = context.node_config[match[1]]
+        return shlex.quote(str(int(found) + int(match[2]) if match[2] else found))
+
+    return re.sub(r"(?<!\$)\{([A-Za-z][\w-]*)(\+\d+)?\}", value, command)
+
+
+def _directory(root: Path, context: Context, script: Path) -> Path:
+    """Return the working directory. An installed app has no data files, but its project has."""
+    folders = Folders.of(root, context)
+    config = {**context.run_config, **context.node_config}
+    inner = config.get("working-dir", ".") or script.parent.relative_to(root)
+    directory = folders.project / str(inner)
+    if not directory.is_dir():
+        raise folders.no_directory(directory)
+    return directory

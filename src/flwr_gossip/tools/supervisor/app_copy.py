@@ -1,0 +1,108 @@
+"""The copy of an app that is submitted: its bundle, and a file that wraps its ServerApp."""
+
+from __future__ import annotations
+
+import hashlib
+import tomllib
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+
+import tomlkit
+
+from ...server_free.errors import PlanError
+from ...server_free.flower_internals import flatten_dict
+from ...server_free.flower_internals.bundles import app_files, build_bundle, files_in
+
+PROJECT = "pyproject.toml"
+_MODULE = "flwr_gossip_run"
+
+_WRITTEN = ("metrics.jsonl", "run.jsonl")
+"""The marks of a run folder and of a checkpoint. A local SuperLink writes them into the app."""
+
+_WRAPPER = '''"""Added by flwr-gossip run: it gives the runs of the ServerApp a checkpoint."""
+
+try:
+    from flwr_gossip.strategies.supervised.server_app import supervised
+except ModuleNotFoundError as error:
+    raise ImportError(
+        f"flwr-gossip run needs flwr-gossip 0.9 or newer where the ServerApp runs: {{error}}. "
+        "Install it there or add it to the app's dependencies, or use flwr run."
+    ) from error
+
+app = supervised({reference!r}, training={training!r})
+'''
+
+
+@dataclass(frozen=True, slots=True)
+class App:
+    """The files that ``flwr run`` would send, by their names in the bundle.
+
+    Flower's own builder chooses them, so data, links and ignored files stay out in the same way.
+    """
+
+    files: dict[str, bytes]
+
+    @staticmethod
+    def read(folder: Path) -> App:
+        """Return the app in a folder; raises ``PlanError`` if Flower refuses it."""
+        if not (folder / PROJECT).is_file():
+            raise PlanError(f"{folder} has no {PROJECT}. Give the folder of a Flower app.")
+        try:
+            files = files_in(build_bundle(app_files(folder)))
+        except ValueError as error:
+            raise PlanError(f"Flower cannot bundle the app in {folder}: {error}") from None
+        if f"{_MODULE}.py" in files:
+            raise PlanError(f"the app has a file {_MODULE}.py, but its copy needs that name.")
+        return App(files)
+
+    @property
+    def digest(self) -> str:
+        """A hash of all names and contents, except those that runs have written."""
+        paths = {name: PurePosixPath(name) for name in sorted(self.files)}
+        written = {path.parent for path in paths.values() if path.name in _WRITTEN}
+        written.discard(PurePosixPath())
+        digests = [
+            (name, hashlib.sha256(self.files[name]).digest())
+            for name, path in paths.items()
+            if path.suffix == ".py" or written.isdisjoint(path.parents)
+        ]
+        return hashlib.sha256(repr(digests).encode()).hexdigest()
+
+    @property
+    def uses_plugin(self) -> bool:
+        """False if no code mentions this package. That is only a hint: a library may use it."""
+        return any(
+            b"flwr_gossip" in code for name, code in self.files.items() if name[-3:] == ".py"
+        )
+
+    def check_keys(self, keys: Iterable[str]) -> None:
+        """Raise ``PlanError`` for a key that the run config lacks. Flower does not name it."""
+        table = tomllib.loads(self.files[PROJECT].decode())["tool"]["flwr"]["app"]
+        known = flatten_dict(table.get("config", {}))
+        for key in sorted(set(keys) - known.keys()):
+            raise PlanError(
+                f"--run-config has {key!r}, allowed are the keys of [tool.flwr.app.config] in "
+                f"{PROJECT}: {', '.join(known) or 'it has none'}."
+            )
+
+    def write_copy(self, folder: Path, training: str) -> str:
+        """Write the copy for a training, and return the hash of its bundle.
+
+        No other training has that hash, so it tells which runs of a SuperLink are this one's.
+        """
+        project = tomllib.loads(self.files[PROJECT].decode())
+        table = project["tool"]["flwr"]["app"]
+        # They have been applied, and Flower refuses a pattern that matches no file.
+        table.pop("fab-include", None)
+        table.pop("fab-exclude", None)
+        reference = table["components"]["serverapp"]
+        table["components"]["serverapp"] = f"{_MODULE}:app"
+        files = self.files | {
+            PROJECT: tomlkit.dumps(project).encode(),
+            f"{_MODULE}.py": _WRAPPER.format(reference=reference, training=training).encode(),
+        }
+        for name, content in files.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_bytes(content)
+        return hashlib.sha256(build_bundle(files)).hexdigest()

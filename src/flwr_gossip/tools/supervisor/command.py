@@ -1,0 +1,278 @@
+"""The arguments, signals and exit codes of ``flwr-gossip run``.
+
+- If the ServerApp dies, the command resumes the run. After five deaths in a row without a new
+  round, it gives up with the exit code 1.
+- If the SuperLink is away, it waits and then resumes. After six hours, it gives up with 1. Flower
+  reports a wrong address or CA in the same words.
+- If the app raises an error, or the model cannot be saved, it ends with 1 and keeps the checkpoint.
+- Ctrl-C and ``flwr stop`` stop the sites within two rounds and save the model. The exit code is 0,
+  or 130 without a model.
+- SIGTERM, as in a reboot, leaves the run alone. The exit code is 143.
+
+Each ``start`` of the app gets a private checkpoint, unless it names its own. The log says if a
+strategy cannot be resumed, such as one with its own ``start``. A run that was stopped with its
+model counts as finished. If other files or options begin a new run, the old one's checkpoint
+stays at the ServerApp and in the sites' stores.
+
+If the command does not run as the SuperLink's user with the same ``FLWR_HOME``, a dead ServerApp
+takes a minute to notice, and the log ends at Ctrl-C. ``flwr stop`` keeps the model only while the
+run has leases, so not in the seconds in which these are renewed. Ctrl-C has no such gap.
+
+The command makes a new, unsigned bundle for each run, so SuperNodes with ``--trusted-entities``
+refuse it. With those, use ``flwr run`` and the options ``checkpoint`` and ``resume``.
+
+Before a resume is refused for missing sites or relays, the run waits up to six hours for them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import signal
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, TextIO
+
+import typer
+
+from ...server_free.errors import PlanError
+from ...server_free.files import TemporaryFolder
+from ...server_free.support.logs import printable, without_colour
+from ..cli.node_configs import node_configs, read_config
+from ..deploy.programs import flower_variables
+from ..deploy.sites import CONNECTION, has_coordinator, is_running
+
+if TYPE_CHECKING:
+    from .submission import SubmissionFile
+    from .supervisor import Supervisor
+
+_MOST_LOCAL = 64
+_SIGNALLED = 128
+
+
+class _Terminated(BaseException):
+    """Raised for a signal that ends the command, but not the training."""
+
+
+def run_app(
+    app: Annotated[str, typer.Argument(metavar="[APP]")] = ".",
+    superlink: Annotated[str, typer.Argument(metavar="[SUPERLINK]", show_default=False)] = "",
+    run_config: Annotated[
+        list[str] | None,
+        typer.Option("--run-config", "-c", help="Pairs such as 'rounds=3 lr=0.1', or a TOML file."),
+    ] = None,
+    federation: Annotated[str | None, typer.Option(help="As for flwr run.")] = None,
+    federation_config: Annotated[list[str] | None, typer.Option(help="As for flwr run.")] = None,
+    stream: Annotated[
+        bool, typer.Option("--stream", help="Accepted as by flwr run; the log is always shown.")
+    ] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print the outcome as JSON; logs go to stderr.")
+    ] = False,
+    local: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="Deploy N sites on this machine, only for this run."),
+    ] = None,
+    node_config: Annotated[
+        list[str] | None,
+        typer.Option(help="With --local: entries for the sites, as for the command simulate."),
+    ] = None,
+) -> int:
+    """Run an app as flwr run does, and resume it if its ServerApp or SuperLink dies.
+
+    APP is the app's folder, and SUPERLINK the name of a connection in Flower's configuration. By
+    default it is this machine's coordinator, or else Flower's default. The app's runs get a
+    checkpoint, which is deleted when they have finished. A resume calls its main function again,
+    so that should append to its files, and keep the names of its folders.
+
+    Ctrl-C stops the run and keeps the model. After SIGTERM or a reboot, the same command
+    continues the run, unless the app's files or the options have changed.
+
+    The exit code is 0 if the run was completed or stopped with its model, and 1 if it has failed.
+    """
+    from .app_copy import App
+    from .flwr_cli import Flwr
+    from .submission import TrainingKey, open_submission
+    from .supervisor import AGAIN, Submitted, Supervisor, Terminal
+
+    if app.startswith("@"):
+        raise PlanError(f"{app} is not on this machine. Download it first: flwr new {app}")
+    if local is None and node_config:
+        raise PlanError("--node-config needs --local. A real site gives it to flwr-gossip join.")
+    if local is not None and (superlink or federation or federation_config):
+        raise PlanError("--local starts its own SuperLink. Leave out SUPERLINK and the federation.")
+    folder = Path(app).expanduser().resolve()
+    files = App.read(folder)
+    if not files.uses_plugin:
+        _say("No file of the app mentions flwr_gossip. Only its strategies get a checkpoint.")
+
+    def say(text: str) -> None:
+        # The sites of --local are deleted with their models.
+        _say(text if local is None else text.replace(f" {AGAIN}", ""))
+
+    with ExitStack() as stack:
+        temporary = stack.enter_context(closing(TemporaryFolder(prefix="flwr-gossip-run-")))
+        given = {"--run-config": run_config, "--federation-config": federation_config}
+        options = [f"--federation={federation}"] if federation else []
+        described: list[object] = [federation]
+        for flag, texts in given.items():
+            own, values = _fixed(flag, texts or (), temporary.path)
+            if flag == "--run-config":
+                files.check_keys(values)
+            options += own
+            described.append(values)
+        digest = hashlib.sha256(json.dumps(described, sort_keys=True).encode()).hexdigest()
+        interrupts = stack.enter_context(_signals())
+        try:
+            connection = stack.enter_context(_connection(superlink, local, node_config, interrupts))
+        except KeyboardInterrupt:
+            return _SIGNALLED + signal.SIGINT
+        except _Terminated as ended:
+            return _SIGNALLED + int(ended.args[0])
+        request = TrainingKey(str(folder), connection, files.digest, digest)
+        record = stack.enter_context(open_submission(request))
+        _introduce(record)
+        copy = temporary.path / "app"
+        job = Submitted(copy, files.write_copy(copy, record.content.training), options)
+        show = partial(_show, sys.stderr if as_json else sys.stdout)
+        supervisor = Supervisor(Flwr(connection), job, record, Terminal(show, say, interrupts))
+        status, code = _outcome(supervisor, say, outlives=local is None)
+        if status == "failed" and local is None:
+            _say(
+                "Its checkpoints, if it has any, stay until it is continued, or until you "
+                f"delete gossip/trainings/{record.content.training} in the ServerApp's Flower "
+                "home."
+            )
+    if as_json:
+        print(json.dumps({"success": code == 0, "run-id": supervisor.run_id, "status": status}))
+    return code
+
+
+@contextmanager
+def _connection(
+    named: str, num_local: int | None, texts: Sequence[str] | None, interrupts: Callable[[], int]
+) -> Iterator[str]:
+    """Yield the name of the connection to the SuperLink; with ``num_local``, start that first."""
+    if num_local is not None:
+        from ..deploy.local import local_deployment
+
+        if not 1 <= num_local <= _MOST_LOCAL:
+            raise PlanError(
+                f"--local is {num_local}, allowed is 1 to {_MOST_LOCAL}, since each site takes "
+                "half a gigabyte. For more nodes, use flwr-gossip simulate."
+            )
+        configs = node_configs(texts, num_local) if texts else [{}] * num_local
+        with local_deployment(configs, _say, interrupts):
+            yield CONNECTION
+    elif named in ("", CONNECTION) and has_coordinator():
+        _say(f"Using this machine's coordinator (the connection {CONNECTION}).")
+        if not is_running():
+            _say("It is not running. Start flwr-gossip coordinator, or name another SUPERLINK.")
+        with flower_variables():
+            yield CONNECTION
+    else:
+        yield named
+
+
+def _fixed(flag: str, texts: Sequence[str], folder: Path) -> tuple[list[str], dict[str, object]]:
+    """Return an option for ``flwr run`` and its values. A file is copied, since it may change."""
+    values, content = read_config(flag, texts)
+    if content is None:
+        return [f"{flag}={text}" for text in texts], values
+    copy = folder / f"{flag.lstrip('-')}.toml"
+    copy.write_text(content, encoding="utf-8")
+    return [f"{flag}={copy}"], values
+
+
+def _introduce(record: SubmissionFile) -> None:
+    """Say which training this is, and name those that it might be mistaken for."""
+    own = record.content
+    if not record.is_new:
+        _say(f"Continuing the unfinished run {own.training} of {own.began}.")
+        return
+    for other in sorted(record.others(), key=lambda one: one.began)[-3:]:
+        differences = {
+            "other files": other.request.files != own.request.files,
+            "another run config or federation": other.request.options != own.request.options,
+            "another SuperLink": other.request.connection != own.request.connection,
+        }
+        cause = " and ".join(name for name, differs in differences.items() if differs)
+        live = f" Its Flower run {other.run_id} may still be at work." if other.run_id else ""
+        _say(
+            f"This is a new run. The unfinished one of {other.began} has {cause}, so it is "
+            f"not continued. Its checkpoints stay in gossip/trainings/{other.training} in the "
+            f"ServerApp's Flower home.{live} To continue it instead, press Ctrl-C, undo the "
+            "change, and run the command again. Each file of the bundle counts, also a README."
+        )
+
+
+def _outcome(supervisor: Supervisor, say: Callable[[str], None], outlives: bool) -> tuple[str, int]:
+    """Supervise the training; say how it has ended, and return that with the exit code.
+
+    ``outlives`` is False if the run cannot go on without this command.
+    """
+    from .supervisor import AGAIN, GaveUp
+
+    try:
+        ending = supervisor.supervise()
+    except GaveUp as error:
+        say(f"Giving up: {error}")
+        return "failed", 1
+    except KeyboardInterrupt:
+        if outlives:
+            say("Left without waiting for the end of the run. The same command tells how it ended.")
+        return "left", _SIGNALLED + signal.SIGINT
+    except _Terminated as ended:
+        if outlives:
+            say(f"Ended by a signal; the run is left alone. {AGAIN}")
+        return "left", _SIGNALLED + ended.args[0]
+    if ending.kind == "failed":
+        say(f"Run {supervisor.run_id} has failed, and is not submitted again: {ending.reason}")
+        return "failed", 1
+    if ending.kind == "aborted":
+        say(f"The run was stopped before it could report a model. {AGAIN}")
+        return "aborted", _SIGNALLED + signal.SIGINT
+    where = " Look for its model in the run's folder." if ending.kind == "stopped" else ""
+    say(f"Run {supervisor.run_id} was {ending.kind}.{where} {ending.reason}".rstrip())
+    return ending.kind, 0
+
+
+@contextmanager
+def _signals() -> Iterator[Callable[[], int]]:
+    """Count Ctrl-C, and leave the block at SIGTERM and SIGHUP.
+
+    These two mean that the machine shuts down or the terminal is gone. The training must outlive
+    both, so they do not stop it.
+    """
+    pressed: list[int] = []
+
+    def terminate(number: int, _: object) -> None:
+        signal.signal(number, signal.SIG_IGN)  # a second one must not interrupt the cleaning up
+        raise _Terminated(number)
+
+    handlers = {
+        signal.SIGINT: lambda number, _: pressed.append(number),
+        signal.SIGTERM: terminate,
+        signal.SIGHUP: terminate,
+    }
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # under nohup
+        del handlers[signal.SIGHUP]
+    before = {number: signal.signal(number, one) for number, one in handlers.items()}
+    try:
+        yield lambda: len(pressed)
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def _show(file: TextIO, line: str) -> None:
+    with suppress(OSError):  # a closed terminal or pipe must not end the supervision
+        print(printable(without_colour(line), "\t"), file=file, flush=True)
+
+
+def _say(text: str) -> None:
+    for line in f"flwr-gossip run: {text}".splitlines():
+        _show(sys.stderr, line)

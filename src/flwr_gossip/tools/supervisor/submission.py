@@ -1,0 +1,94 @@
+"""The command's record of an unfinished training, with which the same command goes on later."""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import msgspec
+
+from ...server_free.errors import RunError
+from ...server_free.files import FolderInUse, FolderLock, delete_folder, flower_home, private_folder
+from ...server_free.migrations.formats import SUPERVISION
+from ...server_free.runs.supervised import read_stored, write_stored
+from ...server_free.runs.writer import now
+
+_FILE = "submission.json"
+
+
+class TrainingKey(msgspec.Struct, frozen=True):
+    """Everything that must be the same for a training to be continued."""
+
+    app: str
+    connection: str
+    files: str
+    """A hash of the app's files."""
+    options: str
+    """A hash of the run config and the federation's options, which may have secrets."""
+
+
+class Submission(msgspec.Struct, frozen=True):
+    """The stored record."""
+
+    request: TrainingKey
+    training: str
+    began: str
+    run_id: str = ""
+    """The latest Flower run, until its end has been dealt with."""
+    is_stopping: bool = False
+    """True after Ctrl-C: the run is not submitted again."""
+    format: int = SUPERVISION.number
+
+
+class SubmissionFile:
+    """The record of one request, which this process has locked; see :func:`open_submission`."""
+
+    def __init__(self, folder: Path, request: TrainingKey) -> None:
+        self._folder = folder
+        earlier = read_stored(folder / _FILE, Submission)
+        self.is_new = earlier is None
+        self.content = earlier or Submission(request, secrets.token_hex(8), now())
+
+    def update(self, **changes: object) -> None:
+        """Change fields, and write the record; raises ``OSError``."""
+        self.content = msgspec.structs.replace(self.content, **changes)
+        write_stored(self._folder / _FILE, self.content)
+
+    def delete(self) -> None:
+        """Forget the training, so that the same command begins a new one."""
+        (self._folder / _FILE).unlink(missing_ok=True)
+
+    def others(self) -> list[Submission]:
+        """Return the unfinished trainings of the same app with other files or options."""
+        own, found = self.content.request, []
+        for path in sorted(self._folder.parent.glob(f"*/{_FILE}")):
+            with suppress(RunError):  # its own command reports that
+                other = read_stored(path, Submission)
+                if other and other.request != own and other.request.app == own.app:
+                    found.append(other)
+        return found
+
+
+@contextmanager
+def open_submission(request: TrainingKey) -> Iterator[SubmissionFile]:
+    """Lock and read the record of a request; raises ``RunError`` if another process has it."""
+    name = hashlib.sha256(repr(request).encode(errors="replace")).hexdigest()[:16]
+    field = "the folder for unfinished runs"
+    parent = private_folder(flower_home() / "gossip" / "submissions", field)
+    folder = private_folder(parent / name, field)
+    try:
+        lock = FolderLock(folder)
+    except FolderInUse as error:
+        raise RunError(
+            f"the same command is running already: {error}. For a second run at the same "
+            "time, give it another run config."
+        ) from None
+    try:
+        yield SubmissionFile(folder, request)
+    finally:
+        if not (folder / _FILE).exists():
+            delete_folder(folder)
+        lock.release()

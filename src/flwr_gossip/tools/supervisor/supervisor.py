@@ -1,0 +1,303 @@
+"""Follows the runs of one training, and submits the next one when a run has died."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from ...server_free import outages
+from ...server_free.files import delete_folder
+from ...server_free.runs.reader import STOP
+from ...server_free.runs.supervised import FIRST_ATTEMPT, PROGRESS, trainings_folder
+from ...server_free.support.logs import time_text
+from .attempts import RunEnd, ending_of, look
+from .flwr_cli import FlowerRun, Flwr, FlwrError, LogStream, Unavailable
+from .submission import SubmissionFile
+
+MAX_DEATHS = 5
+"""Runs in a row that may die without a new round in the checkpoint."""
+
+_LOOK_S = 0.25
+_ASK_S = 60.0
+"""Seconds between two questions to the SuperLink while the log flows; each starts a process."""
+_RETRY_S = 3.0
+_LAST_LINES_S = 10.0
+_REMINDER_S = 30.0
+"""A wait is mentioned again after this time, and whenever that has doubled."""
+
+AGAIN = "The same command continues the run."
+
+_NEVER_ANSWERED = (
+    "Flower says the same for a wrong address, host name or CA. If the SuperLink is running, press "
+    "Ctrl-C, and check address and root-certificates in Flower's config.toml."
+)
+_LOST_FOLDER = (
+    "The ServerApp has lost this run's folder, so the training begins again, and epsilon leaves "
+    "out the earlier attempts. Keep its FLWR_HOME on a disk that survives a restart."
+)
+
+
+class GaveUp(Exception):
+    """The training is unfinished, and nothing more is tried."""
+
+
+@dataclass(frozen=True, slots=True)
+class Submitted:
+    """The copy of the app, the hash of its bundle, and options of flwr run."""
+
+    app: Path
+    bundle: str
+    options: Sequence[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Terminal:
+    """The command's connection to its user."""
+
+    show: Callable[[str], None]
+    """Prints a line of a run's log."""
+    say: Callable[[str], None]
+    """Prints a message of the command."""
+    interrupts: Callable[[], int]
+    """Returns how often Ctrl-C was pressed."""
+
+
+class _Log:
+    """Shows each line of a run once, although each new stream begins with the first."""
+
+    def __init__(self, flwr: Flwr, run_id: str, show: Callable[[str], None]) -> None:
+        self.has_progress = False
+        self._open = partial(flwr.log, run_id, self._add)
+        self._show = show
+        self._num_shown = 0
+        self._num_read = 0
+        self.stream: LogStream = self._open()
+
+    def reopen(self) -> None:
+        self.stream.close()
+        self._num_read = 0
+        self.stream = self._open()
+
+    def close(self) -> None:
+        self.stream.close()
+
+    def _add(self, line: str) -> None:
+        self._num_read += 1
+        if self._num_read > self._num_shown:
+            self._num_shown = self._num_read
+            self.has_progress |= line.endswith(PROGRESS)
+            self._show(line)
+
+
+class Supervisor:
+    """Works on a training until it has ended."""
+
+    def __init__(
+        self, flwr: Flwr, job: Submitted, record: SubmissionFile, terminal: Terminal
+    ) -> None:
+        self._flwr = flwr
+        self._job = job
+        self._record = record
+        self._terminal = terminal
+        self._folder = trainings_folder() / record.content.training  # if it is on this machine
+        self._has_answered = False
+        self._has_begun = False
+        self._has_waited = False  # in the latest call of _runs
+        self._interrupts = 0  # those that were dealt with
+        self.run_id = record.content.run_id
+
+    def supervise(self) -> RunEnd:
+        """Return how the training has ended; raises ``GaveUp`` and ``FlwrError``."""
+        deaths = 0
+        if self._record.content.is_stopping:  # the earlier command may not have got through
+            self._stop(is_urgent=False)
+        while True:
+            if not self._record.content.run_id and not self._submit():
+                return RunEnd("aborted")
+            ending, has_progress = self._follow()
+            if ending.kind == "died" and self._record.content.is_stopping:
+                ending = RunEnd("aborted")
+            self._close(ending)
+            if ending.kind != "died":
+                return ending
+            deaths = 0 if has_progress else deaths + 1
+            if deaths >= MAX_DEATHS:
+                raise GaveUp(
+                    f"{deaths} runs in a row have died without a new round in a checkpoint, the "
+                    f"last because {ending.reason}. Look for the cause, such as too little memory, "
+                    f"in the log of the SuperLink's machine. {AGAIN}"
+                )
+            self._terminal.say(f"Run {self.run_id} has died: {ending.reason}. Submitting it again.")
+            self._pause(_RETRY_S * (2**deaths - 1))
+
+    def _submit(self) -> bool:
+        """Submit a run unless one is alive; return False if Ctrl-C comes first."""
+        deadline = time.monotonic() + outages.OUTAGE_S
+        while True:
+            runs = self._runs()
+            # The answer to an earlier submission may have been lost.
+            live = [one for one in runs if one.fab_hash == self._job.bundle and one.is_live]
+            if live:
+                self.run_id = live[0].run_id
+                break
+            if self._terminal.interrupts():
+                return False
+            self._record.update()  # first, so that a later command finds the run by its bundle
+            try:
+                self.run_id = self._flwr.submit(self._job.app, self._job.options)
+                break
+            except Unavailable as error:
+                if time.monotonic() >= deadline:
+                    raise GaveUp(f"{error} {AGAIN}") from None
+                self._terminal.say(f"{error} Trying again.")
+                self._pause(_RETRY_S)
+            except FlwrError:
+                if self._record.is_new and not self.run_id:
+                    self._record.delete()
+                raise
+        self._record.update(run_id=self.run_id)
+        self._terminal.say(f"Started run {self.run_id}.")
+        return True
+
+    def _follow(self) -> tuple[RunEnd, bool]:
+        """Show the log of the run; return its end, and whether it has got further."""
+        with closing(_Log(self._flwr, self.run_id, self._show)) as log:
+            asked_at = time.monotonic()
+            while True:
+                time.sleep(_LOOK_S)
+                self._pass_on_interrupts()
+                seen = look(self._folder, self.run_id)
+                is_over = log.stream.has_ended() or (seen is not None and not seen.is_alive)
+                if time.monotonic() - asked_at < (_RETRY_S if is_over else _ASK_S):
+                    continue
+                is_cut = log.stream.has_ended()
+                run = next((one for one in self._runs() if one.run_id == self.run_id), None)
+                asked_at = time.monotonic()
+                ending = ending_of(run, look(self._folder, self.run_id), log.has_progress)
+                if run and (self._has_waited or (is_cut and run.is_live)):
+                    log.reopen()
+                if ending:
+                    if run and not (ending.kind == "died" and run.is_live):
+                        log.stream.has_ended(_LAST_LINES_S)
+                    return ending, log.has_progress
+                if not (run and run.is_live):
+                    self._wait_for_server_app()
+                elif run.status in ("pending", "starting"):
+                    self._terminal.say(f"Run {self.run_id} is still {run.status} at the SuperLink.")
+
+    def _show(self, line: str) -> None:
+        self._terminal.show(line)
+        if line.endswith(FIRST_ATTEMPT):
+            if self._has_begun:
+                self._terminal.say(_LOST_FOLDER)
+            self._has_begun = True
+
+    def _wait_for_server_app(self) -> None:
+        """Wait for a ServerApp on this machine, whose run is over for Flower."""
+        self._terminal.say(
+            f"Flower has ended run {self.run_id} and its log. Waiting for its ServerApp, which may "
+            "be saving the model."
+        )
+        began, remind_after_s = time.monotonic(), _REMINDER_S
+        while True:
+            seen = look(self._folder, self.run_id)
+            if seen is None or not seen.is_alive:
+                return
+            waited_s = time.monotonic() - began
+            if waited_s >= outages.OUTAGE_S:
+                raise GaveUp(
+                    f"the ServerApp of run {self.run_id} is still there {time_text(waited_s)} "
+                    f"after Flower has ended the run. End its process. {AGAIN}"
+                )
+            if waited_s >= remind_after_s:
+                remind_after_s = 2 * waited_s
+                self._terminal.say(
+                    f"Still waiting for the ServerApp after {time_text(waited_s)}, at most for "
+                    f"{time_text(outages.OUTAGE_S)}."
+                )
+            self._pass_on_interrupts()
+            time.sleep(_LOOK_S)
+
+    def _close(self, ending: RunEnd) -> None:
+        """Record the end of a run, and clear away what the training no longer needs."""
+        if ending.kind in ("completed", "stopped"):
+            self._record.delete()
+            delete_folder(self._folder)
+            return
+        if ending.kind == "died":
+            # Flower takes a minute to notice, and would still deliver the run's messages. Until
+            # this is written, "stopped" could only be the user's doing.
+            self._record.update(run_id="")
+            with suppress(FlwrError):
+                self._flwr.stop(self.run_id)
+        (self._folder / STOP).unlink(missing_ok=True)
+        self._record.update(run_id="", is_stopping=False)
+
+    def _pass_on_interrupts(self) -> None:
+        """Ask the ServerApp to stop at the first Ctrl-C, and Flower at the second one."""
+        count = self._terminal.interrupts()
+        if count == self._interrupts:
+            return
+        self._interrupts = count
+        self._record.update(is_stopping=True)
+        self._stop(is_urgent=count > 1)
+        if count > 1:
+            raise KeyboardInterrupt
+
+    def _stop(self, is_urgent: bool) -> None:
+        seen = look(self._folder, self.run_id)
+        if not is_urgent and seen and seen.is_alive and seen.state == "training":
+            (self._folder / STOP).touch()  # unlike flwr stop, this lets the log go on
+            self._terminal.say(
+                "Stopping after the rounds in progress; the model is kept. Press Ctrl-C again to "
+                "leave at once."
+            )
+            return
+        self._terminal.say(f"Stopping run {self.run_id}.")
+        try:
+            self._flwr.stop(self.run_id)
+        except FlwrError as error:
+            self._terminal.say(str(error))
+
+    def _runs(self) -> list[FlowerRun]:
+        """Return the SuperLink's runs, once it answers."""
+        began = time.monotonic()
+        interrupts = self._interrupts
+        said_at = 0.0
+        self._has_waited = False
+        while True:
+            try:
+                runs = self._flwr.runs()
+                break
+            except FlwrError as error:
+                if not (self._has_answered or isinstance(error, Unavailable)):
+                    raise  # a mistake in the connection's name or options
+                waited_s = time.monotonic() - began
+                if waited_s >= outages.OUTAGE_S:
+                    text = f"the SuperLink has been away for {time_text(waited_s)}. Start it."
+                    raise GaveUp(f"{text} {AGAIN}") from None
+                if waited_s >= said_at:
+                    said_at = max(_REMINDER_S, 2 * waited_s)
+                    since = f" since {time_text(waited_s)}" if self._has_waited else ""
+                    self._terminal.say(f"Waiting for the SuperLink{since}: {error}")
+                if not (self._has_answered or self._has_waited):
+                    self._terminal.say(_NEVER_ANSWERED)
+                self._has_waited = True
+            self._pause(min(10 * _RETRY_S, _RETRY_S + waited_s / 20))
+            if self._terminal.interrupts() > interrupts:
+                if self._record.content.run_id:
+                    self._pass_on_interrupts()
+                raise KeyboardInterrupt
+        if self._has_waited:
+            self._terminal.say("The SuperLink answers.")
+        self._has_answered = True
+        return runs
+
+    def _pause(self, seconds: float) -> None:
+        end = time.monotonic() + seconds
+        while time.monotonic() < end and self._terminal.interrupts() == self._interrupts:
+            time.sleep(min(_LOOK_S, seconds))

@@ -1,0 +1,1 @@
+"""Runs on the clock of a simulated network; :mod:`.runtimes` connects it to a run."""

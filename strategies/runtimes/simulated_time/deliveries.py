@@ -1,0 +1,181 @@
+"""The models that a simulated network delivers to each slot, for the requests and the result."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import mode
+
+from ....server_free.messages import (
+    FROM_SCRATCH,
+    MOST_READERS,
+    Arrived,
+    MissingModel,
+    Replacement,
+    StaleModel,
+    replaced_by,
+)
+from ....server_free.peers.types import Kind, ModelId
+from ....server_free.plans import VACANT, Plan, Source
+from ....server_free.simulation.network.timeline import Step
+from ...run.outcome import Outcome
+
+
+@dataclass(slots=True)
+class Deliveries:
+    """The outcome of the exchange after the latest round.
+
+    Attributes
+    ----------
+    plan : Plan
+        Valid for that round.
+    step : Step
+        The round after it.
+    trained : dict of int to ModelId
+        Slot -> its newest model.
+    before : dict of int to ModelId
+        The same a round earlier. A slot continues from this model if none arrives.
+    """
+
+    plan: Plan
+    step: Step
+    trained: dict[int, ModelId]
+    before: dict[int, ModelId]
+    allows_stale: bool
+    _untrained: dict[int, str] = field(init=False)  # of the slots that have a holder
+    _has_gaps: bool = field(init=False)
+    _shared: dict[int, dict[int, str]] = field(default_factory=dict)  # by the id of the reasons
+
+    def __post_init__(self) -> None:
+        held = self.plan.active(self.step.round - 1)
+        untrained = [slot for slot in range(self.plan.num_slots) if not self._is_trained(slot)]
+        self._untrained = {slot: "untrained" for slot in untrained if held[slot] != VACANT}
+        self._has_gaps = bool(self.step.missing.by_reader or self.step.stale or untrained)
+
+    def played_again(self, step: Step) -> Deliveries:
+        """Return the exchange of the same models with other readers."""
+        return Deliveries(self.plan, step, self.trained, self.before, self.allows_stale)
+
+    def arrived(self, reader: int) -> Arrived | None:
+        """Return how the models of a slot's row differ from the plan; None if they do not."""
+        if not self._has_gaps:
+            return None
+        round = self.step.round - 1
+        row = self.plan.row(reader, round)
+        if self.plan.is_complete and not self.allows_stale:
+            missing, older = self._missing_in_complete(reader), dict[int, int]()
+        else:
+            missing, older = self._gaps_in(row, reader)
+        own = self.before.get(reader) if len(missing) == len(row) else None
+        fallback = (own.round, own.node) if own else None
+        return Arrived(round, missing, older, fallback) if missing or older or own else None
+
+    def old_models(self) -> frozenset[ModelId]:
+        """Return the models of earlier rounds that this exchange, or a later one, may read."""
+        readers = self.step.missing.by_reader
+        kept = [id for s, id in self.before.items() if s in readers or not self._is_trained(s)]
+        kept += [replace(id, kind=kind) for id in kept for kind in (Kind.PRIVATE, Kind.BASE)]
+        stale = (ModelId(used, slot, slot) for (_, _, slot), used in self.step.stale.items())
+        return frozenset([*kept, *stale])
+
+    def outcome(self, readers: Mapping[int, int], is_weighted: bool) -> Outcome:
+        """Return the missing and stale models of the ``readers``, slot -> node.
+
+        In a large exact average, the models that most readers lack are listed once for all of them.
+        """
+        missing: list[MissingModel] = []
+        stale: list[StaleModel] = []
+        gaps = {reader: one for reader in readers if (one := self.arrived(reader))}
+        alike = self._alike(gaps) if len(gaps) == len(readers) else []
+        for reader in alike[1:]:
+            del gaps[reader]
+        for reader, arrived in gaps.items():
+            round, holders, node = arrived.round, self.plan.active(arrived.round), readers[reader]
+            if reader in alike[:1]:
+                used = Replacement.for_all_nodes(is_weighted)
+            else:
+                used = self._replacement(reader, arrived, is_weighted)
+            for slot, reason in arrived.missing.items():
+                kind, text = "lost" if reason == "lost" else "offline", f"simulated: {reason}"
+                entry = MissingModel(round, slot, holders[slot], node, reader, kind, text, *used)
+                missing.append(entry)
+            older = arrived.older.items()
+            stale += [StaleModel(node, round, *one, round + 1) for one in older]
+        return Outcome(missing_models=tuple(missing), stale_models=tuple(stale))
+
+    def has_lost_all(self, readers: Collection[int]) -> bool:
+        """Return whether models were trained, but none reaches these slots from an online node."""
+        round = self.step.round - 1
+        if not readers or not any(map(self._is_trained, self.trained)):
+            return False
+        for reader in readers:
+            arrived = self.arrived(reader)
+            if not arrived or len(arrived.missing) < len(self.plan.row(reader, round)):
+                return False
+            if "lost" in arrived.missing.values():
+                return False
+        return True
+
+    def is_online(self, slot: int) -> bool:
+        """Return whether a node takes part for a slot in this exchange."""
+        return is_online(self.step, self.allows_stale, slot)
+
+    def _missing_in_complete(self, reader: int) -> dict[int, str]:
+        """Return slot -> the reason; as one object for the readers of the same average."""
+        reasons = self.step.missing.by_reader.get(reader)
+        if reasons is None:  # it may not train next, but evaluate
+            return self._untrained
+        if id(reasons) not in self._shared:
+            self._shared[id(reasons)] = dict(sorted({**self._untrained, **reasons}.items()))
+        return self._shared[id(reasons)]
+
+    def _gaps_in(self, row: Sequence[Source], reader: int) -> tuple[dict[int, str], dict[int, int]]:
+        """Return ``missing`` and ``older`` of :class:`.Arrived`."""
+        round, missing, older = self.step.round - 1, {}, {}
+        for slot in (source.slot for source in row):
+            if reason := self.step.missing.get((reader, round, slot)):
+                missing[slot] = reason
+            elif used := self.step.stale.get((reader, round, slot)):
+                older[slot] = used
+            elif self._is_trained(slot):
+                continue
+            # The timeline says nothing of readers that do not train next, but they may evaluate.
+            elif self.allows_stale and slot in self.trained:
+                older[slot] = self.trained[slot].round
+            else:
+                missing[slot] = "untrained"
+        return missing, older
+
+    def _alike(self, gaps: Mapping[int, Arrived]) -> list[int]:
+        """Return the readers of a large exact average that lack the usual models, but not all."""
+        size = len(self.plan.row(0, self.step.round - 1))
+        if not (gaps and self.plan.is_complete and size > MOST_READERS) or self.allows_stale:
+            return []
+        distinct = {id(one.missing): one.missing for one in gaps.values()}
+        usual = distinct[mode(id(one.missing) for one in gaps.values())].keys()
+        if len(usual) == size:
+            return []
+        same = {key for key, missing in distinct.items() if missing.keys() == usual}
+        return [reader for reader, one in gaps.items() if id(one.missing) in same]
+
+    def _replacement(self, reader: int, arrived: Arrived, is_weighted: bool) -> Replacement:
+        """Return the replacement as a client reports it."""
+        plan, round = self.plan, arrived.round
+        if own := arrived.fallback:
+            return Replacement.trained(round=own[0], slot=reader, node=own[1])
+        if len(arrived.missing) == len(plan.row(reader, round)):
+            return Replacement(FROM_SCRATCH)
+        has_own = reader not in arrived.missing and plan.active(round)[reader] != VACANT
+        is_exact = is_weighted and plan.group(reader, round, least=1)
+        return replaced_by(has_own and not plan.mixer, bool(is_exact))
+
+    def _is_trained(self, slot: int) -> bool:
+        return slot in self.trained and self.trained[slot].round == self.step.round - 1
+
+
+def is_online(step: Step, allows_stale: bool, slot: int) -> bool:
+    """Return whether a node takes part for a slot in the exchange before ``step``."""
+    if step.active[slot] != VACANT or not allows_stale:
+        return step.active[slot] != VACANT
+    # It may only have skipped the round. With staleness, slots are nodes.
+    return slot not in step.offline and step.plan.active(step.round)[slot] != VACANT

@@ -1,0 +1,72 @@
+"""Shows a project's strategy the nodes that are online on a simulated network, and lets it wait."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
+from math import inf
+from typing import Any
+
+from ....server_free.simulation.baselines.call_stack import find_poller, is_configuring_evaluation
+from ....server_free.simulation.baselines.patches import replaced_sleep, replaced_wait_for
+from ....server_free.simulation.network.server_clock import WaitingClock
+from ...nodes.roster import Roster
+
+
+class NodeOffers:
+    """Answers a strategy that asks for nodes. Its waits for more of them pass on the ``clock``."""
+
+    def __init__(self, clock: WaitingClock, roster: Roster) -> None:
+        self._clock = clock
+        self._roster = roster
+        self._sleep_patch = ExitStack()
+        self._has_slept = False
+        self._save_models: Callable[[], None] | None = None
+
+    def before_waiting(self, save_models: Callable[[], None]) -> None:
+        """Have a function called before each wait for more nodes."""
+        self._save_models = save_models
+
+    def offered(self, node_ids: list[int]) -> list[int]:
+        """Return the nodes that are online, at least one. An evaluation may use all."""
+        clock = self._clock
+        if clock.network.availability is None or is_configuring_evaluation():
+            return node_ids
+        clock.await_nodes(1)
+        online = clock.online(clock.now)
+        count = int(online.sum())
+        self._sleep_patch.close()
+        poller = find_poller() if count < clock.num_nodes else None
+        if poller:
+            self._sleep_patch.enter_context(replaced_sleep(poller, partial(self._sleep, count)))
+        return [id for id in node_ids if online[self._roster.node_of(id)]]
+
+    def waiting_in(self, manager: Any) -> AbstractContextManager[object]:
+        """Return the block in which a client manager of the old API waits on the clock."""
+
+        def wait_for(num_clients: int, timeout: float = inf) -> bool:
+            if len(manager.all()) < num_clients:
+                self._await_nodes(num_clients)
+            return len(manager.all()) >= num_clients  # all() also registers those that have come
+
+        return replaced_wait_for(manager, wait_for)
+
+    def end_polling(self) -> None:
+        """Restore ``time.sleep``, since the strategy has its nodes or the run is over."""
+        self._sleep_patch.close()
+        self._has_slept = False
+
+    def _await_nodes(self, wanted: int) -> None:
+        if self._save_models:
+            self._save_models()
+        self._clock.await_nodes(wanted)
+
+    def _sleep(self, num_online: int, seconds: float) -> None:
+        """Let time pass for a strategy that polls. If it sleeps again, it needs more nodes."""
+        self._sleep_patch.close()
+        if self._has_slept:
+            self._await_nodes(num_online + 1)
+        else:
+            self._has_slept = True
+            self._clock.run_until(self._clock.now + seconds)

@@ -1,0 +1,576 @@
+"""Charges the orders of a project's strategy on a simulated network, as a deployment works on them.
+
+The clients run at once, and their replies count only if they arrive on the clock, as with a server.
+One simulated node computes each mean and hands it to all. The clock keeps its own account of where
+a deployment would have each model, and moves it only when a training or the ServerApp needs it.
+
+- Meeting the nodes, and each lease, costs ``message_s``.
+- An order and its report cost the latency and their records. A node's first order also has the
+  initial model. Evaluations and queries cost nothing.
+- A mean costs one exchange among the nodes that trained, in trees unless they are few and the model
+  is small. Other nodes that train it fetch it from those, and each passes it on to two more.
+- With ``secure``, the sums of :mod:`.secure_sum` take its place, and an evaluation costs its sum.
+- Reading a mean at the server costs one upload; the final model is always read. A changed model
+  costs two downloads, and passing it on.
+- A lost transfer of a model is repeated after ``peer_timeout``. A node that stays offline for so
+  long is given up. If it has reported, it is left out of the mean, and listed in
+  ``result.missing_models``.
+- With ``wait_for``, a late node's update is fetched from that node in each round that uses it.
+  So is its model, if late nodes have much of the weight. The run ends without waiting for its last
+  training, which a deployment does.
+- If all nodes that have a model are offline, the run waits for one, with a warning, unless the
+  server has that model too. The server fetches it before the strategy waits for more nodes,
+  unless it is the mean of a single reply.
+- If all nodes that have reported are offline at the end of an order, they count as failed, provided
+  that the server or an online node has the model from before.
+- The time of a round in the report includes its mean, and the upload if your code reads it.
+- With ``max_seconds``, the run ends if one more round like the latest would not fit. It ends late
+  if that round turns out slower, or waits for a minimum number of nodes.
+
+With a sparse topology, ``robust``, ``overlap`` or another option that mixes by a rule,
+``serverless`` follows a plan. A seed then draws the nodes, and the log says so. Reading the mean is
+charged only for ``evaluate_fn`` and the old API's ``evaluate`` in such a run.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from math import inf
+from typing import Any
+
+import numpy as np
+from flwr.app import Message, MetricRecord, RecordDict
+from msgspec import structs
+
+from ....server_free.arrays import parts
+from ....server_free.compression.codec import NONE
+from ....server_free.errors import NoNodesLeft, NoRoundFits
+from ....server_free.flower_internals import content_bytes, unavailable
+from ....server_free.messages import OTHER_MODELS, Measured, MissingModel
+from ....server_free.ordered_models import INITIAL_NUMBER, MOST_HOLDERS, ModelAtNodes
+from ....server_free.plans import Plan, has_repeats
+from ....server_free.runs.devices import DeviceStates
+from ....server_free.simulation.network import order_clock
+from ....server_free.simulation.network.description import add_work
+from ....server_free.simulation.network.jobs import Job, Transfer
+from ....server_free.simulation.network.lease_times import LeaseTimes
+from ....server_free.simulation.network.networks import Network, cutting_on
+from ....server_free.simulation.network.order_clock import (
+    SERVER,
+    Averaged,
+    MeanWork,
+    TrainingEnd,
+    TrainingOrder,
+    TransferClock,
+    Turn,
+)
+from ....server_free.simulation.network.secure_sum import SumEnd, SumWork, evaluation_cost
+from ....server_free.simulation.network.server_clock import (
+    OFFLINE,
+    warn_of_absent_model,
+    warn_of_waiting,
+)
+from ....server_free.simulation.network.tree_average import KnownSpeeds
+from ...nodes.messenger import Answers
+from ...nodes.roster import Roster
+from ...planning.codec_choice import CodecChoice
+from ...results import TrafficTotal
+from ...run.order import Order, SegmentOrder, UserRecords
+from ...run.outcome import Outcome, SimulatedRound
+from ...run.spec import RunSpec
+from ...run.state import RunState
+from ..runtime import Send
+from ..timekeeper import Timekeeper
+from .late_answers import LateAnswers
+from .node_offers import NodeOffers
+from .round_costs import RoundCosts
+from .run_clock import ClockOptions, lease_times
+
+_THIS_MEAN, _NEXT_MEAN = -1, -2
+"""The numbers of models that the clock only tries out."""
+
+_REAL_TIMEOUT_S = 12 * 3600.0
+"""The strategy's timeout counts simulated seconds, so it must not end a real wait."""
+
+
+@dataclass
+class Whereabouts:
+    """The state of a simulated deployment: which nodes have which model, and its leases.
+
+    Models are known by their number.
+    """
+
+    clock: TransferClock
+    leases: LeaseTimes
+    speeds: KnownSpeeds
+    holders: dict[int, frozenset[int]] = field(default_factory=dict)
+    at_server: set[int] = field(default_factory=set)
+    started: set[int] = field(default_factory=set)
+    """The nodes that have the initial model."""
+    averaging: frozenset[int] = frozenset()
+    """The nodes that have just averaged. A deployment gives them their next task in that order."""
+
+    def fork(self) -> Whereabouts:
+        """Return a copy with a clock of its own, to try out further steps."""
+        own = self.clock
+        clock = TransferClock(own.network, own.num_nodes, lambda _: None, own.nodes.timeout_s)
+        clock.now = own.now
+        copies = dict(self.holders), set(self.at_server), set(self.started)
+        return Whereabouts(clock, self.leases, self.speeds.copy(), *copies, self.averaging)
+
+    def average(self, number: int, mean: MeanWork, round: int) -> Averaged:
+        """Let the nodes compute a mean."""
+        self._report_averaging(round)
+        averaged = order_clock.average(self.clock, mean, self.speeds, round)
+        self.holders[number] = self.averaging = averaged.holders
+        if averaged.is_at_server:
+            self.at_server.add(number)
+            self.averaging = frozenset()
+        return averaged
+
+    def collect(self, number: int, size: int, round: int) -> None:
+        """Bring a model to the server."""
+        if number == INITIAL_NUMBER or number in self.at_server:
+            return
+        holders = self.holders[number]
+        if self.averaging != holders:
+            self._report_averaging(round)
+            order_clock.signal(self.clock, sorted(holders)[:1], round)
+        self.averaging = frozenset()
+        order_clock.collect(self.clock, holders, size, round)
+        self.at_server.add(number)
+
+    def renew(self, round: int) -> None:
+        """Pay for a Flower message if the leases are due before a round."""
+        clock = self.clock
+        if self.leases.is_due(round, clock.now):
+            clock.run_until(clock.now + clock.network.message_s)
+            self.leases = self.leases.renewed(round, clock.now)
+
+    def train(
+        self,
+        number: int,
+        turns: Mapping[int, Turn],
+        size: int,
+        round: int,
+        play: Callable[[TrainingOrder, bool], TrainingEnd],
+    ) -> TrainingEnd:
+        """Let nodes train a model of ``size`` bytes; ``play`` is told whether they are briefed."""
+        is_briefed = self.averaging == turns.keys()
+        if not is_briefed:
+            self._report_averaging(round)
+        self.averaging = frozenset()
+        holders = self._sources(number, turns, size, round)
+        first = {n: one for n, one in turns.items() if n not in self.started}
+        first = {n: one._replace(order_bytes=one.order_bytes + size) for n, one in first.items()}
+        speeds = self.speeds.latest()
+        training = TrainingOrder(self.clock, round, {**turns, **first}, holders, size, speeds)
+        trained = play(training, is_briefed)
+        self.started |= trained.started
+        if holders:
+            self.holders[number] = trained.keepers or frozenset(holders)
+        return trained
+
+    def unless_stranded(self, number: int, nodes: Iterable[int], end: TrainingEnd) -> TrainingEnd:
+        """Let a training fail if all that have reported are offline, and its model is still there.
+
+        Nobody could average their models, so the strategy had better go on from the one before.
+        """
+        online = self.clock.online(self.clock.now)
+        reported = [node for node in nodes if node not in end.failures and node not in end.late]
+        if online[reported].any():
+            return end
+        is_kept = online[list(self.holders.get(number, ()))].any()
+        if not (number == INITIAL_NUMBER or number in self.at_server or is_kept):
+            return end
+        return end._replace(failures=end.failures | dict.fromkeys(reported, OFFLINE))
+
+    def _sources(self, number: int, nodes: Collection[int], size: int, round: int) -> list[int]:
+        """Return the holders of a model, once some are online; none for the initial model."""
+        if number == INITIAL_NUMBER:
+            return []
+        clock = self.clock
+        holders = sorted(self.holders.get(number, ()))
+        if number in self.at_server and not clock.online(clock.now)[holders].any():
+            return order_clock.upload(clock, nodes, size, round)
+        online = clock.await_any(holders, f"the model for round {round}")
+        return holders if len(online) + MOST_HOLDERS > len(holders) else online
+
+    def _report_averaging(self, round: int) -> None:
+        order_clock.signal(self.clock, self.averaging, round)
+        self.averaging = frozenset()
+
+
+class TrafficCounter:
+    """Counts the transfers of a clock, and notes the work of the devices in ``states``."""
+
+    def __init__(self, states: DeviceStates | None) -> None:
+        self.states = states
+        self._between = self._through = 0
+        self._sent: Counter[int] = Counter()
+        self._received: Counter[int] = Counter()
+
+    def add(self, ended: Transfer | Job) -> None:
+        """Count a transfer or a training that has ended."""
+        if isinstance(ended, Job):
+            if self.states:
+                add_work(self.states, [ended], [])
+            return
+        if self.states:
+            add_work(self.states, [], [ended])
+        if SERVER in (ended.sender.node, ended.receiver.node):
+            self._through += ended.sent
+        elif ended.sent:
+            self._between += ended.sent
+            self._sent[ended.sender.node] += ended.sent
+            self._received[ended.receiver.node] += 0 if ended.reason else ended.sent
+
+    def add_small(self, num_bytes: int) -> None:
+        """Count messages between nodes that are not played one by one."""
+        self._between += num_bytes
+
+    def totals(self, is_relayed: bool) -> TrafficTotal:
+        """Return the traffic so far."""
+        return TrafficTotal(self._between, self._through, self._between * is_relayed)
+
+    def close_round(self, seconds: float) -> SimulatedRound:
+        """Return the totals so far, with the nodes' bytes since the last call."""
+        row = SimulatedRound(seconds, self._between, self._through, self._received, self._sent)
+        self._sent, self._received = Counter(), Counter()
+        return row
+
+
+@dataclass(slots=True)
+class _Round:
+    """The trainings of a round: each node's turn, and slot -> the bytes of its reported model."""
+
+    number: int = 0
+    turns: dict[int, Turn] = field(default_factory=dict)
+    sizes: dict[int, int] = field(default_factory=dict)
+    is_shared: bool = False
+    """True once its nodes have averaged together, which they can do only once."""
+    timeout_s: float = inf
+    secure: SumWork | None = None
+    summed: SumEnd | None = None
+
+
+class OrderClock(Timekeeper):
+    """The clock of one run whose strategy orders each step.
+
+    That strategy sees the nodes as it would with a server on the same network.
+    """
+
+    def __init__(
+        self, network: Network, spec: RunSpec, roster: Roster, options: ClockOptions
+    ) -> None:
+        num_nodes = len(roster.members)
+        self.spec = spec
+        self._network = network
+        self._roster = roster
+        self._max_seconds = options.max_seconds or inf
+        states = DeviceStates(num_nodes, network.online) if options.is_recorded else None
+        self._traffic = TrafficCounter(states)
+        timeout_s = spec.settings.peer_timeout
+        self.clock = TransferClock(network, num_nodes, self._traffic.add, timeout_s)
+        self.clock.run_until(network.message_s)  # the message that asks the nodes who they are
+        self._offers = NodeOffers(self.clock, roster)
+        self._where = Whereabouts(self.clock, lease_times(spec), KnownSpeeds())
+        self._costs = RoundCosts(network, spec)
+        self._late = LateAnswers()
+        self._round = _Round()
+        self._plan: Plan | None = None
+        self._lacking: dict[int, set[int]] = {}  # model -> the slots that its mean lacks
+        self._rows = {0: SimulatedRound(0.0, 0, 0)}
+        self._closed = 0
+        self._missing: list[MissingModel] = []
+        self._transfer_s = 0.0
+        self._sent_bytes = spec.model_bytes  # of the arrays that travel, without a codec
+        self._latest = INITIAL_NUMBER  # the model that was trained or averaged last
+        self._is_finished = False
+
+    def begin_again(self, spec: RunSpec) -> None:
+        """Go on with the model that the first training has returned."""
+        self.spec = spec
+
+    def offered(self, node_ids: list[int]) -> list[int]:
+        """Return the nodes that are online, at least one. An evaluation may use all."""
+        return self._offers.offered(node_ids)
+
+    def waiting_in(self, manager: Any) -> AbstractContextManager[object]:
+        """Return the block in which the manager waits on the clock."""
+        return self._offers.waiting_in(manager)
+
+    def before_waiting(self, save_models: Callable[[], None]) -> None:
+        """Have a function called before each wait for more nodes."""
+        self._offers.before_waiting(save_models)
+
+    def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
+        """Have an order carried out by ``send``, and return the answers that arrive in time."""
+        self._offers.end_polling()
+        self._plan = plan
+        real = replace(records, closing=None)
+        if records.timeout_s is not None:
+            real = replace(real, timeout_s=max(records.timeout_s, _REAL_TIMEOUT_S))
+        if order.model is None:
+            return send(order, real)
+        is_read = any(one.collect for one in order.tasks.values())
+        model = self._as_averaged(plan, order.model.model, is_read)
+        order = structs.replace(order, model=structs.replace(order.model, model=model))
+        if isinstance(order, SegmentOrder) and order.has_rounds:
+            return self._train(order, model.number, records, lambda own: send(own, real))
+        if order.model and order.model.upload:
+            self._where.at_server.add(order.model.upload)
+        elif is_read:
+            round = order.last if isinstance(order, SegmentOrder) else order.round
+            self._where.collect(model.number, self.spec.model_bytes, round)
+        return replace(send(order, real), working=self._late.at_work)
+
+    def sum_securely(self, plan: Plan, answers: Answers) -> Collection[int]:
+        """Play the secure sums of a round, and return the nodes that have missed them."""
+        sizes, round = self.spec.sum_sizes, self._round
+        if sizes is None or round.number != answers.last:
+            return ()
+        slots = {node: slot for slot, node in enumerate(plan.active(round.number))}
+        updates = {node: round.sizes.get(slots[node], 0) for node in answers.reports}
+        work = SumWork.of(sizes, updates, num_planned=len(plan.row(0, round.number)))
+        summed = order_clock.secure_sum(self.clock, answers.reports, work, round.number)
+        # After a skipped sum, there is no mean to try out.
+        kept = {} if summed.is_skipped else round.sizes
+        self._round = replace(round, sizes=kept, secure=work, summed=summed)
+        return answers.reports.keys() - summed.members
+
+    def sum_evaluation(self, nodes: Sequence[int], round: int) -> None:
+        """Charge the secure sum of an evaluation at these nodes."""
+        if self.spec.sum_sizes:
+            seconds, between = evaluation_cost(self._network, self.spec.sum_sizes, nodes, round)
+            self.clock.run_until(self.clock.now + seconds)
+            self._traffic.add_small(between)
+
+    def take(self) -> Outcome:
+        """Return the totals, with the rounds and the missing models since the last call."""
+        rows, missing = self._rows, tuple(self._missing)
+        self._rows, self._missing = {}, []
+        return Outcome(
+            simulated_rounds=rows,
+            simulated_seconds=self.clock.now,
+            traffic=self._traffic.totals(bool(self._network.relay_bytes_per_s)),
+            missing_models=missing,
+        )
+
+    def end_segment(self, plan: Plan, answers: Answers, codecs: CodecChoice) -> Outcome:
+        """Return the time and the traffic so far."""
+        self._sent_bytes = codecs.sizes[NONE]
+        return self.take()
+
+    def measured(self, answers: Answers, codecs: CodecChoice) -> list[Measured]:
+        """Return the time of the slowest training and that of a transfer, to choose a codec."""
+        if not (self._transfer_s and self._round.turns):
+            return []
+        training_s = max(turn.seconds for turn in self._round.turns.values())
+        return [Measured(rounds_s=[training_s], links={0: (1, self._transfer_s)})]
+
+    def is_out_of_time(self) -> bool:
+        """Return whether one more round like the last, with its mean at the server, is too late.
+
+        Raises ``PlanError`` if not even the first round fits.
+        """
+        if self._max_seconds == inf or not self._round.turns:
+            return False
+        if self._round.number == 1 and (end_s := self._end_s(more=False)) > self._max_seconds:
+            raise NoRoundFits(
+                f"max_seconds is {self._max_seconds!r}, but the first round takes {end_s:.4g} "
+                "simulated seconds, with collecting the mean; allowed is that time or more."
+            )
+        return self._end_s(more=True) > self._max_seconds
+
+    def finish(self, state: RunState, is_complete: bool) -> Outcome:
+        """Return the totals, which have the final model's way to the server."""
+        self._offers.end_polling()
+        if self._is_finished:
+            return self.take()
+        self._is_finished = True
+        self._close_rounds(state.last)
+        warn_of_waiting(self.clock.waited_s)
+        warn_of_absent_model(self.clock.waited_for_model_s)
+        states, seconds = self._traffic.states, self.clock.now
+        return replace(self.take(), devices=states.row(seconds) if states and seconds else None)
+
+    def _as_averaged(self, plan: Plan, model: ModelAtNodes, is_read: bool) -> ModelAtNodes:
+        """Play the averaging of a new mean, and return it without the models that it lacks."""
+        if not model.weights:
+            return model
+        if model.number not in self._lacking:
+            active = plan.active(model.round)
+            slots = [slot for slot, weight in model.weights.items() if weight]
+            mean = self._mean(plan, slots, model.catch_up)._replace(is_read=is_read)
+            averaged = self._where.average(model.number, mean, model.round)
+            self._round = replace(self._round, is_shared=True)
+            self._latest = model.number
+            self._transfer_s = averaged.transfer_s
+            lacking = {slot for slot in slots if active[slot] in averaged.missing}
+            self._lacking[model.number] = lacking
+            reader = min(averaged.holders)
+            reader_slot = active.index(reader)
+            self._missing += [
+                MissingModel(
+                    round=model.round,
+                    slot=slot,
+                    holder=active[slot],
+                    reader=reader,
+                    reader_slot=reader_slot,
+                    kind="offline",
+                    reason="simulated: sender offline",
+                    used=OTHER_MODELS,
+                )
+                for slot in sorted(lacking)
+            ]
+        lacking = self._lacking[model.number]
+        weights = {slot: one for slot, one in model.weights.items() if slot not in lacking}
+        return structs.replace(model, weights=weights)
+
+    def _mean(self, plan: Plan, slots: Collection[int], catch_up: float = 1.0) -> MeanWork:
+        """Return how a deployment averages these slots of the latest round."""
+        round, spec = self._round, self.spec
+        active = plan.active(round.number)
+        late_bytes = spec.model_bytes * (2 if catch_up < 1 else 1)
+        sizes: Counter[int] = Counter()
+        for slot in slots:
+            sizes[active[slot]] += round.sizes.get(slot, late_bytes)
+        if round.summed:
+            return MeanWork(sizes, holders=round.summed.holders)
+        if round.is_shared or not spec.allows_parts or has_repeats(plan, round.number):
+            return MeanWork(sizes)
+        averagers = sorted(active[slot] for slot in round.sizes)
+        cutting = cutting_on(self._network, averagers, self._sent_bytes)
+        group = parts.group(plan, min(slots), round.number, spec.model_bytes, cutting)
+        members = [active[slot] for slot in group]
+        return MeanWork(sizes, averagers, members, spec.model_bytes, cutting=cutting)
+
+    def _train(
+        self,
+        order: SegmentOrder,
+        number: int,
+        records: UserRecords,
+        send: Callable[[SegmentOrder], Answers],
+    ) -> Answers:
+        round = order.first
+        nodes = [node for node in order.tasks if node in self._roster.live]
+        self._close_rounds(round - 1)
+        self._where.renew(round)
+        lost = self.clock.lost_orders(nodes, round)
+        tasks = {node: task for node, task in order.tasks.items() if node not in lost}
+        answers = send(structs.replace(order, tasks=tasks))
+        # With new shapes, the order is given again.
+        if answers.shapes or not (nodes or records.closing):
+            return answers
+        costs = self._costs.reported(answers, self.spec.model_bytes, ends_segment=True)
+        amounts = [costs[node].amount if node in costs else 0.0 for node in nodes]
+        seconds = self._network.compute(np.array(nodes, np.int64), round) * amounts
+        turns = {
+            node: Turn(_order_bytes(records, node), one, _report_bytes(answers, node))
+            for node, one in zip(nodes, seconds.tolist(), strict=True)
+        }
+        timeout_s = records.timeout_s or inf
+        play = _waiting(timeout_s)
+        if records.closing:
+            play = partial(self._late.play, answers, records.closing, timeout_s)
+        trained = self._where.train(number, turns, self.spec.model_bytes, round, play)
+        if records.closing:
+            answers = self._late.arrived(answers)
+        else:
+            trained = self._where.unless_stranded(number, turns, trained)
+        answers = self._arrived(answers, trained, timeout_s)
+        if self._round.number != round:
+            self._round = _Round(round, timeout_s=timeout_s)
+        late = answers.working.training
+        self._round.turns.update({node: one for node, one in turns.items() if node not in late})
+        self._latest = number
+        for node, one in answers.reports.items():
+            if round in one.report.rounds:
+                self._round.sizes[order.tasks[node].trains_slot] = int(costs[node].model_bytes)
+        return replace(answers, asked=tuple(nodes))
+
+    def _arrived(self, answers: Answers, trained: TrainingEnd, timeout_s: float) -> Answers:
+        """Return the answers with an error for each node that has failed on the clock."""
+        roster = self._roster
+        replies = {n: one for n, one in answers.replies.items() if n not in trained.late}
+        for node, reason in sorted(trained.failures.items()):
+            roster.record_failure(node, reason)
+            message = Message(RecordDict(), roster.members[node].node_id, "train")
+            replies[node] = unavailable(message, reason)
+        for node in sorted(trained.late):
+            roster.record_failure(node, f"no reply within timeout={timeout_s:g} simulated seconds")
+        failed = trained.late.union(trained.failures)
+        reports = {node: one for node, one in answers.reports.items() if node not in failed}
+        return replace(answers, replies=dict(sorted(replies.items())), reports=reports)
+
+    def _close_rounds(self, last: int) -> None:
+        """Give the rounds up to ``last`` their time: all that the strategy did in them is done."""
+        for round in range(self._closed + 1, last + 1):
+            self._rows[round] = self._traffic.close_round(self.clock.now)
+        self._closed = max(self._closed, last)
+
+    def _end_s(self, more: bool) -> float:
+        """Return when the run would end after the latest round, or after one ``more`` like it."""
+        where, round, size = self._where.fork(), self._round, self.spec.model_bytes
+        number = self._latest
+        try:
+            if self._plan and round.sizes and not round.is_shared:
+                number = _THIS_MEAN
+                mean = self._mean(self._plan, round.sizes)._replace(is_read=not more)
+                where.average(number, mean, round.number)
+            if more:
+                number = self._try_round(where, number)
+            where.collect(number, size, round.number + more)
+        except NoNodesLeft:
+            return inf
+        return where.clock.now
+
+    def _try_round(self, where: Whereabouts, number: int) -> int:
+        """Play a round like the latest one, and return the model after it."""
+        round, size, clock = self._round, self.spec.model_bytes, where.clock
+        where.renew(round.number + 1)
+        clock.await_nodes(1)
+        online = clock.online(clock.now)
+        turns = {node: turn for node, turn in round.turns.items() if online[node]} or round.turns
+        trained = where.train(number, turns, size, round.number + 1, _waiting(round.timeout_s))
+        nodes = sorted(turns.keys() - trained.late - trained.failures.keys())
+        if not nodes:
+            return number
+        sizes = dict.fromkeys(nodes, max(round.sizes.values(), default=size))
+        mean = MeanWork(sizes)
+        if round.secure:
+            work = round.secure._replace(num_planned=len(turns), with_model=nodes, hiding=nodes)
+            summed = order_clock.secure_sum(clock, nodes, work, round.number + 1)
+            if summed.is_skipped:
+                return number
+            mean = MeanWork(sizes, holders=summed.holders)
+        elif self.spec.allows_parts:
+            cutting = cutting_on(self._network, nodes, self._sent_bytes)
+            group = sorted(turns) if parts.count(len(turns), size, cutting) else []
+            mean = MeanWork(sizes, nodes, group, size, is_read=True, cutting=cutting)
+        where.average(_NEXT_MEAN, mean, round.number + 1)
+        return _NEXT_MEAN
+
+
+def _waiting(timeout_s: float) -> Callable[[TrainingOrder, bool], TrainingEnd]:
+    return lambda order, is_briefed: order.play(timeout_s, is_briefed)
+
+
+def _order_bytes(records: UserRecords, node: int) -> int:
+    """Return the size of the records that the strategy sends to a node beside the model."""
+    own = (records.by_node or {}).get(node)
+    return content_bytes(own) if own else 0
+
+
+def _report_bytes(answers: Answers, node: int) -> int:
+    """Return the size of the records that a node's function has returned beside the model."""
+    if node not in answers.reports:
+        return 0
+    metrics = answers.replies[node].content.metric_records.get("metrics", MetricRecord())
+    records = answers.reports[node].train_records.get(answers.last)
+    return content_bytes(RecordDict({"metrics": metrics}) if records is None else records)

@@ -1,0 +1,693 @@
+"""Runs a strategy on the clock of a simulated network.
+
+The clients run one round per message, as in any simulation. A timeline is played ahead of them. It
+decides who trains and which models are missing or stale, and the requests pass that on. It has to
+estimate the costs of rounds that are not trained yet. If an estimate turns out wrong and no
+decision depends on time, a second timeline follows behind the training and gives the exact times.
+
+Without availability and ``max_staleness``, no decision depends on time, and the run's rows may
+appear a few rounds late. With either, a node counts with its latest known time and size, or with
+the mean of the other nodes before its first training. Round 1 has the real values. That is exact in
+Gossip if each node's examples and model size stay the same. A new codec shows about two rounds
+late. The ends of segments and the decision whether a round fits into ``max_seconds`` always rest on
+these estimates. If they are too low, the run can end a little after ``max_seconds``.
+
+What is charged:
+
+- Sizes are those after the codec, with the algorithm's state and the travelling records. Parts, the
+  differences of choco and the models of the last round travel as in a deployment.
+- The transfers of an exact average take up to a quarter longer if they crowd both the sender's and
+  the reader's line.
+- With overlap, only the last exchange is paid in full, and an outage pauses both training and
+  transfer. A node that has missed a round waits for the models once. The report's timeline shows a
+  transfer during a training as training. The start of a real client's fetching process is not
+  counted: add it to ``message_s``.
+- With ``secure``, the exchange is that of :mod:`.secure_sum`, and a node that was not in it fetches
+  the mean. The sum of an evaluation delays all later rounds, but not the outages of the devices.
+- Segments are as long as in a deployment, except that the short one after a crash is not simulated.
+  If a strategy configures each round, each is a segment. The choice of ``configure_round`` holds
+  also if the round is repeated.
+- With ``evaluate_fn``, ``should_stop`` or an overridden ``configure_evaluate``, each evaluation
+  ends a segment, and the nodes exchange their models once more. For ``evaluate_fn``, their mean
+  then goes to the server like the final one.
+- A node that needs the first model gets it at the start of a segment in which it is active. In the
+  end, the nodes add up their models (:mod:`.mean_trees`), and one uploads the mean. Each level of
+  the trees begins when the one before has ended. After an average in parts on a complete graph,
+  that node has the mean already, unless it has missed a model or its algorithm has a state of its
+  own. This last step is in ``result.simulated_seconds`` and in the traffic, but not in the time of
+  a round in the report.
+
+If not even the first round fits into ``max_seconds``, the run raises ``PlanError``. A run that
+``max_seconds`` or ``should_stop`` ends early takes as long as one that was planned with that many
+rounds, with two exceptions:
+
+- Teleportation may already have sent the first model to nodes of later rounds.
+- With ``should_stop`` and devices that go offline, the last exchange is timed as if another round
+  followed.
+
+The ServerApp follows the nodes as they come and go. It learns of that at once, as a strategy with a
+server does on this clock; a deployment needs some seconds and up to two more rounds.
+
+- A segment begins once a node is online, or with ``serverless`` the strategy's minimum. Unlike in a
+  deployment, ``join_timeout`` does not end that wait.
+- It ends early if fewer of its nodes are left, or if those that are left are at most half of its
+  nodes or of all that are online. Teleportation also draws anew once the nodes that have come or
+  gone have missed a round's worth of turns.
+- If all nodes of a round are offline at its end, the run plans anew and repeats the round, up to
+  100 times. With a time per example, only its own nodes can repeat round 1. If others come first,
+  it counts, and they begin with the initial model.
+- If all nodes that have the latest models are offline, the run goes on with a warning. Each slot
+  then takes its own previous model, if it has one. That is free, even if its holder is offline too.
+- In the end the run waits for a node that has a final model.
+
+If the nodes never come, the run raises ``NoNodesLeft``; with ``max_seconds``, it ends with an
+earlier round. Outages while the mean model is collected are not simulated.
+
+Leaving out offline nodes and waiting for them needs the server's bandwidth or ``message_s``.
+Without both, the clock is that of the function ``simulate``: a round in which all nodes are offline
+counts, with a warning. And if the whole run is one segment, no node is left out, and each absence
+costs its timeout.
+
+The nodes that train alone for ``compare`` have a clock of their own. The time of a search is the
+sum of its passes, and a search refuses ``max_seconds``.
+
+The ClientApp of a node that was given up is not called, and waiting for it takes no real time.
+``result.stale_models`` lists the older models that were mixed with ``max_staleness``, and
+``result.plan`` has the nodes of each segment. If more than 256 nodes average on "complete",
+``result.missing_models`` lists once what most of them lack, and ``used`` ends with "as all nodes
+did". A node that has got other models has its own entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from logging import WARNING
+from math import ceil, inf
+
+import numpy as np
+
+from ....server_free import overlap_advice
+from ....server_free.arrays import parts
+from ....server_free.arrays.serialization import CHUNK_BYTES
+from ....server_free.arrays.weighting import EXAMPLES
+from ....server_free.compression.codec import NONE
+from ....server_free.errors import NoNodesLeft, NoRoundFits, PlanError
+from ....server_free.messages import Measured
+from ....server_free.options import Place
+from ....server_free.peers.types import ModelId
+from ....server_free.plans import VACANT, Plan
+from ....server_free.runs.devices import DeviceStates
+from ....server_free.simulation.network.app_timeline import (
+    AppTimeline,
+    Costs,
+    Played,
+    Segment,
+    Segments,
+)
+from ....server_free.simulation.network.lease_times import LeaseTimes
+from ....server_free.simulation.network.networks import Network
+from ....server_free.simulation.network.replay import replayed_advice
+from ....server_free.simulation.network.secure_sum import evaluation_cost
+from ....server_free.simulation.network.server_clock import warn_of_absent_model, warn_of_waiting
+from ....server_free.simulation.network.timeline import Step
+from ....server_free.support.logs import log, warn_once
+from ...live.terms import LEASE_S
+from ...nodes.messenger import Answers
+from ...planning.codec_choice import CodecChoice
+from ...planning.initial_model import is_needed_after
+from ...planning.mean_model import held_slots, is_common, spread
+from ...planning.scheduler import SegmentScheduler
+from ...results import TrafficTotal
+from ...run.order import Policy
+from ...run.outcome import Outcome, SimulatedRound, merged
+from ...run.spec import RunSpec
+from ...run.state import RunState
+from ..timekeeper import Timekeeper
+from .deliveries import Deliveries, is_online
+from .round_costs import RoundCosts
+
+MAX_NEIGHBOURS = 256
+"""Limit of the whole models that a node mixes on average. The work grows with their square."""
+
+_GONE = (
+    "Before round %d, all nodes that had the latest models went offline. The others go on from "
+    "older models or from the initial one, whereas a server would have lost nothing. It is rarer "
+    "if more nodes train in a round."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ClockOptions:
+    """The properties of a run that a simulation needs to count as a deployment would."""
+
+    policy: Policy
+    """The one under which a deployment would give its orders."""
+    orders_models: bool
+    reads_mean: bool
+    """True if ``evaluate_fn`` gets the mean model whenever an evaluation is due."""
+    is_recorded: bool
+    """True if the states of the devices are collected."""
+    max_seconds: float | None
+
+
+class DeploymentSegments:
+    """The segments and the leases that a deployment would have, from their simulated times.
+
+    If the network says nothing of the server and nobody asks for segments, the whole run is one.
+    ``begun`` is the first round of each segment -> that segment.
+    """
+
+    def __init__(self, spec: RunSpec, plan: Plan, network: Network, options: ClockOptions) -> None:
+        self.begun: dict[int, Segment] = {}
+        self.needs_initial = True
+        self._spec = spec
+        self._scheduler = SegmentScheduler.of(plan, spec.timeout_s)
+        self._network = network
+        policy = replace(options.policy, length=spec.settings.rounds_per_message)
+        if options.reads_mean:
+            policy = replace(policy, pauses=True, fetches_mean=True)
+        if not (policy.pauses and network.has_server):  # evaluations alone cost nothing
+            policy = Policy(length=policy.length, by_round=policy.by_round)
+        # If all nodes train, a missing model ends a standing order as early as any other one.
+        self._policy = replace(policy, stands=plan.has_idle_nodes and not policy.waits_for_metrics)
+        # The leases after each renewal, with the time at which it was asked for.
+        self._renewals = [(-inf, lease_times(spec))]
+        self._began = (1, 0.0)
+        self._message_s = 0.0  # that of the latest segment
+
+    @property
+    def exist(self) -> bool:
+        """False if the whole run is one segment."""
+        policy, grows = self._policy, self._scheduler.grows
+        return bool(self._network.has_server or policy.length or grows or policy.by_round)
+
+    def ends_with(self, round: int) -> bool:
+        """Return whether a segment ends with this round."""
+        return any(segment.last == round for segment in reversed(self.begun.values()))
+
+    def begin(self, first: int, now_s: float) -> Segment:
+        """Begin a segment, which cuts the one before it short."""
+        wall_s = now_s - self._began[1]
+        self._scheduler.record_duration(first - self._began[0], wall_s - self._message_s, wall_s)
+        self._began = first, now_s
+        while self.begun and (before := next(reversed(self.begun))) >= first:
+            del self.begun[before]
+        if self.begun:
+            before = next(reversed(self.begun))
+            self.begun[before] = self.begun[before]._replace(last=first - 1)
+        policy, num_rounds = self._policy, self._scheduler.num_rounds
+        last = self._scheduler.expected_last(first, policy) if self.exist else num_rounds
+        renews = self._renew(first, now_s)
+        self._message_s = renews * self._network.message_s
+        mixes = first > 1 and policy.pauses_after(first - 1, num_rounds)
+        serving = partial(_serving, self._spec) if mixes and policy.fetches_mean else None
+        self.begun[first] = Segment(last, renews, mixes, serving, self.needs_initial)
+        return self.begun[first]
+
+    def _renew(self, first: int, now_s: float) -> bool:
+        """Renew the leases if they are due, and return whether they were."""
+        # A timeline that is played anew goes back in time, to before its latest renewals.
+        while self._renewals[-1][0] >= now_s and self._renewals[-1][1].first >= first:
+            self._renewals.pop()
+        _, leases = self._renewals[-1]
+        if not leases.is_due(first, now_s):
+            return False
+        self._renewals.append((now_s, leases.renewed(first, now_s + self._network.message_s)))
+        return True
+
+
+@dataclass(slots=True)
+class Totals:
+    """The time and the traffic of a run until the models of each round were mixed."""
+
+    by_round: list[SimulatedRound] = field(default_factory=lambda: [SimulatedRound(0.0, 0, 0)])
+    is_relayed: bool = False
+    has_arrivals: bool = False
+    has_mean: bool = False
+    """True if the latest round has the way of its mean to the server."""
+    _server_bytes: int = 0  # for the round whose exchange is next
+    _num_taken: int = 0
+    _delay_s: float = 0.0  # that the timelines do not know of
+
+    def add(self, played: Played) -> None:
+        """Add the exchange before a round, unless another timeline has done so."""
+        step, pause, server_bytes = played.step, played.pause, self._server_bytes
+        self._server_bytes = played.server_bytes
+        if step.round - 1 == len(self.by_round):
+            before = self.by_round[-1]
+            between, through = (pause.between, pause.through) if pause else (0, 0)
+            self.has_mean = bool(through)
+            totals = SimulatedRound(
+                # If nodes do not wait, the last one may begin a round later than others the next.
+                seconds=max(before.seconds, played.seconds + self._delay_s),
+                bytes_between_clients=before.bytes_between_clients + step.bytes + between,
+                bytes_through_server=before.bytes_through_server + server_bytes + through,
+                received=step.received,
+                sent=step.sent,
+            )
+            self.by_round.append(totals)
+            self.has_arrivals |= bool(step.received)
+
+    def withdraw(self, round: int) -> None:
+        """Take back the exchange after a round, if it was added."""
+        del self.by_round[round:]
+        self._num_taken = min(self._num_taken, len(self.by_round))
+
+    def add_traffic(self, between: int, through: int) -> None:
+        """Add bytes to the latest round."""
+        latest = self.by_round[-1]
+        self.by_round[-1] = replace(
+            latest,
+            bytes_between_clients=latest.bytes_between_clients + between,
+            bytes_through_server=latest.bytes_through_server + through,
+        )
+        self._num_taken = min(self._num_taken, len(self.by_round) - 1)
+
+    def add_delay(self, seconds: float) -> None:
+        """Add time to the latest round and to all later ones."""
+        self._delay_s += seconds
+        self.by_round[-1] = replace(self.by_round[-1], seconds=self.by_round[-1].seconds + seconds)
+        self._num_taken = min(self._num_taken, len(self.by_round) - 1)
+
+    def take(self) -> Outcome:
+        """Return the totals, with the rounds that are new or have changed since the last call."""
+        rounds = dict(enumerate(self.by_round[self._num_taken :], start=self._num_taken))
+        self._num_taken = len(self.by_round)
+        # The nodes' bytes of all rounds would fill the memory. Only the latest can be taken again.
+        for round in range(max(0, min(rounds, default=0) - 1), max(rounds, default=0)):
+            self.by_round[round] = replace(self.by_round[round], received={}, sent={})
+        latest = self.by_round[-1]
+        between = latest.bytes_between_clients
+        return Outcome(
+            simulated_rounds=rounds,
+            simulated_seconds=latest.seconds,
+            traffic=TrafficTotal(between, latest.bytes_through_server, between * self.is_relayed),
+        )
+
+
+class RunClock(Timekeeper):
+    """The clock of one run; its methods are in the order in which a round calls them.
+
+    ``pin`` tells the peer which models of earlier rounds it must keep for a training.
+
+    Attributes
+    ----------
+    deliveries : Deliveries, optional
+        The exchange after the latest round.
+    """
+
+    def __init__(
+        self,
+        network: Network,
+        spec: RunSpec,
+        plan: Plan,
+        places: Sequence[Place],
+        options: ClockOptions,
+        pin: Callable[[str, frozenset[ModelId]], None],
+    ) -> None:
+        _check_density(plan, spec.bytes_in_parts)
+        if plan.algorithm.uses_speeds:
+            _warn_of_slow_uplinks(network, spec, plan.num_nodes)
+        self.network = network
+        self.spec = spec
+        self.totals = Totals(is_relayed=bool(network.relay_bytes_per_s))
+        self.deliveries: Deliveries | None = None
+        self._plan = plan
+        self._places = places
+        self._pin = pin
+        self._options = options
+        self._allows_stale = spec.settings.max_staleness > 0
+        self._depends_on_time = network.availability is not None or self._allows_stale
+        self._round_costs = RoundCosts(network, spec)
+        self._costs = Costs(plan.num_nodes, self._round_costs.guess())
+        self._segments = DeploymentSegments(spec, plan, network, options)
+        self._ahead: AppTimeline | None = None
+        self._behind: AppTimeline | None = None
+        self._behind_first = 0
+        self._played: dict[int, Played] = {}
+        self._ahead_s = [0.0]  # the time of each round on the timeline ahead
+        self._given: set[int] | None = None
+        self._trained = 0
+        self._decided = 0 if not plan.is_known_ahead else inf  # later rounds are only guesses
+        self._warned: set[str] = set()
+        self._is_out_of_time = False
+        self._is_finished = False
+
+    def begin_again(self, spec: RunSpec) -> None:
+        """Go on with the model that the first training has returned."""
+        self.spec = spec
+
+    def online(self, plan: Plan, first: int, nodes: set[int]) -> Collection[int]:
+        """Return those of the ``nodes`` that are in the plan of round ``first``."""
+        is_all = len(nodes) == len(self._given or ()) == plan.num_nodes
+        if not is_all and self._given != nodes:  # as in a deployment, a new segment begins
+            self._given = set(nodes)
+            self._plan = plan.with_live(first, nodes)
+            self._restart(first)
+        return self._play(first).step.plan.live_in(first) or nodes
+
+    def follow(self, plan: Plan, round: int) -> Outcome:
+        """Play the round again, and the exchange before it, with the nodes that will train."""
+        self._decided = round
+        self._plan = plan.with_live(round, self._given or ())
+        self._restart(round)
+        played = self._play(round)
+        if self.deliveries:
+            self._ahead_s.pop()
+            self._deliver(self.deliveries.played_again(played.step), played)
+        return self.totals.take()
+
+    def timings(self, round: int) -> dict[int, tuple[float | None, float | None]]:
+        """Return :meth:`.Runtime.timings` for the round that was trained last."""
+        trainers = _trainers(self._played[round].step)
+        nodes = np.array([*trainers.values()], np.int64)
+        amounts = self._costs.of(round, self._played[round].step.active)[list(trainers), 0]
+        seconds = (self.network.compute(nodes, round) * amounts).tolist()
+        rates = [rate if rate < inf else None for rate in self.network.rates(nodes)[0].tolist()]
+        return dict(zip(trainers.values(), zip(seconds, rates, strict=True), strict=True))
+
+    def working(self, first: int, active: set[int]) -> Collection[int]:
+        """Return the nodes that stay online long enough to train."""
+        return _trainers(self._play(first).step).values()
+
+    def is_online(self, slot: int) -> bool:
+        """Return whether the slot's node is online in the exchange after the last round."""
+        return self.deliveries is None or self.deliveries.is_online(slot)
+
+    def start_round(self, round: int) -> Outcome:
+        """Return the models that the nodes of a round do without."""
+        readers = _trainers(self._play(round).step)
+        if not readers:
+            text = (
+                "Nobody trains in round %d: its nodes are all offline. Such rounds count, and each "
+                "takes peer_timeout. If the network has server_bytes_per_s, a run waits for nodes "
+                "instead, unless they never stay online for a whole round."
+            )
+            warn_once(self._warned, "offline", text, round)
+        if self.deliveries is None:
+            return Outcome()
+        if self.deliveries.has_lost_all(readers):
+            warn_once(self._warned, "gone", _GONE, round)
+        return self.deliveries.outcome(readers, self.spec.settings.weighting == EXAMPLES)
+
+    def end_segment(self, plan: Plan, answers: Answers, codecs: CodecChoice) -> Outcome:
+        """Return the totals after the exchange that follows a round."""
+        if not self.spec.settings.secure:  # else that came before the answers could be read
+            self._exchange(plan, answers, codecs.sizes[NONE])
+        return self.totals.take()
+
+    def sum_securely(self, plan: Plan, answers: Answers) -> Collection[int]:
+        """Play the secure sums of a round, and return the nodes that have missed them."""
+        sent = max((one.report.published[0] for one in answers.reports.values()), default=0)
+        summed = self._exchange(plan, answers, sent or self.spec.model_bytes).summed
+        return answers.reports.keys() - (summed.members if summed else ())
+
+    def sum_evaluation(self, nodes: Sequence[int], round: int) -> None:
+        """Charge the secure sum of an evaluation at these nodes."""
+        if self.spec.sum_sizes:
+            seconds, between = evaluation_cost(self.network, self.spec.sum_sizes, nodes, round)
+            self.totals.add_delay(seconds)
+            self.totals.add_traffic(between, 0)
+
+    def _exchange(self, plan: Plan, answers: Answers, model_bytes: int) -> Played:
+        """Learn the costs of a round from its answers, and play the exchange after it.
+
+        ``model_bytes`` is without the arrays that do not travel.
+        """
+        round = answers.last
+        holders = plan.active(round)
+        ends_segment = self._segments.ends_with(round)
+        by_node = self._round_costs.reported(answers, model_bytes, ends_segment)
+        by_slot = {slot: by_node[node] for slot, node in enumerate(holders) if node in by_node}
+        asked = self._played[round].step.active
+        was_right = self._costs.add(round, holders, by_slot)
+        self._trained = round
+        if round == 1:
+            if not was_right and self._ahead:
+                began_s = self._ahead.began_s
+                self._restart(1).keep_first(plan, began_s)
+            self.totals.add(self._play(1))
+        elif not (was_right or self._behind or self._depends_on_time):
+            self._follow_behind()
+        self._segments.needs_initial = is_needed_after(self.spec, plan, answers)
+        before = self.deliveries.trained if self.deliveries else {}
+        trained = {
+            slot: ModelId(round, slot, node)
+            for slot, node in _trainers(self._play(round).step).items()
+            if node == asked[slot]
+        }
+        self._catch_up()
+        self._check_time(round, model_bytes)
+        played = self._end() if self._is_out_of_time else self._play(round + 1)
+        deliveries = Deliveries(plan, played.step, before | trained, before, self._allows_stale)
+        self._deliver(deliveries, played)
+        self._played.pop(round - 1, None)
+        return played
+
+    def _deliver(self, deliveries: Deliveries, played: Played) -> None:
+        """Make an exchange the one that the next requests pass on."""
+        self.deliveries = deliveries
+        self._ahead_s.append(max(self._ahead_s[-1], played.seconds))
+        if not (self._behind or self._is_guess(played.step.round)):
+            self.totals.add(played)
+        self._pin(self.spec.training, deliveries.old_models())
+
+    def _is_guess(self, round: int) -> bool:
+        """Return whether ``configure_round`` has yet to decide on a round."""
+        return self._decided < round <= self._plan.num_rounds
+
+    def measured(self, answers: Answers, codecs: CodecChoice) -> list[Measured]:
+        """Return the times of the slowest node at the end of a segment, to choose a codec."""
+        round = self._trained
+        if round < 2 or (self._segments.exist and not self._segments.ends_with(round)):
+            return []
+        played = self._played[round]
+        transfer_s = played.s_per_byte * codecs.sizes.get(codecs.current, 0)
+        return [Measured(rounds_s=[played.training_s], links={0: (1, transfer_s)})]
+
+    def with_speeds(self, plan: Plan, first: int, answers: Answers) -> Plan:
+        """Return the plan with the speeds that the timeline has measured in its segments."""
+        speeds = self._ahead.speeds if self._ahead else plan.speeds
+        if speeds is plan.speeds:
+            return plan
+        self._plan = replace(self._plan, speeds=speeds)
+        return replace(plan, speeds=speeds)
+
+    def is_out_of_time(self) -> bool:
+        """Return whether the next round would end after ``max_seconds``."""
+        return self._is_out_of_time
+
+    def has_no_arrivals(self) -> bool:
+        """Return whether no model has arrived."""
+        return not self.totals.has_arrivals
+
+    def finish(self, state: RunState, is_complete: bool) -> Outcome:
+        """Add the last exchange, and the final model's way to the server if it ``is_complete``."""
+        deliveries, ahead, trained = self.deliveries, self._ahead, self._trained
+        if self._is_finished or deliveries is None or ahead is None:
+            return Outcome()
+        self._is_finished = True
+        if not self._behind and self._is_guess(trained + 1):  # no decision has followed
+            self.totals.add(self._play(trained + 1))
+        warn_of_waiting(ahead.waits.for_minimum)
+        warn_of_absent_model(ahead.waits.for_model)
+        if is_complete and trained < self._plan.num_rounds and not self._depends_on_time:
+            self.totals.withdraw(trained)  # should_stop or the user has ended the run
+            self._end()
+        self._catch_up(to_the_end=True)
+        seconds = self.totals.by_round[-1].seconds
+        missing, advice = Outcome(), ""
+        if is_complete:
+            served, holders = state.result.served_slots, deliveries.plan.active(trained)
+            slots = served or range(len(holders))
+            readers = {slot: holders[slot] for slot in slots if holders[slot] != VACANT}
+            missing = deliveries.outcome(readers, self.spec.settings.weighting == EXAMPLES)
+            sent = state.sent_bytes(self.spec)
+            # A pause after the last round has brought the mean already.
+            serving = [] if self.totals.has_mean else _adding(self.spec, deliveries.step, served)
+            back_s, between, through = ahead.way_back(serving, trained, sent)
+            seconds += back_s
+            self.totals.add_traffic(between, through)  # the last row has the run's traffic
+            advice = self._advice([*(one.seconds for one in self.totals.by_round[1:-1]), seconds])
+        states = (self._behind or ahead).states
+        devices = states.row(seconds) if states and seconds else None
+        end = Outcome(simulated_seconds=seconds, devices=devices, advice=advice)
+        return merged([missing, self.totals.take(), end])
+
+    def _timeline(self, segments: Segments, replans: bool, measures: bool = True) -> AppTimeline:
+        states = None
+        if self._options.is_recorded:
+            states = DeviceStates(self._plan.num_nodes, self.network.online)
+        new_timeline = partial(
+            _timeline_maker(self.spec), replans=replans, measures=measures, states=states
+        )
+        least = max(1, self.spec.least_nodes)
+        return new_timeline(self.network, self._plan, self._costs, segments, least_nodes=least)
+
+    def _advice(self, times: list[float]) -> str:
+        """Return the advice to switch overlap on or off, if the run would be faster then."""
+        plan = replace(self._plan, num_rounds=self._trained)
+        other = overlap_advice.switched(plan, self.spec.settings.changed(), *self._places)
+        if not other:
+            return ""
+        length = ceil(self._trained / len(self._segments.begun))
+        new_timeline = partial(
+            _timeline_maker(self.spec),
+            costs=self._costs.typical(),
+            segments=lambda first, _: Segment(first + length - 1),
+        )
+        return replayed_advice(plan, other, times, self.network, new_timeline)
+
+    def _restart(self, first: int) -> AppTimeline:
+        """Play the timeline ahead anew from round ``first`` on."""
+        if first == 1:
+            self._segments = DeploymentSegments(self.spec, self._plan, self.network, self._options)
+        earlier = self._ahead
+        self._ahead = self._timeline(self._segments.begin, self._segments.exist)
+        self._played = {t: one for t, one in self._played.items() if t < first}
+        if earlier and first > 1:
+            self._ahead.begin_after(self._played[first - 1].step, earlier)
+        return self._ahead
+
+    def _play(self, round: int) -> Played:
+        while round not in self._played and self._ahead:
+            played = self._ahead.next(is_recorded=not self._is_guess(round))
+            self._played[played.step.round] = played
+        return self._played[round]
+
+    def _ending(self, round: int) -> Played:
+        """Return the exchange after a round, if that is the last one."""
+        step, ahead = self._play(round).step, self._ahead
+        if ahead is None or round == self._plan.num_rounds:
+            return self._play(round + 1)
+        if not self._allows_stale:
+            return ahead.ending(step)
+        played = self._play(round + 1)  # slow nodes have skipped the round, so older models count
+        return replace(played, step=ahead.collectable(played.step))
+
+    def _end(self) -> Played:
+        """Make the latest round the last one, and return the exchange after it."""
+        played = self._ending(self._trained)
+        self._plan = replace(self._plan, num_rounds=self._trained)
+        if not self._depends_on_time:
+            self._follow_behind()
+        return played
+
+    def _follow_behind(self) -> None:
+        def segment(first: int, _: float) -> Segment:
+            self._behind_first = first
+            return self._segments.begun[first]
+
+        self._behind = self._timeline(segment, replans=False, measures=False)
+        if self._ahead:
+            self._ahead.stop_recording()
+
+    def _catch_up(self, to_the_end: bool = False) -> None:
+        """Play the timeline behind as far as the costs are known, or else through all rounds."""
+        num_rounds = self._plan.num_rounds
+        # After the last round, only estimates can tell how a longer run would have gone on.
+        known = num_rounds + 2 if to_the_end else self._trained
+        while self._behind and len(self.totals.by_round) <= self._trained:
+            last = self._segments.begun.get(self._behind_first, Segment(0)).last
+            last = last if last < num_rounds else num_rounds + 1
+            if (played := self._behind.next_without_estimates(known, self._plan, last)) is None:
+                return
+            self.totals.add(played)
+
+    def _check_time(self, round: int, sent_bytes: int) -> None:
+        """Find out if the next round fits; raise ``PlanError`` if not even the first one does."""
+        max_seconds = self._options.max_seconds or inf
+        if max_seconds == inf or self._ahead is None:
+            return
+        exact = len(self.totals.by_round) - 1
+        error_s = self.totals.by_round[exact].seconds - self._ahead_s[exact]
+        for checked in (1, 2) if round == 1 else (round + 1,):
+            if checked > self._plan.num_rounds:
+                return
+            try:
+                step = self._ending(checked).step
+            except NoNodesLeft:
+                if checked == 1:
+                    raise
+                self._is_out_of_time = True
+                return
+            back_s, _, _ = self._ahead.way_back(_serving(self.spec, step), checked, sent_bytes)
+            end_s = max(self._ahead_s[-1], step.mixed_s) + error_s + back_s
+            self._is_out_of_time = end_s > max_seconds
+            if self._is_out_of_time and checked == 1:
+                raise NoRoundFits(
+                    f"max_seconds is {max_seconds!r}, but the first round takes {end_s:.4g} "
+                    f"simulated seconds, {back_s:.4g} of them to collect the final model; allowed "
+                    "is that time or more."
+                )
+
+
+def _trainers(step: Step) -> dict[int, int]:
+    """Return slot -> node for the nodes that train in a round."""
+    return {slot: node for slot, node in enumerate(step.active) if node != VACANT}
+
+
+def _serving(spec: RunSpec, exchange: Step) -> list[int]:
+    """Return the nodes that add up a mean after this exchange."""
+    online = partial(is_online, exchange, spec.settings.max_staleness > 0)
+    slots = spread(held_slots(exchange.plan, exchange.round - 1), spec.settings, online)
+    return _adding(spec, exchange, slots)
+
+
+def _adding(spec: RunSpec, exchange: Step, slots: Sequence[int]) -> list[int]:
+    """Return the holders of ``slots``; only the first if the exchange has given it their mean."""
+    plan, round = exchange.plan, exchange.round - 1
+    holders = plan.active(round)
+    if spec.settings.secure:
+        slots = slots[:1]
+    elif slots and is_common(plan, exchange.in_parts):
+        slots = slots if slots[0] in exchange.missing.by_reader else slots[:1]
+    return [holders[slot] for slot in slots]
+
+
+def lease_times(spec: RunSpec) -> LeaseTimes:
+    """Return the times of the leases that a deployment of this run would have."""
+    return LeaseTimes(LEASE_S, spec.settings.rounds_per_message)
+
+
+def _timeline_maker(spec: RunSpec) -> Callable[..., AppTimeline]:
+    return partial(
+        AppTimeline,
+        initial_bytes=spec.model_bytes,
+        mean_bytes=0 if spec.whole_models else spec.model_bytes,
+        whole_bytes=spec.bytes_in_parts,
+        secure=spec.sum_sizes,
+        timeout_s=spec.settings.peer_timeout,
+        max_staleness=spec.settings.max_staleness,
+    )
+
+
+def _warn_of_slow_uplinks(network: Network, spec: RunSpec, num_nodes: int) -> None:
+    """Warn of devices whose two readers would give up on a chunk, which the clock ignores."""
+    chunks_s = 2 * min(spec.model_bytes, CHUNK_BYTES) / network.rates(np.arange(num_nodes))[0]
+    if count := np.count_nonzero(chunks_s > spec.settings.peer_timeout):
+        text = (
+            "%d of %d devices upload so slowly that a deployment may drop their models, which this "
+            "simulation does not. There, they need peer_timeout=%d."
+        )
+        log(WARNING, text, count, num_nodes, ceil(chunks_s.max()))
+
+
+def _check_density(plan: Plan, whole_bytes: int) -> None:
+    """Raise ``PlanError`` if the clock would take too long for the transfers of a round."""
+    if plan.num_slots <= MAX_NEIGHBOURS:
+        return
+    # On other graphs, the models of the last round travel whole.
+    if plan.is_complete and any(parts.group(plan, s, 1, whole_bytes) for s in held_slots(plan, 1)):
+        return
+    left = MAX_NEIGHBOURS * plan.num_slots
+    for slot in range(plan.num_slots):
+        left -= (count := len(plan.row(slot, 1)))
+        if left < 0:
+            raise PlanError(
+                f"in the topology {plan.topology.spec!r}, a node mixes {count:,} models; with a "
+                f"network, allowed are {MAX_NEIGHBOURS} whole ones on average, since each transfer "
+                "is simulated. Use a sparse topology such as 'base-graph:3', or fewer active nodes."
+            )

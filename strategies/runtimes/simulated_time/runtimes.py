@@ -1,0 +1,144 @@
+"""The two runtimes whose times, traffic and offline nodes are those of a simulated network."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from logging import WARNING
+from typing import Any
+
+from ....server_free.plans import Plan
+from ....server_free.simulation.network.description import described
+from ....server_free.simulation.network.networks import Network
+from ....server_free.support.logs import brief, listed, log
+from ...nodes.messenger import Answers
+from ...nodes.roster import Roster
+from ...run.order import EvaluationOrder, Order, SegmentOrder, UserRecords
+from ...run.outcome import Outcome
+from ...run.spec import RunSpec
+from ...run.state import RunState
+from ..runtime import Runtime, Send
+from ..shared_peer import SharedPeer
+from .order_clock import OrderClock
+from .run_clock import ClockOptions, RunClock
+
+_CLOCK_START_S = 0.01
+"""The same with a simulated network, whose offline nodes must not cost real time."""
+
+
+def on_network(
+    roster: Roster, network: Network, options: ClockOptions, kind: str, host: Any
+) -> Runtime:
+    """Return the runtime of this ``kind`` whose nodes share the peer ``host``."""
+    _warn_of_order(roster, network)
+    if options.orders_models:
+        return OrderedNetwork(kind, host, network, options, roster)
+    return SimulatedNetwork(kind, host, network, options)
+
+
+def _warn_of_order(roster: Roster, network: Network) -> None:
+    """Warn if named nodes may get other rows of the network than the user expects."""
+    names = [brief(member.join_reply.name) for member in roster.members]
+    ids = [member.node_id for member in roster.members]
+    has_matrix = getattr(network.latency_s, "ndim", 0) == 2
+    if all(names) and (has_matrix or ids != sorted(ids)):
+        text = (
+            "The nodes get the simulated network's devices in alphabetical order: %s. Names in a "
+            "file do not count, and a strategy with a server goes by partition-id. Choose "
+            "peer-names that sort like both, such as site-02."
+        )
+        log(WARNING, text, listed(names))
+
+
+class SimulatedNetwork(SharedPeer):
+    """A simulation whose times, traffic and offline nodes are those of a :class:`.RunClock`.
+
+    The clock decides on each round anew, so clients get one round at a time.
+    """
+
+    time: RunClock
+
+    def __init__(self, kind: str, host: Any, network: Network, options: ClockOptions) -> None:
+        super().__init__(kind, True, host, options.policy)
+        self.network = described(network)
+        self._network = network
+        self._options = options
+        self._pin = host.pin
+
+    def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
+        """Also start the clock."""
+        super().begin(spec, plan)
+        self.time = RunClock(self._network, spec, plan, self.places, self._options, self._pin)
+        return self.time.totals.take()
+
+    def begin_again(self, spec: RunSpec) -> None:
+        """Also tell the clock, since the model has another size now."""
+        super().begin_again(spec)
+        self.time.begin_again(spec)
+
+    def request_fields(
+        self, spec: RunSpec, plan: Plan, order: Order, nodes: Sequence[int], started: set[int]
+    ) -> dict[int, dict[str, Any]]:
+        """Return for each node which models have arrived for the slot that it mixes."""
+        deliveries = self.time.deliveries
+        if deliveries is None:
+            return {}
+        if isinstance(order, EvaluationOrder) or not order.has_rounds:
+            slots: dict[int, int | None] = {node: order.tasks[node].slot for node in nodes}
+        else:
+            slots = {node: plan.slot(node, order.first) for node in nodes}
+        found = {n: deliveries.arrived(s) for n, s in slots.items() if s is not None and s >= 0}
+        if self._sums:  # a node without a slot may be asked for the mean
+            found = {node: self._sums.delivered(found.get(node)) for node in nodes}
+        return {node: {"arrived": arrived} for node, arrived in found.items()}
+
+    def start_segment(self, order: SegmentOrder) -> Outcome:
+        """Return the models that the nodes of this round do without."""
+        return self.time.start_round(order.first)
+
+    def timings(self, answers: Answers) -> dict[int, tuple[float | None, float | None]]:
+        """Return those of the simulated devices."""
+        return self.time.timings(answers.last)
+
+    def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
+        """Return no change: only what the clock has moved counts."""
+        return Outcome()
+
+    def _start_s(self, spec: RunSpec) -> float:
+        return _CLOCK_START_S
+
+
+class OrderedNetwork(SharedPeer):
+    """A simulation on an :class:`.OrderClock`, in which a project's strategy orders each step."""
+
+    time: OrderClock
+
+    def __init__(
+        self, kind: str, host: Any, network: Network, options: ClockOptions, roster: Roster
+    ) -> None:
+        super().__init__(kind, True, host, options.policy)
+        self.network = described(network)
+        self._network = network
+        self._options = options
+        self._roster = roster
+
+    def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
+        """Also start the clock."""
+        super().begin(spec, plan)
+        self.time = OrderClock(self._network, spec, self._roster, self._options)
+        return self.time.take()
+
+    def begin_again(self, spec: RunSpec) -> None:
+        """Also tell the clock, since the model has another size now."""
+        super().begin_again(spec)
+        self.time.begin_again(spec)
+
+    def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
+        """Return the answers that arrive on the clock."""
+        return self._pooled(plan, order, self.time.carry_out(plan, order, records, send))
+
+    def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
+        """Return no change: only what the clock has moved counts."""
+        return Outcome()
+
+    def _start_s(self, spec: RunSpec) -> float:
+        return _CLOCK_START_S

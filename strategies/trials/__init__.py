@@ -1,1 +1,0 @@
-"""Extra runs beside a training: the rehearsal, and training alone."""

@@ -1,0 +1,364 @@
+"""``flwr-gossip compare`` on real projects, with ``simulate`` and Flower's FedAvg as oracles."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import closing, contextmanager
+from functools import partial
+from math import inf
+from pathlib import Path
+
+import pytest
+from safetensors.numpy import load_file
+from typer.testing import CliRunner
+
+from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.tools.cli.app import app
+from flwr_gossip.tools.cli.network_flags import NetworkFlags
+from flwr_gossip.tools.compare.output import ProgressLine
+from flwr_gossip.tools.compare.project import AppFlags, copy_project
+from flwr_gossip.tools.compare.runners import LocalRunner, RayRunner
+from flwr_gossip.tools.compare.trials import Trials
+from flwr_gossip.tools.compare.values import CONVERTED, OWN, Entrant, Goal, Mixing, Trial
+from flwr_gossip.tools.compare.wording import code_of
+from flwr_gossip.tools.convert.planning import plan_conversion
+from source_tree import ROOT
+from styled_projects import styled_project
+
+COMMAND = [sys.executable, "-m", "flwr_gossip.tools.cli"]
+NODES = 6
+DEADLINE_S = 250.0
+SLOW_SERVER = NetworkFlags("home", server_mbits=2.0)  # so that the way of the mean to it shows
+ONE_WORKER = partial(LocalRunner, width=1)
+
+PROJECT = """\
+[project]
+name = "pull"
+version = "1.0.0"
+[tool.flwr.app]
+publisher = "me"
+[tool.flwr.app.components]
+serverapp = "pull:server"
+clientapp = "pull:client"
+"""
+
+APP = """\
+import numpy as np
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import FedAvg, FedMedian
+IMPORTS
+client, server = ClientApp(mods=MODS), ServerApp()
+
+@client.train()
+def train(message, context):
+    node = context.node_config["partition-id"]
+    (w,) = message.content["arrays"].to_numpy_ndarrays()
+    arrays = ArrayRecord([w + 0.2 * (1 + 0.1 * np.cos(node + np.arange(w.size)) - w)])
+    metrics = MetricRecord({"num-examples": 5 + 10 * node})
+    return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
+
+def evaluate(round, arrays):
+    open("best.txt", "w").write(str(round))
+    return MetricRecord({"loss": float(np.mean((arrays.to_numpy_ndarrays()[0] - 1) ** 2))})
+
+@server.main()
+def main(grid, context):
+    strategy = FedAvg(fraction_evaluate=0.0)
+    CODE
+    strategy.start(grid, ArrayRecord([np.zeros(20_000)]), ROUNDS, evaluate_fn=evaluate)
+    open("finished.txt", "w").close()
+"""
+
+OURS = "from flwr_gossip import Gossip, gossip_mod\nfrom flwr_gossip.strategies import serverless"
+
+
+def write_app(folder, code=(), rounds=6, is_converted=False):
+    folder.mkdir()
+    (folder / "pyproject.toml").write_text(PROJECT)
+    text = APP.replace("IMPORTS", OURS if is_converted else "").replace("ROUNDS", str(rounds))
+    text = text.replace("MODS", "[gossip_mod]" if is_converted else "[]")
+    (folder / "pull.py").write_text(text.replace("CODE", "\n    ".join(code)))
+    return folder
+
+
+def files_in(folder):
+    return {file: file.is_file() and file.read_bytes() for file in folder.rglob("*")}
+
+
+def compare(project, *flags):
+    words = ["compare", str(project), "--nodes", str(NODES), "--network", "home", *map(str, flags)]
+    return CliRunner().invoke(app, words)
+
+
+@contextmanager
+def trials_of(project, scratch, server=None, network=SLOW_SERVER, make_runner=ONE_WORKER):
+    """Yield a function that runs one trial of a project."""
+    (scratch / "copy").mkdir()
+    flags = AppFlags(NODES, [], [], server, [])
+    copy = copy_project(project, scratch / "copy", flags, network, scratch)
+    with closing(make_runner(copy.folder, copy.libraries)) as runner:
+        trials = Trials(scratch, copy.digest, runner, ProgressLine(NODES, 1, None))
+
+        def run(entrant, **limits):
+            [finished] = trials.run([Trial(setup=copy.setup, entrant=entrant, seed=0, **limits)])
+            return finished.result
+
+        yield run
+
+
+def simulated(project):
+    words = ["simulate", ".", "--nodes", str(NODES), "--network", "home", "--server-mbits", "2"]
+    environment = os.environ | {"FLWR_GOSSIP_RUNS": "runs"}
+    subprocess.run([*COMMAND, *words], cwd=project, env=environment, check=True, timeout=DEADLINE_S)
+    return read_run(next((project / "runs").iterdir()))
+
+
+@pytest.mark.slow
+def test_the_command_answers_changes_no_file_and_goes_on_after_ctrl_c(tmp_path):
+    project, out = write_app(tmp_path / "pull"), tmp_path / "out"
+    before = files_in(project)
+    words = ["compare", ".", "--nodes", str(NODES), "--network", "home", "--out", str(out)]
+    # If the tests run as a background job, their children would ignore Ctrl-C.
+    as_in_a_terminal = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)
+    options = {"cwd": project, "stderr": subprocess.PIPE, "preexec_fn": as_in_a_terminal}
+    with subprocess.Popen([*COMMAND, *words], **options) as first:
+        deadline = time.monotonic() + DEADLINE_S
+        while time.monotonic() < deadline and first.poll() is None and not any(out.glob("trial-*")):
+            time.sleep(0.02)
+        first.send_signal(signal.SIGINT)
+        assert b"The same command goes on" in first.communicate(timeout=DEADLINE_S)[1]
+
+    result = compare(project, "--out", out, "--json", "--target", "loss=0.15")
+
+    assert result.exit_code == 0, result.output
+    answer = json.loads(result.stdout)
+    assert "Reused" in result.stderr
+    assert files_in(project) == before
+    assert answer["target"] == {"metric": "loss", "value": 0.15, "is_loss": True}
+    assert {"FedAvg", "serverless(FedAvg)"} < {row["name"] for row in answer["rows"]}
+    assert not [row for row in answer["rows"] if row["error"]]
+    assert answer["winner"] == answer["rows"][0]["name"]
+    assert answer["headline"] in Path(answer["report"]).read_text()
+    assert not any(out.glob("unfinished-*"))
+
+
+@pytest.mark.slow
+def test_a_trial_on_ray_has_the_result_and_the_files_of_a_local_one(tmp_path, monkeypatch):
+    monkeypatch.setenv("RAY_ADDRESS", "local")  # not the cluster of another test
+    project = write_app(tmp_path / "pull")
+    (tmp_path / "ray").mkdir()
+    with trials_of(project, tmp_path) as run:
+        local = run(CONVERTED)
+    try:
+        with trials_of(project, tmp_path / "ray", make_runner=RayRunner) as run:
+            remote = run(CONVERTED)
+    finally:
+        sys.modules["ray"].shutdown()
+
+    assert (remote.error, remote.curve) == ("", local.curve)
+    [config] = (tmp_path / "ray").glob("trial-*/**/config.json")
+    assert read_run(config.parent).end.status == "finished"
+
+
+@pytest.mark.slow
+def test_a_trial_has_the_losses_and_the_times_of_flowers_own_run(tmp_path):
+    project = write_app(tmp_path / "pull")
+    with trials_of(project, tmp_path) as run:
+        own, converted = run(OWN), run(CONVERTED)
+
+    rows = simulated(project).server_evaluations
+    losses = pytest.approx([row.metrics["loss"] for row in rows])
+    assert [point.metrics["loss"] for point in own.curve] == losses
+    assert [point.metrics["loss"] for point in converted.curve] == losses
+    assert [p.seconds for p in own.curve] == pytest.approx([row.simulated_seconds for row in rows])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "entrant"),
+    [
+        ("serverless", Entrant(mixing=Mixing())),
+        ("Gossip", Entrant(mixing=Mixing(topology="base-graph:1", momentum=0.5))),
+        ("Teleportation", Entrant(mixing=Mixing(momentum=0.5), active=3)),
+        ("Teleportation.for_devices", Entrant(mixing=Mixing(for_devices=True), active=3)),
+    ],
+)
+def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(
+    tmp_path, name, entrant
+):
+    goal = Goal("loss", 0.15, is_loss=True)
+    with trials_of(write_app(tmp_path / "pull"), tmp_path) as run:
+        result = run(entrant, goal=goal, num_rounds=50)
+    arrival = result.arrival(goal)
+    code = code_of(entrant, result.strategy, NODES, arrival.round)
+
+    pasted = simulated(write_app(tmp_path / "pasted", code, arrival.round, is_converted=True))
+
+    assert f"strategy = {name}(" in "".join(code)
+    assert result.curve[-1].round <= arrival.round + 2
+    assert pasted.server_evaluations[-1].metrics == pytest.approx(arrival.metrics)
+    assert pasted.end.simulated_seconds == pytest.approx(arrival.seconds, rel=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("code", "written"),
+    [
+        ("strategy = serverless(strategy, codec='bf16', folder='mine')", "serverless"),
+        ("strategy = Gossip('ring', fraction_evaluate=0.0, folder='mine')", "Gossip"),
+        ("strategy = Gossip('ring', strategy=strategy, folder='mine')", "Gossip"),
+    ],
+)
+def test_a_converted_project_also_runs_with_a_server(tmp_path, code, written):
+    with trials_of(write_app(tmp_path / "pull", [code], is_converted=True), tmp_path) as run:
+        own, converted = run(OWN), run(CONVERTED)
+
+    assert own.strategy.written == written
+    assert own.between_clients == 0 < converted.between_clients
+    assert own.curve[-1].metrics != converted.curve[-1].metrics
+    assert converted.curve[-1].metrics == pytest.approx(own.curve[-1].metrics, rel=0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["keyboard", "sensors", "clinics"])
+def test_the_old_api_and_scripts_run_with_and_without_a_server(tmp_path, name):
+    project = ROOT / "benchmarks" / "compare_apps" / name
+    server = f"calibrate.py --num-clients {NODES}" if name == "sensors" else None
+    with trials_of(project, tmp_path, server, NetworkFlags("home", server_mbits=inf)) as run:
+        late = run(Entrant(deadline_s=5.0, active=NODES), num_rounds=2)
+        exact = run(Entrant(mixing=Mixing(), active=NODES), num_rounds=2)
+
+    assert late.error == exact.error == ""
+    assert late.between_clients == 0 < exact.between_clients
+    assert [point.round for point in late.curve] == [0, 1, 2]
+    first, *_, last = (point.metrics["loss"] for point in late.curve)
+    assert last < first
+    assert exact.curve[-1].metrics["loss"] == pytest.approx(last, abs=0.1 * (first - last))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("style", "written"),
+    [("server_fn", "Teleportation(2)"), ("start_simulation", "Teleportation(strategy=strategy)")],
+)
+def test_code_pasted_into_the_old_api_gives_the_run_of_the_trial(tmp_path, style, written):
+    def with_lines(name, *lines):
+        config = "config = fl.server.ServerConfig"
+        folder = styled_project(tmp_path / name, style, (config, "\n".join([*lines, config])))
+        plan_conversion(folder).apply()
+        return folder
+
+    entrant = Entrant(mixing=Mixing(momentum=0.5), active=4)
+    project = with_lines("mine", "from flwr_gossip import Teleportation", f"strategy = {written}")
+    with trials_of(project, tmp_path) as run:
+        own, converted, tried = run(OWN), run(CONVERTED), run(entrant)
+    pasted = simulated(with_lines("pasted", *code_of(entrant, tried.strategy, NODES, 3)))
+
+    assert own.error == converted.error == tried.error == ""
+    assert own.between_clients == 0 < converted.between_clients
+    (model,) = load_file(pasted.folder / "model.safetensors").values()
+    assert tried.curve[-1].metrics["loss"] == pytest.approx(model[0])  # the clients' "loss"
+
+
+@pytest.mark.slow
+def test_a_search_is_left_out_with_the_reason(tmp_path):
+    code = ["from flwr_gossip import Teleportation", "strategy = Teleportation('auto')"]
+    with trials_of(write_app(tmp_path / "pull", code, is_converted=True), tmp_path) as run:
+        assert run(OWN).error == ""
+        assert "give num_active a number" in run(CONVERTED).error
+
+
+@pytest.mark.slow
+def test_a_device_that_trains_alone_does_not_arrive(tmp_path):
+    rows = ["node,from_s,to_s", "0,0,inf", *(f"{node},600,inf" for node in range(1, NODES))]
+    (tmp_path / "online.csv").write_text("\n".join(rows))
+    network = NetworkFlags("home", availability=tmp_path / "online.csv")
+    code = ["strategy = Gossip('ring', fraction_evaluate=0.0)"]
+    project = write_app(tmp_path / "pull", code, is_converted=True)
+    with trials_of(project, tmp_path, network=network) as run:
+        result = run(CONVERTED, goal=Goal("loss", 0.15, is_loss=True))
+
+    assert result.error == "a device trained alone."
+
+
+@pytest.mark.slow
+def test_the_model_is_judged_and_not_a_record_beside_it(tmp_path):
+    code = [
+        "plain = strategy.configure_train",
+        "zeros = {'control': ArrayRecord([np.zeros(20_000)])}",
+        "strategy.configure_train = lambda *given: [",
+        "    Message(RecordDict(zeros | dict(one.content)), one.metadata.dst_node_id, 'train')",
+        "    for one in plain(*given)]",
+    ]
+    with trials_of(write_app(tmp_path / "pull", code), tmp_path) as run:
+        losses = [point.metrics["loss"] for point in run(OWN).curve]
+
+    assert losses[:3] == pytest.approx([1.0, 0.64, 0.41], abs=0.01)
+
+
+@pytest.mark.slow
+def test_an_error_of_the_app_names_its_line_and_its_output(tmp_path):
+    project = write_app(tmp_path / "pull", ["print('loading'); 1 / 0"])
+
+    result = compare(project, "--out", tmp_path / "out")
+
+    assert result.exit_code == 2
+    assert "ZeroDivisionError: division by zero (pull.py, line 24)" in result.stderr
+    assert "loading" in Path(result.stderr.split()[-1]).read_text()
+
+
+@pytest.mark.slow
+def test_a_budget_ends_an_app_that_hangs(tmp_path):
+    project = write_app(tmp_path / "pull", ["import time; time.sleep(3600)"])
+
+    result = compare(project, "--out", tmp_path / "out", "--budget-seconds", 2)
+
+    assert result.exit_code == 2
+    assert "has finished 0 of its 3 runs" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("flags", "text"),
+    [
+        (["--workers", "0"], "--workers is 0"),
+        (["--workers", "2", "--ray"], "does not go with --ray"),
+        (["--budget-seconds", "-1"], "--budget-seconds is -1"),
+        (["--node-config", "a b"], "--node-config is"),
+        (["--nodes", "1"], "--nodes is 1"),
+        (["--network", "moon"], "--network is 'moon'"),
+        ([], "has no Flower app and no scripts"),
+    ],
+)
+def test_a_wrong_flag_is_refused_before_anything_runs(tmp_path, flags, text):
+    result = compare(tmp_path, "--out", tmp_path / "out", *flags)
+
+    assert result.exit_code == 2
+    assert text in result.stderr
+    assert not (tmp_path / "out").exists()
+
+
+def test_the_copy_finds_data_beside_the_project_and_notices_changes(tmp_path):
+    project = write_app(tmp_path / "pull")
+    (tmp_path / "data.csv").write_text("1")
+    (project / "outputs").mkdir()
+    (project / ".venv").mkdir()
+    (project / ".venv" / "pyvenv.cfg").touch()
+
+    def copied(name):
+        (tmp_path / name).mkdir()
+        flags = AppFlags(NODES, [], [], None, [])
+        return copy_project(project, tmp_path / name, flags, NetworkFlags("home"), tmp_path / "out")
+
+    first, same = copied("a"), copied("b")
+    (project / "pull.py").write_text("")
+
+    assert (first.folder / ".." / "data.csv").read_text() == "1"
+    assert (first.folder / "outputs").is_dir()
+    assert not (first.folder / "outputs").is_symlink()
+    assert not (first.folder / ".venv").exists()
+    assert first.digest == same.digest != copied("c").digest

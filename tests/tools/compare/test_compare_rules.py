@@ -1,0 +1,277 @@
+"""The decisions of ``flwr-gossip compare``, on trials whose results are made up."""
+
+import math
+
+import msgspec
+import pytest
+
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.simulation import Network
+from flwr_gossip.tools.compare.answer import answer_of
+from flwr_gossip.tools.compare.entrants import first_entrants
+from flwr_gossip.tools.compare.forecast import Predictor
+from flwr_gossip.tools.compare.output import ProgressLine, print_answer
+from flwr_gossip.tools.compare.tournament import Tournament
+from flwr_gossip.tools.compare.trials import Trials
+from flwr_gossip.tools.compare.values import (
+    CONVERTED,
+    OWN,
+    RESULT,
+    Entrant,
+    Point,
+    Setup,
+    StrategyFacts,
+    TrialResult,
+    Work,
+    fraction_for,
+    sampling,
+)
+from flwr_gossip.tools.compare.wording import code_of, name_of
+
+NODES = 8
+FEDAVG = StrategyFacts(
+    name="FedAvg",
+    written="",
+    is_old=False,
+    num_rounds=10,
+    num_active=NODES,
+    minimums={"min_train_nodes": 2, "min_available_nodes": 2},
+    can_sample=True,
+    can_add_momentum=True,
+    has_optimizer=False,
+    kept={},
+    kept_code=[],
+)
+WORK = Work(model_bytes=4000, num_numbers=1000, examples=[10], measured_s=[0.1], noise_ratio=5)
+HOME = Network.home(server_bytes_per_s=125e6)
+
+
+class MadeUp:
+    """A runner whose runs gain a tenth of accuracy in each round of ``round_s(trial)`` seconds."""
+
+    width = 2
+    strategy = FEDAVG
+
+    def __init__(self, round_s, gain=0.1):
+        self.round_s, self.gain, self.trials = round_s, gain, []
+
+    def run(self, trial, folder):
+        self.trials.append(trial)
+        seconds = self.round_s(trial)
+        if seconds is None:
+            return "its process has died."
+        result = TrialResult(error=seconds, lacks_nodes=seconds == "too few")
+        if not isinstance(seconds, str):
+            curve = [Point(t, t * seconds, {"accuracy": t * self.gain}) for t in range(11)]
+            curve = [one for one in curve if one.seconds <= (trial.max_seconds or math.inf)]
+            result = TrialResult(strategy=self.strategy, work=WORK, judge="a test", curve=curve)
+            (folder / "run").mkdir()
+            (folder / "run" / "config.json").touch()
+        (folder / RESULT).write_bytes(msgspec.json.encode(result))
+        return ""
+
+    def close(self):
+        pass
+
+
+def answer(folder, runner, target=None, network=HOME):
+    progress = ProgressLine(NODES, runner.width, None)
+    setup = Setup(nodes=NODES, run_config=[], node_config=[], network={})
+    trials = Trials(folder, "digest", runner, progress)
+    tournament = Tournament(trials, setup, network, target, None, None, progress.begin_stage)
+    return answer_of(tournament.play(), was_scripts=False)
+
+
+def sides(with_server, without):
+    """Return the seconds of a round by side and draw."""
+    return lambda trial: (with_server if trial.entrant.has_server else without)[trial.seed]
+
+
+@pytest.mark.parametrize(
+    ("without", "verdict"),
+    [
+        ((0.5, 0.6, 0.7), "drop-server"),
+        ((1.5, 1.6, 1.7), "keep-server"),
+        ((9.0, 9.0, 9.0), "keep-server"),  # never arrives
+        ((0.9, 0.9, 0.9), "no-clear-difference"),  # within the clock's error
+        ((0.5, 0.5, 1.1), "no-clear-difference"),  # one draw says the opposite
+        ((0.5, 0.5, 9.0), "no-clear-difference"),
+        ((0.5, 0.5, "no node is left"), "no-clear-difference"),
+        ((0.5, 0.5, None), "incomplete"),
+        ((None, 0.5, 0.5), "incomplete"),
+    ],
+)
+def test_a_side_wins_only_clearly_and_in_every_draw(tmp_path, without, verdict):
+    assert answer(tmp_path, MadeUp(sides((1.0, 1.0, 1.0), without))).verdict == verdict
+
+
+def test_the_server_is_as_fast_as_its_best_settings(tmp_path):
+    def round_s(trial):
+        return 1.0 if trial.entrant == OWN else 0.3 if trial.entrant.has_server else 0.5
+
+    found = answer(tmp_path, MadeUp(round_s))
+
+    assert found.verdict == "keep-server"
+    assert any("timeout=" in line for line in found.code)
+
+
+def test_a_lucky_draw_of_a_dropped_entrant_does_not_turn_the_answer(tmp_path):
+    found = answer(tmp_path, MadeUp(sides((0.6, 2.0, 2.0), (0.5, 1.0, 1.0))))
+
+    assert found.verdict == "drop-server"
+    assert "would hardly turn the answer" in found.turning
+
+
+@pytest.mark.parametrize(("without", "is_warned"), [(1.4, True), (0.5, False)])
+def test_a_server_that_wins_by_free_messages_gets_a_warning(tmp_path, without, is_warned):
+    found = answer(tmp_path, MadeUp(sides([1.0] * 3, [without] * 3)))
+
+    # A lead of 0.4 s in each round, all but two of which need a message only with a server.
+    rounds = found.rows[0].rounds[0]
+    text = f"From about {0.4 * rounds / (rounds - 2):.2g} s for each"
+    assert any(text in one for one in found.warnings) == is_warned
+
+
+def test_a_minimum_that_is_never_reached_is_lowered_for_all_with_a_warning(tmp_path):
+    runner = MadeUp(lambda trial: 1.0 if trial.setup.least else "too few")
+
+    found = answer(tmp_path, runner, network=Network.mobile(server_bytes_per_s=125e6))
+
+    assert [trial.setup.least for trial in runner.trials[3:]] == [4] * (len(runner.trials) - 3)
+    assert any("wait for at most 4" in one for one in found.warnings)
+
+
+def test_losers_run_on_one_draw_and_the_leader_of_each_side_on_all(tmp_path):
+    runner = MadeUp(lambda trial: 0.5 if trial.entrant == CONVERTED else 1.0)
+
+    found = answer(tmp_path, runner)
+
+    finished = [row.name for row in found.rows if row.status == "finished"]
+    assert finished == ["serverless(FedAvg)", "FedAvg"]
+    assert len(runner.trials) == sum(row.status != "skipped" for row in found.rows) + 4
+    assert found.target.value == pytest.approx(0.95, abs=0.051)
+
+
+def test_a_second_call_runs_only_the_trials_that_have_failed(tmp_path):
+    def round_s(trial):
+        return "no memory" if trial.entrant == CONVERTED else 1.0
+
+    first, runner = answer(tmp_path, MadeUp(round_s)), MadeUp(round_s)
+
+    assert answer(tmp_path, runner) == first
+    assert [trial.entrant for trial in runner.trials] == [CONVERTED]
+
+
+def test_an_app_that_needs_its_server_keeps_it_and_is_told_why(tmp_path, capsys):
+    reason = "It reads [bold]single\x1b[2J models."
+    found = answer(tmp_path, MadeUp(lambda trial: 1.0 if trial.entrant.has_server else reason))
+    print_answer(found)
+
+    text = " ".join(capsys.readouterr().out.split())
+    assert found.verdict == "keep-server"
+    assert "No run without a server" in text
+    assert text.count("[bold]single") == 1
+    assert "\x1b" not in text
+
+
+@pytest.mark.parametrize(
+    ("gain", "target", "text"),
+    [
+        (0.05, "90%", "only gets to 50.0 %"),
+        (0.1, "0%", "untrained model reaches"),
+        (0.0, None, "does not improve"),
+        (-0.1, None, "falls during the training"),
+        (0.1, "loss=0.3", "have accuracy"),
+    ],
+)
+def test_a_target_that_cannot_decide_is_refused(tmp_path, gain, target, text):
+    with pytest.raises(RunError, match=text):
+        answer(tmp_path, MadeUp(lambda _: 1.0, gain), target)
+
+
+def entrants(network=HOME, work=WORK, **facts):
+    strategy = msgspec.structs.replace(FEDAVG, **facts)
+    return first_entrants(Predictor(network, NODES, strategy, work, rounds=10))
+
+
+def test_the_clock_chooses_a_codec_only_for_a_large_model():
+    large = msgspec.structs.replace(WORK, model_bytes=8 * 10**6, num_numbers=2 * 10**6)
+
+    def codecs(work):
+        return {one.mixing.codec for one in entrants(work=work) if one.mixing}
+
+    assert codecs(WORK) == {"none"}
+    assert codecs(large) > {"none"}
+
+
+def test_noisy_updates_make_the_theory_ask_for_more_neighbours():
+    def penalty(noise_ratio):
+        work = msgspec.structs.replace(WORK, noise_ratio=noise_ratio)
+        forecast = Predictor(HOME, NODES, FEDAVG, work, rounds=10)
+        assert forecast.rounds(OWN) == pytest.approx(10)
+        return forecast.rounds(Entrant(active=4)) / 10
+
+    assert penalty(1) == pytest.approx(1)
+    assert 1 < penalty(5) < penalty(15)
+
+
+def test_both_sides_get_momentum_and_lower_minimums():
+    found = entrants(Network.mobile(), minimums={"min_available_nodes": NODES})
+
+    assert any(one.server_momentum for one in found)
+    assert any(one.mixing and one.mixing.momentum for one in found)
+    assert all(one.least for one in found if one not in (OWN, CONVERTED))
+    assert len({name_of(one, FEDAVG, NODES) for one in found}) == len(found) == 9
+
+
+def test_for_devices_is_tried_on_uneven_lines():
+    (entrant,) = (one for one in entrants() if one.mixing and one.mixing.for_devices)
+
+    assert name_of(entrant, FEDAVG, NODES) == "Teleportation.for_devices (4 active)"
+    assert not any(one.mixing and one.mixing.for_devices for one in entrants(Network.lan()))
+
+
+@pytest.mark.parametrize("facts", [{"has_optimizer": True}, {"kept": {"secure": True}}])
+def test_no_candidate_gives_up_what_needs_an_exact_mean(facts):
+    mixings = [one.mixing for one in entrants(**facts) if one.mixing]
+
+    assert mixings
+    assert all(one.topology == "complete" and not one.momentum for one in mixings)
+
+
+def test_a_strategy_that_chooses_its_nodes_is_not_sampled():
+    assert all(one.active is None for one in entrants(can_sample=False))
+
+
+def test_the_pasted_fraction_gives_exactly_the_active_nodes():
+    for nodes in (3, 7, 50, 333, 500):
+        for active in range(1, nodes + 1):
+            assert int(nodes * fraction_for(active, nodes)) == active
+
+
+def test_a_minimum_that_decided_the_sample_is_replaced_by_a_fraction():
+    strategy = msgspec.structs.replace(FEDAVG, num_active=6, minimums={"min_train_nodes": 6})
+
+    changed = sampling(strategy, Entrant(least=3), NODES)
+
+    assert changed == {"fraction_train": 0.8, "min_train_nodes": 3}
+
+
+def test_the_code_keeps_the_options_that_protect_the_project():
+    strategy = msgspec.structs.replace(FEDAVG, kept={"secure": True}, kept_code=["secure=True"])
+    entrant = next(one for one in entrants(kept={"secure": True}) if one.mixing)
+
+    assert "evaluate_every=5, secure=True" in "".join(code_of(entrant, strategy, NODES, 5))
+
+
+@pytest.mark.parametrize(("without", "is_given_up"), [(1.05, False), (1.5, True)])
+def test_protection_is_given_up_only_for_a_clear_gain_and_with_a_word(
+    tmp_path, without, is_given_up
+):
+    runner = MadeUp(sides([1.0] * 3, [without] * 3))
+    runner.strategy = msgspec.structs.replace(FEDAVG, kept={"secure": 1}, kept_code=["secure=True"])
+
+    found = answer(tmp_path, runner)
+
+    assert found.winner.startswith("FedAvg") == is_given_up
+    assert any("gives up secure=True" in one for one in found.cautions) == is_given_up

@@ -1,0 +1,306 @@
+"""The files that ``flwr run`` sends after ``convert`` or ``new``, by Flower's own builder."""
+
+import io
+import logging
+import shlex
+import tomllib
+import zipfile
+
+import pytest
+from flwr.cli.build import build_fab_from_disk
+from flwr.cli.install import install_from_fab
+from flwr.common.config import parse_config_args
+
+from flwr_gossip.server_free.flower_internals import lookup
+from flwr_gossip.tools.cli.new import new_app
+from flwr_gossip.tools.convert.command import convert_app
+from flwr_gossip.tools.convert.packaging import dependency
+from flwr_gossip.tools.scripts.old_bundles import warn_of_old_bundle
+from script_projects import write
+from source_tree import ROOT
+
+pytestmark = pytest.mark.filterwarnings("ignore:GitWildMatchPattern")  # from Flower's builder
+
+SERVER = "import flwr as fl\nfl.server.start_server()\n"
+CLIENT = "import flwr as fl\nfl.client.start_client(client=None)\n"
+SCRIPTS = {"server.py": SERVER, "client.py": CLIENT}
+PRIVATE = dict.fromkeys(["data/0.jsonl", "y.json", "db.yaml", "a.yml", "b.toml", "notes.md"], "")
+RESULTS = dict.fromkeys(
+    [f"runs/2027-03-04-101112-gossip/{name}" for name in ("config.json", "metrics.jsonl")], ""
+) | {"state/run.jsonl": "", "later/metrics.jsonl": ""}
+CODE = """\
+from flwr.clientapp import ClientApp
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import FedAvg
+client, server = ClientApp(), ServerApp()
+@server.main()
+def main(grid, context):
+    FedAvg().start(grid, None)
+"""
+PROJECT = """\
+[project]
+name = "mine"
+version = "1.0.0"
+dependencies = ["flwr>=1.28,<1.30"]
+license = { file = "LICENSE" }
+[tool.flwr.app]
+components = { serverapp = "app:server", clientapp = "app:client" }
+publisher = "me"
+"""
+APP = {"app.py": CODE, "pyproject.toml": PROJECT, "LICENSE": ""}
+EARLIER = """\
+[project]
+name = "study"
+version = "1.0.0"
+dependencies = ["flwr-gossip==0.8.0+vendored"]
+[tool.flwr.app]
+publisher = "local"
+{included}
+components = {{ serverapp = "serverless_app:server_app", clientapp = "serverless_app:client_app" }}
+[tool.flwr.app.config]
+server-command = "fl/server.py"
+client-command = "fl/client.py --mine"
+project-dir = '{directory}'
+[tool.uv.sources]
+flwr-gossip = {{ path = "vendored-flwr-gossip" }}
+"""
+OLD_PATTERNS = '"/serverless_app.py", "/fl/**/*.py", "/fl/**/*.jsonl", "/fl/**/*.yaml"'
+
+
+@pytest.fixture(autouse=True)
+def small_copy(monkeypatch):
+    monkeypatch.setattr(dependency, "_public_url", lambda: "")
+    monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")
+
+
+@pytest.fixture
+def convert(tmp_path, capsys):
+    """Return a function that writes files, converts them and returns the output."""
+
+    def run(files, code=0, apply=True, **flags):
+        assert convert_app(write(tmp_path, files), check=False, apply=apply, **flags) == code
+        return capsys.readouterr().out
+
+    return run
+
+
+def sent(folder):
+    names = zipfile.ZipFile(io.BytesIO(build_fab_from_disk(folder))).namelist()
+    return set(names) - {".info/CONTENT", "pyproject.toml"}
+
+
+def sent_besides_code(folder):
+    return {name for name in sent(folder) if not name.endswith(".py")}
+
+
+def below(inner, files):
+    return {inner + name: text for name, text in files.items()}
+
+
+def earlier(included="", directory="/home/me/study"):
+    text = EARLIER.format(included=included, directory=directory)
+    app = {"pyproject.toml": text, "serverless_app.py": "scripts = Scripts(__file__)\n"}
+    return app | below("fl/", SCRIPTS | PRIVATE)
+
+
+def add_pattern(folder, pattern):
+    file = folder / "pyproject.toml"
+    file.write_text(file.read_text().replace("fab-include = [", f"fab-include = [{pattern}, "))
+
+
+@pytest.mark.parametrize("inner", ["", "fl/", "a [1]/fl/"])
+def test_scripts_send_only_code(tmp_path, convert, inner):
+    said = convert(below(inner, SCRIPTS | PRIVATE | {"unused/plugin.py": ""}))
+    write(tmp_path, RESULTS)
+    assert sent(tmp_path) == {
+        *below(inner, SCRIPTS | {"unused/plugin.py": ""}),
+        "serverless_app.py",
+        "vendored-flwr-gossip/setup.py",
+    }
+    assert f"Not sent: {inner}a.yml, " in said
+    assert "\nDone.\n" in said
+    assert "Nothing is left to do" in convert({})
+
+
+def test_a_named_file_is_sent_listed_and_kept(tmp_path, convert):
+    convert(below("fl/", SCRIPTS | PRIVATE))
+    add_pattern(tmp_path, '"/fl/**/*.yaml"')
+    assert "\n    fl/db.yaml\n" in convert({})
+    convert({}, clients=["fl/client.py --other"])
+    assert sent_besides_code(tmp_path) == {"fl/db.yaml"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "needed"),
+    [
+        ('config_path="conf", config_name="base"', {"conf/base.yaml", "conf/net/small.yaml"}),
+        ('".", "base"', {"base.yaml"}),
+    ],
+)
+def test_the_line_for_hydra_sends_its_files_and_no_others(tmp_path, convert, arguments, needed):
+    server = f"import hydra\n@hydra.main({arguments})\ndef main(config): ...\n{SERVER}"
+    said = convert(SCRIPTS | PRIVATE | dict.fromkeys(needed, "") | {"server.py": server})
+    assert "needs Hydra's configuration in its project-dir" in said
+    add_pattern(tmp_path, said.split("add to fab-include: ")[1].splitlines()[0])
+    assert sent_besides_code(tmp_path) == needed
+    assert "Hydra's configuration" not in convert({})
+
+
+def test_a_file_that_is_read_beside_the_code_stays_at_home(convert):
+    client = f"{CLIENT}open(os.path.dirname(__file__) + '/db.yaml')"
+    said = convert(SCRIPTS | PRIVATE | {"client.py": client})
+    assert "db.yaml" in said.partition("Not sent: ")[2]
+    assert "add to fab-include" not in said
+
+
+def test_only_the_printed_command_has_the_folder(tmp_path, convert):
+    command = shlex.split(convert(SCRIPTS).splitlines()[-1].partition(": ")[2])
+    assert command[:3] == ["flwr", "run", str(tmp_path)]
+    assert parse_config_args([command[-1]]) == {"project-dir": str(tmp_path)}
+    assert str(tmp_path) not in (tmp_path / "pyproject.toml").read_text()
+
+
+@pytest.mark.parametrize(
+    ("included", "directory", "left"),
+    [
+        ("", "/home/me/study", set()),
+        (f'fab-include = [{OLD_PATTERNS}, "/fl/y.json"]', r"C:\me\study", {"fl/y.json"}),
+    ],
+)
+def test_an_earlier_conversion_is_repaired(tmp_path, convert, included, directory, left):
+    setup = "setup(name='heart', version='2.3', install_requires=['pandas'])"
+    write(tmp_path, earlier(included, directory) | {"setup.py": setup})
+    assert "fl/data/0.jsonl" in sent(tmp_path)
+    said = convert({})
+    assert "An earlier release converted this project" in said
+    assert "It is empty now" in said
+    assert sent_besides_code(tmp_path) == left
+    content = tomllib.loads((tmp_path / "pyproject.toml").read_text())
+    config = content["tool"]["flwr"]["app"]["config"]
+    assert (config["project-dir"], config["client-command"]) == ("", "fl/client.py --mine")
+    project = content["project"]
+    assert (project["name"], project["version"]) == ("heart", "2.3")
+    assert project["dependencies"][1:] == ["pandas"]
+    assert "Nothing is left to do" in convert({})
+
+
+def test_an_earlier_conversion_warns_when_it_runs(tmp_path, convert, caplog):
+    def warning_of(folder):
+        caplog.clear()
+        with caplog.at_level(logging.WARNING, "flwr"):
+            warn_of_old_bundle(folder)
+        return caplog.text
+
+    def installed():
+        return install_from_fab(build_fab_from_disk(tmp_path), tmp_path / ".flwr", True)
+
+    write(tmp_path, earlier())
+    assert "would send" in warning_of(tmp_path)
+    assert "fl/data/0.jsonl" in warning_of(installed())
+    convert({})
+    add_pattern(tmp_path, '"/fl/db.yaml"')
+    assert warning_of(tmp_path) == warning_of(installed()) == ""
+
+
+def test_an_app_keeps_its_files_but_sends_no_results(tmp_path, convert):
+    chosen = {"out/.lock": "", "out/config.json": "", "out/metrics.jsonl": ""}
+    own = {"model/config.json": "", "runs/best/config.json": "", "LICENSE": ""}
+    said = convert(APP | own | chosen | {".gitignore": "*.pt"})
+    write(tmp_path, RESULTS)
+    assert sent_besides_code(tmp_path) == set(own)
+    assert all(f"\n    {name}\n" in said for name in own)
+    assert (tmp_path / ".gitignore").read_text().startswith("*.pt\n")
+    assert "Nothing is left to do" in convert({})
+
+
+def test_an_app_with_only_exclusions_still_builds(tmp_path, convert):
+    convert(APP | {"pyproject.toml": f'{PROJECT}fab-exclude = ["a.json"]\n', "a.json": ""})
+    assert sent_besides_code(tmp_path) == {"LICENSE"}
+
+
+def test_a_virtual_environment_is_not_sent(tmp_path, convert):
+    convert(SCRIPTS | {"myenv/pyvenv.cfg": "", "myenv/lib/site-packages/big.py": ""})
+    assert not any(name.startswith("myenv") for name in sent(tmp_path))
+
+
+def test_a_new_app_sends_no_results(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    new_app("mine")
+    write(tmp_path / "mine", RESULTS | {"chosen/config.json": ""})
+    assert sent_besides_code(tmp_path / "mine") == set()
+
+
+def test_the_examples_send_only_code():
+    files = list((ROOT / "examples").rglob("pyproject.toml"))
+    apps = [tomllib.loads(file.read_text())["tool"]["flwr"]["app"] for file in files]
+    assert {tuple(app["fab-include"]) for app in apps} == {("**/*.py",)}
+
+
+@pytest.mark.parametrize("rules", ["*\n!*.py\n", "*.toml\nsetup.py\nserverless_*", "vendor*/"])
+def test_git_does_not_hide_the_new_files(tmp_path, convert, rules):
+    assert ".gitignore hides the new" in convert(SCRIPTS | {".gitignore": rules})
+    assert sent(tmp_path) == {*SCRIPTS, "serverless_app.py", "vendored-flwr-gossip/setup.py"}
+
+
+@pytest.mark.parametrize(
+    ("module", "more", "remedy"),
+    [
+        ("lib/net.py", {}, "Flower never sends lib/"),
+        ("test_net.py", {}, "Flower never sends lib/"),
+        ("data/net.py", {".gitignore": "data/"}, "add lines such as !/data/net.py"),
+    ],
+)
+def test_a_module_that_is_left_out_is_named(convert, module, more, remedy):
+    client = f"import {module[:-3].replace('/', '.')}\n{CLIENT}"
+    said = convert(SCRIPTS | more | {"client.py": client, module: ""})
+    assert f"Stops `flwr run`: {module}\n" in said
+    assert remedy in said
+    assert "Done." not in said
+
+
+@pytest.mark.parametrize("apply", [False, True])
+@pytest.mark.parametrize(
+    ("more", "reason"),
+    [
+        ({".gitignore": "*.toml"}, "!/pyproject.toml"),
+        ({"pyproject.toml": PROJECT.replace("publisher", "owner")}, '"publisher" missing'),
+    ],
+)
+def test_an_app_that_flower_refuses_is_not_done(tmp_path, convert, more, reason, apply):
+    said = convert(APP | more, code=1, apply=apply)
+    assert reason in said
+    assert "Done." not in said
+    assert ("serverless(" in (tmp_path / "app.py").read_text()) == apply
+
+
+def test_the_target_version_and_the_name_suit_flower(tmp_path, convert):
+    more = 'fab-format-version = 1\nflwr-version-target = "1.29.0"\n'
+    convert(APP | {"pyproject.toml": PROJECT.replace("mine", "my_app") + more})
+    assert "app.py" in sent(tmp_path)
+
+
+def test_two_lines_for_flower_become_one(tmp_path, convert):
+    convert(APP | {"pyproject.toml": PROJECT.replace('["flwr', '["flwr[simulation]", "flwr')})
+    assert "app.py" in sent(tmp_path)
+    assert '"flwr[simulation]>=1.38"' in (tmp_path / "pyproject.toml").read_text()
+
+
+def test_a_source_on_this_machine_gets_a_note(convert):
+    source = '[tool.uv.sources]\nflwr-gossip = { path = "/home/me/clone" }\n'
+    assert '"/home/me/clone", which other' in convert(APP | {"pyproject.toml": PROJECT + source})
+
+
+def test_without_flowers_builder_it_says_that_it_could_not_check(tmp_path, convert, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setitem(lookup.PLACES, "build_fab_from_files", ("flwr.gone",))
+        assert "Could not check what `flwr run` sends" in convert(SCRIPTS | PRIVATE)
+    assert sent_besides_code(tmp_path) == set()
+
+
+@pytest.mark.parametrize("files", [SCRIPTS, APP])
+def test_code_in_hidden_folders_is_not_sent(tmp_path, files):
+    write(tmp_path, files | {".history/old.py": "", "tools/.backup/a/old.py": "", "tools/a.py": ""})
+    assert convert_app(tmp_path, check=False, apply=True) == 0
+    names = zipfile.ZipFile(io.BytesIO(build_fab_from_disk(tmp_path))).namelist()
+    assert "tools/a.py" in names
+    assert not [name for name in names if name.endswith("old.py")]

@@ -1,0 +1,108 @@
+"""What ``convert`` tells the user to do next works, and it says "Done" only if that is true."""
+
+import re
+import shlex
+import tomllib
+
+import pytest
+from typer.testing import CliRunner
+
+from flwr_gossip.tools.cli.app import app
+from flwr_gossip.tools.convert.packaging import dependency
+from script_projects import write
+
+SERVER = "import flwr as fl\nfl.server.start_server()\n"
+CLIENT = "import flwr as fl\nfl.client.start_client(client=None)\n"
+BOTH_SERVER = """\
+import flwr as fl
+strategy = fl.server.strategy.FedAvg()
+app = fl.server.ServerApp(strategy=strategy)
+if __name__ == "__main__":
+    fl.server.start_server(strategy=strategy)
+"""
+BOTH_CLIENT = """\
+import flwr as fl
+app = fl.client.ClientApp(client_fn=make)
+if __name__ == "__main__":
+    fl.client.start_client(client_fn=make)
+"""
+
+
+@pytest.fixture(autouse=True)
+def small_copy(monkeypatch):
+    """Save the time for packing this package."""
+    monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")
+
+
+def convert(*words):
+    return CliRunner().invoke(app, ["convert", *map(str, words)])
+
+
+def next_words(done):
+    return shlex.split(done.output.rpartition(": flwr-gossip convert ")[2])
+
+
+def commands_in(folder):
+    config = tomllib.loads((folder / "pyproject.toml").read_text())["tool"]["flwr"]["app"]["config"]
+    return config["server-command"], config["client-command"]
+
+
+def test_the_offered_flags_and_commands_lead_to_the_chosen_scripts(tmp_path):
+    client = f"{CLIENT}p.add_argument('--data', choices=['a', 'b'])\n"
+    for folder in ("with jax", "with torch"):
+        write(tmp_path, {f"{folder}/server.py": SERVER, f"{folder}/client.py": client})
+    done = convert(tmp_path)
+    for flag in ("--server", "--client"):
+        assert done.exit_code == 1, done.output
+        offered = re.search(rf"(?m)^  ({flag} .*torch.*)", done.output)[1]
+        done = convert(*next_words(done), *shlex.split(offered, comments=True))
+    assert done.exit_code == 0, done.output
+    assert convert(*next_words(done)).exit_code == 0
+    assert commands_in(tmp_path) == (
+        "'with torch/server.py'",
+        "'with torch/client.py' --data a ; 'with torch/client.py' --data b",
+    )
+
+
+def test_a_flag_that_has_to_be_corrected_is_not_repeated(tmp_path):
+    write(tmp_path, {"server.py": SERVER, "client.py": f"{CLIENT}p.add_argument('table')\n"})
+    done = convert(tmp_path, "--server", "server.py", "--client", "client.py")
+    assert (done.exit_code, next_words(done)) == (1, [str(tmp_path), "--server", "server.py"])
+
+
+def test_scripts_that_also_define_unused_apps_are_converted_as_scripts(tmp_path):
+    write(tmp_path, {"server.py": BOTH_SERVER, "client.py": BOTH_CLIENT})
+    assert convert(tmp_path, "--apply").exit_code == 0
+    assert commands_in(tmp_path) == ("server.py", "client.py")
+    assert (tmp_path / "server.py").read_text() == BOTH_SERVER
+
+
+def test_a_script_that_keeps_its_server_beside_a_converted_app_is_named(tmp_path):
+    simulation = (
+        "import flwr, server, client\nflwr.simulation.run_simulation(server.app, client.app)"
+    )
+    write(tmp_path, {"server.py": BOTH_SERVER, "client.py": BOTH_CLIENT, "sim.py": simulation})
+    done = convert(tmp_path, "--apply")
+    assert "serverless(strategy)" in (tmp_path / "server.py").read_text()
+    assert re.search(r"Note: server.py\n.* still sends all models to a server", done.output)
+
+
+@pytest.mark.parametrize(
+    ("line", "fails"),
+    [
+        ("from flwr.common import Reconnect; Reconnect()", True),
+        ("fl.server.strategy.FedAvg(eval_fn=None)", False),
+        ("fl.server.start_server(config={'num_rounds': 1})", False),
+    ],
+)
+def test_code_that_fails_with_the_installed_flower_is_not_done(tmp_path, line, fails):
+    write(tmp_path, {"server.py": f"{SERVER}{line}\n", "client.py": CLIENT})
+    output = convert(tmp_path, "--apply").output
+    assert ("but server.py:3 will fail with this Flower" in output) == fails
+    assert ("Done." in output) != fails
+
+
+def test_a_notebook_is_named(tmp_path):
+    write(tmp_path, {"study.ipynb": '{"cells": [{"source": ["import flwr"]}]}'})
+    done = convert(tmp_path)
+    assert (done.exit_code, "study.ipynb is a notebook" in done.stderr) == (2, True)

@@ -1,0 +1,235 @@
+"""``--strategy`` of ``convert`` and ``new``, with the dense reference as the oracle of the runs."""
+
+from itertools import pairwise
+
+import numpy as np
+import pytest
+from flwr.server.strategy import FedAvg
+from safetensors.numpy import load_file
+
+from common.reference import dense
+from flwr_gossip import Gossip, serverless
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.schedules import AllActive, Teleport
+from flwr_gossip.server_free.topologies import from_spec
+from flwr_gossip.tools.convert.packaging import dependency
+from flwr_gossip.tools.convert.planning import plan_conversion
+from flwr_gossip.tools.scripts.apps import _wrapped
+from script_projects import write
+from simulated_apps import run_app_in_process, run_command
+from styled_projects import MESSAGE_CLIENT, MESSAGE_SERVER, STYLES, app_with, styled_project
+
+NODES, ROUNDS = 6, 3
+
+
+@pytest.fixture(autouse=True)
+def _small_and_apart(tmp_path, monkeypatch):
+    monkeypatch.setattr(dependency, "_public_url", lambda: "")
+    monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")
+    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path / "runs"))
+
+
+def clients_of(style):
+    return ["client.py {partition-id}"] if style == "start_server" else []
+
+
+def convert(folder, style, *flags):
+    commands = [word for one in clients_of(style) for word in ("--client", one)]
+    return run_command(["convert", str(folder), "--apply", *commands, *flags])
+
+
+def code_in(folder):
+    return {file.name: file.read_text() for file in folder.glob("*.py")}
+
+
+def assert_is_reference(folder, num_active):
+    run_app_in_process(folder, NODES, "")
+    (file,) = (folder.parent / "runs").glob("*/model.safetensors")
+    schedule = Teleport(NODES, num_active, seed=0) if num_active else AllActive(NODES)
+    plan = Plan(from_spec("one-peer-exponential", num_active or NODES), schedule, ROUNDS)
+    slots = dense(plan, np.arange(2.0), lambda z, node, _: np.sin(z + node) + node, ROUNDS)
+    (model,) = load_file(file).values()
+    np.testing.assert_allclose(model, slots.mean(axis=0), rtol=1e-12)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("style", STYLES)
+@pytest.mark.parametrize(("name", "num_active"), [("Gossip", None), ("Teleportation", 3)])
+def test_a_converted_project_gives_the_model_of_the_reference(tmp_path, style, name, num_active):
+    folder = styled_project(tmp_path, style)
+    output = convert(folder, style, "--strategy", name.lower())
+    assert f"{name}(strategy=strategy)" in output
+    assert f"The strategy is {name}(...)" in output
+    assert "all nodes count alike" in output
+    assert ("Gossip trains all nodes" in output) == (name == "Gossip")
+    assert_is_reference(folder, num_active)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("style", ["server_fn", "start_server"])
+def test_a_project_without_a_strategy_gets_one(tmp_path, style):
+    folder = styled_project(tmp_path, style, ("strategy=strategy, ", ""))
+    convert(folder, style, "--strategy", "teleportation")
+    assert_is_reference(folder, NODES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("style", "call", "num_active", "is_converted_first"),
+    [
+        ("start_server", "Teleportation(2)", 2, True),
+        ("start_server", "Gossip(strategy=strategy)", None, False),
+        ("start_simulation", "Gossip()", None, False),
+        ("start_simulation", "Teleportation(strategy=strategy)", 3, True),
+    ],
+)
+def test_the_choice_of_a_script_runs_as_it_is(
+    tmp_path, style, call, num_active, is_converted_first
+):
+    folder = styled_project(tmp_path, style)
+    if is_converted_first:
+        convert(folder, style)
+    text = STYLES[style]["server.py"].replace("strategy=strategy", f"strategy={call}")
+    write(folder, {"server.py": f"from flwr_gossip import Gossip, Teleportation\n{text}"})
+    assert f"The strategy is {call.partition('(')[0]}(...)" in convert(folder, style)
+    assert_is_reference(folder, num_active)
+
+
+def test_a_choice_that_a_script_does_not_take_leaves_no_server(tmp_path):
+    folder = styled_project(tmp_path, "start_simulation")
+    unused = "from flwr_gossip import Gossip\nother = Gossip()\n"
+    write(folder, {"server.py": unused + STYLES["start_simulation"]["server.py"]})
+    plan_conversion(folder, strategy="Gossip").apply()
+    assert "return Gossip(strategy=strategy)" in (folder / "serverless_app.py").read_text()
+
+
+@pytest.mark.parametrize(
+    ("wrap", "named"),
+    [
+        (lambda strategy: serverless(strategy, secure=True), "secure"),
+        (lambda strategy: serverless(strategy, topology="ring"), "topology"),
+        (lambda strategy: Gossip("ring", strategy=strategy), r"Gossip\(\.\.\.\)"),
+    ],
+)
+def test_the_choices_of_wrap_do_not_get_lost(wrap, named):
+    with pytest.raises(PlanError, match=rf"so {named} in wrap in serverless_app\.py would not"):
+        _wrapped(Gossip(), wrap)
+
+
+def test_a_wrap_that_returns_nothing_does_not_train_with_a_server():
+    with pytest.raises(PlanError, match="returns nothing"):
+        _wrapped(FedAvg(), lambda strategy: None)
+
+
+@pytest.mark.parametrize("style", STYLES)
+def test_a_switch_gives_the_code_of_a_new_conversion(tmp_path, style):
+    wanted = {}
+    for name in ("serverless", "Gossip", "Teleportation"):
+        folder = styled_project(tmp_path / name, style)
+        plan_conversion(folder, None, clients_of(style), name).apply()
+        wanted[name] = code_in(folder)
+    route = ["Teleportation", "Gossip", "serverless", "Gossip", "Teleportation", "serverless"]
+    for old, new in pairwise([*route, "Teleportation"]):
+        assert not plan_conversion(folder, strategy=old).changes
+        plan_conversion(folder, strategy=new).apply()
+        assert code_in(folder) == wanted[new]
+    unchanged = plan_conversion(folder)
+    assert (unchanged.changes, unchanged.strategies) == ({}, ["Teleportation"])
+
+
+def switched(
+    folder, call, wanted, imports="from flwr_gossip import Gossip, Teleportation, serverless"
+):
+    text = f"{imports}\n{MESSAGE_SERVER}".replace("strategy.start", f"{call}.start")
+    return plan_conversion(write(folder, app_with(text, MESSAGE_CLIENT)), strategy=wanted)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "removed"),
+    [
+        (
+            "serverless(strategy, codec='bf16', seed=grid.x, **more)",
+            "Gossip(strategy=strategy, codec='bf16', seed=grid.x, **more)",
+            "",
+        ),
+        ("serverless(strategy, wait_for=0.5)", "Gossip(strategy=strategy)", "wait_for=0.5"),
+        ("Gossip('ring', overlap=True)", "Teleportation(topology='ring')", "overlap=True"),
+        (
+            "Gossip('ring', weighting='examples')",
+            "Teleportation(weighting='examples')",
+            "topology='ring'",
+        ),
+        ("Gossip('auto', overlap=False)", "Teleportation(overlap=False)", "topology='auto'"),
+        ("Teleportation(4, 'ring', seed=1)", "Gossip(topology='ring', seed=1)", "num_active=4"),
+        ("Teleportation(4, strategy=strategy)", "serverless(strategy)", "num_active=4"),
+        ("Teleportation(num_active='auto')", "serverless(FedAvg())", "num_active='auto'"),
+        (
+            "Gossip(fraction_evaluate=0.0, secure=True)",
+            "serverless(FedAvg(fraction_evaluate=0.0), secure=True)",
+            "",
+        ),
+        (
+            "Teleportation(\n  4,\n  seed=1,  # lucky\n  strategy=strategy,\n)",
+            "Gossip(\n  seed=1,  # lucky\n  strategy=strategy,\n)",
+            "num_active=4",
+        ),
+    ],
+)
+def test_options_are_kept_or_named(tmp_path, old, new, removed):
+    name = new.partition("(")[0]
+    conversion = switched(tmp_path, old, name)
+    text = conversion.text("server.py")
+    assert not conversion.obstacles
+    assert text.startswith(f"from flwr_gossip import {name}\n")
+    assert f"    {new}.start(" in text
+    named = [note.partition(" is removed: ")[0] for note in conversion.notes if "removed" in note]
+    assert named == [removed] * bool(removed)
+
+
+@pytest.mark.parametrize(
+    ("imports", "old", "new"),
+    [
+        ("import flwr_gossip as fg", "fg.Gossip()", "fg.Teleportation()"),
+        ("from flwr_gossip.strategies import *", "Gossip()", "Teleportation()"),
+        ("from flwr_gossip.strategies import Gossip as G", "G()", "Teleportation()"),
+    ],
+)
+def test_any_form_of_import_is_followed(tmp_path, imports, old, new):
+    text = switched(tmp_path, old, "Teleportation", imports).text("server.py")
+    assert text.startswith(f"{imports.replace('Gossip as G', 'Teleportation')}\n")
+    assert f"    {new}.start(" in text
+
+
+@pytest.mark.parametrize(
+    ("call", "reason"),
+    [
+        ("Gossip(robust=1)", "cannot keep robust"),
+        ("Gossip(*arguments)", "by hand"),
+        ("(Gossip() if grid else serverless(strategy))", "by hand"),
+        ("type('Mine', (Gossip,), {})()", "by hand"),
+        ("serverless(flwr.serverapp.strategy.FedAdam())", "FedAdam has a server optimizer"),
+        ("serverless(flwr.serverapp.strategy.FedAvgM(server_momentum=0.9))", "a server optimizer"),
+        (
+            "serverless(flwr.serverapp.strategy.DifferentialPrivacyServerSideFixedClipping(strategy))",
+            "has central noise",
+        ),
+    ],
+)
+def test_what_cannot_be_kept_is_refused(tmp_path, call, reason):
+    imports = "import flwr\nfrom flwr_gossip import Gossip, serverless"
+    (obstacle,) = switched(tmp_path, call, "Teleportation", imports).obstacles
+    assert reason in obstacle
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("flags", "call"),
+    [(["gossip"], "Gossip()"), (["teleportation", "--torch"], "Teleportation(num_active=4)")],
+)
+def test_a_new_app_learns_with_either_strategy(tmp_path, monkeypatch, flags, call):
+    monkeypatch.chdir(tmp_path)
+    assert "--strategy serverless" in run_command(["new", "mine", "--strategy", *flags])
+    assert f"strategy = {call}" in (tmp_path / "mine" / "mine" / "server_app.py").read_text()
+    accuracy = run_app_in_process(tmp_path / "mine", 8, "").partition("Final accuracy: ")[2]
+    assert float(accuracy.partition("%")[0]) > 80

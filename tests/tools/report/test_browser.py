@@ -1,0 +1,107 @@
+"""The page in a real browser: it renders at phone and desktop width, in light and dark."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from browser import CHROMIUM, Browser
+from flwr_gossip.tools.report import read_all, write_report
+from report_pages import HOSTILE, write_eventful, write_fedavg, write_hostile, write_on_network
+from run_samples import sample_config, write_sample, write_simulated
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        CHROMIUM is None, reason="needs a chromium on PATH (Debian: apt-get install chromium)"
+    ),
+]
+
+LONG = "Teleportation (32 active, bf16)"
+VISIBLE = """[...document.querySelectorAll('.chart')].filter(chart => chart.offsetHeight)
+  .map(chart => chart.getAttribute('aria-label'))"""
+SPILLED = """[...document.querySelectorAll('.chart svg, .graph')]
+  .filter(svg => svg.checkVisibility()).flatMap(svg => {
+    const frame = svg.getBoundingClientRect();
+    return [...svg.querySelectorAll('text')].filter(text => {
+      const box = text.getBoundingClientRect();
+      return box.left < frame.left - 1 || box.right > frame.right + 1;
+    }).map(text => text.textContent);
+  })"""
+SMALLEST = """Math.min(...[...document.querySelectorAll('.chart text')]
+  .filter(text => text.checkVisibility()).map(text => text.getBoundingClientRect().height))"""
+BRIGHTNESS = """['backgroundColor', 'color'].map(name => getComputedStyle(document.body)[name])
+  .map(color => color.match(/[0-9]+/g).slice(0, 3).reduce((sum, part) => sum + +part / 765, 0))"""
+
+
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    with Browser(tmp_path_factory.mktemp("profile")) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def reports(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    root = tmp_path_factory.mktemp("reports")
+    gossip = write_sample(root / "gossip", sample_config(nodes=40, rounds=200, active=None))
+    fedavg = write_fedavg(root / "fedavg", 0.8)
+    runs = {
+        "one": [write_sample(root / "one")],
+        "several": [gossip, write_simulated(root / "simulated"), fedavg],
+        "race": [write_on_network(root / name, name) for name in ("FedAvg", "Gossip")],
+        "many": [
+            write_on_network(root / f"{count}-{seed}", f"{LONG} {count}", 7.0 * count, seed=seed)
+            for count in range(1, 11)
+            for seed in range(2)
+        ],
+        "eventful": [write_eventful(root / "eventful", HOSTILE)],
+        "hostile": [write_hostile(root / "hostile")],
+    }
+    for name, folders in runs.items():
+        write_report(read_all(folders), root / f"{name}.html")
+    return {name: root / f"{name}.html" for name in runs}
+
+
+@pytest.mark.parametrize("width", [360, 1280])
+@pytest.mark.parametrize("name", ["one", "several", "hostile", "race", "many", "eventful"])
+def test_a_report_is_readable_at_this_width(
+    browser: Browser, reports: dict[str, Path], name: str, width: int
+) -> None:
+    with browser.page(reports[name], width) as page:
+        assert page.complaints() == []
+        assert page.value("document.documentElement.scrollWidth") <= width
+        assert len(page.value(VISIBLE)) == 1
+        assert page.value(SPILLED) == []
+        assert page.value(SMALLEST) > 10.0
+
+
+def test_the_switches_choose_the_chart(browser: Browser, reports: dict[str, Path]) -> None:
+    with browser.page(reports["several"], 1280) as page:
+        assert page.value(VISIBLE)[0].startswith("accuracy against local updates.")
+        page.value("document.getElementById('bytes').click()")
+        assert page.value(VISIBLE)[0].startswith("accuracy against MB sent.")
+        page.value("document.getElementById('m1').click()")
+        (text,) = page.value(VISIBLE)
+        assert text.startswith("accuracy of the mean model against MB sent.")
+        page.value("document.getElementById('m1').focus()")
+        page.press("ArrowLeft", 37)
+        assert page.value(VISIBLE)[0].startswith("accuracy against MB sent.")
+
+
+@pytest.mark.parametrize("dark", [False, True])
+def test_it_follows_the_colour_scheme_of_the_reader(
+    browser: Browser, reports: dict[str, Path], dark: bool
+) -> None:
+    with browser.page(reports["one"], 1280, dark) as page:
+        paper, ink = page.value(BRIGHTNESS)
+        assert (paper < 0.15 and ink > 0.85) if dark else (paper > 0.85 and ink < 0.15)
+
+
+def test_print_is_dark_on_white_whatever_the_screen(
+    browser: Browser, reports: dict[str, Path]
+) -> None:
+    with browser.page(reports["one"], 800, dark=True, media="print") as page:
+        paper, ink = page.value(BRIGHTNESS)
+        assert paper > 0.85 and ink < 0.15

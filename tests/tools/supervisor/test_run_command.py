@@ -1,0 +1,352 @@
+"""``flwr-gossip run`` with a scripted SuperLink; tests/integration has a real one."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import json
+import os
+import signal
+import subprocess
+import tomllib
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from typer.testing import CliRunner
+
+from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.files import FolderLock
+from flwr_gossip.server_free.flower_internals.bundles import app_files, build_bundle, files_in
+from flwr_gossip.server_free.runs.supervised import (
+    FIRST_ATTEMPT,
+    LOST_SUPERLINK,
+    NOTE,
+    PROGRESS,
+    Note,
+    trainings_folder,
+    write_stored,
+)
+from flwr_gossip.tools.cli.app import app as cli
+from flwr_gossip.tools.supervisor import flwr_cli, supervisor
+from flwr_gossip.tools.supervisor.app_copy import App
+from flwr_gossip.tools.supervisor.flwr_cli import FlowerRun, Flwr, FlwrError, Unavailable
+
+PROJECT = """
+[project]
+name = "tiny"
+version = "1.0.0"
+[tool.flwr.app]
+publisher = "us"
+fab-exclude = ["data/**"]
+[tool.flwr.app.components]
+serverapp = "tiny.apps:server"
+clientapp = "tiny.apps:client"
+[tool.flwr.app.config]
+rounds = 3
+"""
+COMPLETED, STOPPED = ("finished:completed", ""), ("finished:stopped", "")
+DEAD = ("finished:failed", "No heartbeat received from the task")
+RAISED = ("finished:failed", "ServerApp failed with exception: boom")
+
+
+class Link:
+    """Stands for ``Flwr``. Each question takes the next step of the script.
+
+    A step is the latest run's status, an error to raise, or a function that returns a step.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.script: list[Any] = []
+        self.known: dict[str, FlowerRun] = {}
+        self.trainings: list[str] = []
+        self.options: list[Sequence[str]] = []
+        self.stopped: list[str] = []
+        self.lines = [f"INFO :      {PROGRESS}"]
+        self.lock: FolderLock | None = None
+
+    def command(self, script: list[Any], *options: str) -> Any:
+        self.script = script
+        result = CliRunner().invoke(cli, ["run", str(self.folder), "here", *options])
+        assert not self.script, result.output
+        return result
+
+    def submit(self, app: Path, options: Sequence[str]) -> str:
+        self.trainings.append((app / "flwr_gossip_run.py").read_text().split("'")[-2])
+        self.options.append(options)
+        run_id = str(len(self.trainings))
+        digest = hashlib.sha256(build_bundle(app_files(app))).hexdigest()
+        self.known[run_id] = FlowerRun(run_id, "running", "", digest)
+        return run_id
+
+    def runs(self) -> list[FlowerRun]:
+        step = self.script.pop(0)
+        step = step() if callable(step) else step
+        if isinstance(step, Exception):
+            raise step
+        if step:
+            last = str(len(self.trainings))
+            self.known[last] = replace(self.known[last], status=step[0], status_details=step[1])
+        return list(self.known.values())
+
+    def stop(self, run_id: str) -> None:
+        self.stopped.append(run_id)
+        if run_id in self.known and self.known[run_id].is_live:
+            self.known[run_id] = replace(self.known[run_id], status=STOPPED[0])
+
+    def log(self, run_id: str, on_line: Callable[[str], None]) -> Any:
+        for line in self.lines:
+            on_line(line)
+        return SimpleNamespace(has_ended=lambda wait_s=0: True, close=lambda: None)
+
+    def server_app(self, state: Any, is_alive: bool = False) -> None:
+        """Play the ServerApp of the latest run, on this machine."""
+        folder = trainings_folder() / self.trainings[-1]
+        folder.mkdir(parents=True, exist_ok=True)
+        write_stored(folder / NOTE, Note(len(self.trainings), state))
+        if self.lock:
+            self.lock.release()
+        self.lock = FolderLock(folder) if is_alive else None
+
+
+@pytest.fixture
+def link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Link:
+    folder = tmp_path / "my_app"
+    for name in ("tiny/apps.py", "data/labels.json"):
+        (folder / name).parent.mkdir(parents=True)
+        (folder / name).write_text("import flwr_gossip\n")
+    (folder / "pyproject.toml").write_text(PROJECT)
+    link = Link(folder)
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(flwr_cli, "Flwr", lambda connection: link)
+    monkeypatch.setattr(supervisor, "_LOOK_S", 0.0)
+    monkeypatch.setattr(supervisor, "_RETRY_S", 0.0)
+    return link
+
+
+def send(number: signal.Signals) -> Callable[[], None]:
+    return lambda: os.kill(os.getpid(), number)
+
+
+def test_the_copy_has_what_the_bundle_has(link: Link, tmp_path: Path) -> None:
+    (link.folder / "weights.bin").write_bytes(bytes(1000))
+    (link.folder / "secret.py").write_text("")
+    (link.folder / ".gitignore").write_text("secret.py\nweights.bin\n")
+    (link.folder / "link.py").symlink_to(link.folder / "secret.py")
+    project = PROJECT.replace('"data/**"', '"data/**", ".gitignore"')
+    (link.folder / "pyproject.toml").write_text(project)
+    App.read(link.folder).write_copy(tmp_path / "copy", "abc")
+    files = files_in(build_bundle(app_files(tmp_path / "copy")))
+    assert files.keys() == {"pyproject.toml", "tiny/apps.py", "flwr_gossip_run.py"}
+    assert tomllib.loads(files["pyproject.toml"].decode())["tool"]["flwr"]["app"]["config"] == {
+        "rounds": 3
+    }
+    assert b"supervised('tiny.apps:server', training='abc')" in files["flwr_gossip_run.py"]
+
+
+@pytest.mark.parametrize(
+    "death",
+    [
+        DEAD,
+        ("finished:failed", "Task failed with unknown error."),
+        ("finished:failed", f"ServerApp failed with exception: {LOST_SUPERLINK}: 500"),
+        "forgotten",
+        "unlocked",
+    ],
+)
+def test_a_dead_run_is_submitted_again(link: Link, death: Any) -> None:
+    deaths = {"forgotten": link.known.clear, "unlocked": lambda: link.server_app("training")}
+    result = link.command([None, deaths.get(death, death), None, COMPLETED], "-c", "rounds=5")
+    assert result.exit_code == 0
+    assert "Run 1 has died" in result.stderr
+    assert link.trainings == 2 * link.trainings[:1]
+    assert link.options == 2 * [["--run-config=rounds=5"]]
+    assert link.stopped == ["1"]
+    assert not list(trainings_folder().parent.glob("*/*"))
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "flag"),
+    [(COMPLETED, 0, "--json"), (STOPPED, 0, "--format=JSON"), (RAISED, 1, "--format=json")],
+)
+def test_other_ends_give_the_exit_code(link: Link, status: Any, code: int, flag: str) -> None:
+    result = link.command([None, status], "--stream", flag)
+    assert (result.exit_code, len(link.trainings)) == (code, 1)
+    word = status[0].removeprefix("finished:")
+    assert json.loads(result.stdout) == {"success": not code, "run-id": "1", "status": word}
+    link.command([None, COMPLETED])  # only the failed one is continued
+    assert (link.trainings[0] == link.trainings[1]) == bool(code)
+
+
+def test_a_run_that_has_ended_unknown_to_the_superlink_is_not_repeated(link: Link) -> None:
+    def complete() -> None:
+        link.server_app("completed")
+        link.known.clear()
+
+    assert link.command([None, complete]).exit_code == 0
+    assert len(link.trainings) == 1
+
+
+def test_a_server_app_that_has_lost_its_folder_is_named(link: Link) -> None:
+    link.lines = [f"INFO :      {FIRST_ATTEMPT}"]
+    result = link.command([None, DEAD, None, COMPLETED])
+    assert result.stderr.count("epsilon leaves out the earlier attempts") == 1
+
+
+def test_it_gives_up_only_without_progress(link: Link) -> None:
+    many = 2 * supervisor.MAX_DEATHS
+    result = link.command([*many * [None, DEAD], link.lines.clear, DEAD, *4 * [None, DEAD]])
+    assert (result.exit_code, len(link.trainings)) == (1, many + supervisor.MAX_DEATHS)
+    assert "Giving up: 5 runs in a row have died" in result.stderr
+
+
+def test_it_waits_for_the_superlink_and_shows_each_line_once(link: Link, monkeypatch) -> None:
+    away, link.lines = Unavailable("no answer"), ["a line"]
+    result = link.command([away, None, away, away, lambda: link.lines.append("more"), COMPLETED])
+    assert (result.exit_code, result.stdout) == (0, "a line\nmore\n")
+    assert result.stderr.count("Waiting for the SuperLink: no answer") == 2
+    assert result.stderr.count("wrong address, host name or CA") == 1
+    monkeypatch.setattr(outages, "OUTAGE_S", 0.0)
+    assert "Giving up: the SuperLink has been away" in link.command([away]).stderr
+    assert link.command([FlwrError("no such connection")]).exit_code == 2
+
+
+def test_a_server_app_that_outlives_its_run_is_not_waited_for_forever(
+    link: Link, monkeypatch
+) -> None:
+    def hang() -> Any:
+        link.server_app("training", is_alive=True)
+        return DEAD
+
+    hours = (3600.0 * hour for hour in itertools.count())
+    clock = SimpleNamespace(monotonic=lambda: next(hours), sleep=lambda _: None)
+    with monkeypatch.context() as patch:
+        patch.setattr(supervisor, "time", clock)
+        result = link.command([None, hang])
+    assert (result.exit_code, result.stderr.count("Still waiting for the ServerApp")) == (1, 3)
+    assert "Giving up: the ServerApp of run 1 is still there 6 h after" in result.stderr
+    link.server_app("training")
+    assert link.command([None, None, COMPLETED]).exit_code == 0
+    assert link.trainings == 2 * link.trainings[:1]
+
+
+def test_after_sigterm_the_same_command_follows_the_same_run(link: Link) -> None:
+    assert link.command([None, send(signal.SIGTERM)]).exit_code == 143
+    (link.folder / "runs/one").mkdir(parents=True)
+    for name in ("config.json", "metrics.jsonl"):  # of a local SuperLink
+        (link.folder / "runs/one" / name).write_text("{}")
+    result = link.command([COMPLETED])
+    assert "Continuing the unfinished run" in result.stderr
+    assert (result.exit_code, len(link.trainings), link.stopped) == (0, 1, [])
+
+
+def test_a_submission_whose_answer_is_lost_is_not_doubled(link: Link, monkeypatch) -> None:
+    def submit(app: Path, options: Sequence[str]) -> str:
+        Link.submit(link, app, options)
+        raise Unavailable("no answer")
+
+    monkeypatch.setattr(link, "submit", submit)
+    assert link.command([None, None, COMPLETED]).exit_code == 0
+    assert len(link.trainings) == 1
+
+
+@pytest.mark.parametrize("change", ["other files", "another run config"])
+def test_a_change_begins_a_new_training_and_says_so(link: Link, tmp_path, change: str) -> None:
+    config = tmp_path / "config.toml"
+    config.write_text("rounds = 3")
+    link.command([None, send(signal.SIGTERM)], "-c", str(config))
+    changed = link.folder / "tiny/apps.py" if change == "other files" else config
+    changed.write_text("rounds = 4")
+    result = link.command([None, COMPLETED], "-c", str(config))
+    assert f"has {change}" in result.stderr
+    assert link.trainings[0] in result.stderr
+    assert link.trainings[0] != link.trainings[1]
+
+
+def test_the_same_command_does_not_run_twice(link: Link) -> None:
+    def second() -> Any:
+        result = CliRunner().invoke(cli, ["run", str(link.folder), "here"])
+        assert (result.exit_code, "is running already" in result.stderr) == (2, True)
+        return COMPLETED
+
+    assert link.command([None, second]).exit_code == 0
+
+
+def test_ctrl_c_asks_the_server_app_or_else_flower(link: Link) -> None:
+    def press() -> None:
+        link.server_app("training", is_alive=True)
+        send(signal.SIGINT)()
+
+    def end() -> Any:
+        assert (trainings_folder() / link.trainings[0] / "stop").exists()
+        link.server_app("stopped")
+        return COMPLETED
+
+    assert (link.command([None, press, end]).exit_code, link.stopped) == (0, [])
+    assert link.command([None, send(signal.SIGINT), None]).exit_code == 0
+    assert link.stopped == ["2"]
+
+
+def test_a_run_that_dies_after_ctrl_c_keeps_its_checkpoint(link: Link) -> None:
+    def press() -> None:
+        link.server_app("training", is_alive=True)
+        send(signal.SIGINT)()
+
+    result = link.command([None, press, lambda: link.server_app("training")])
+    assert (result.exit_code, len(link.trainings)) == (130, 1)
+    assert [path.name for path in trainings_folder().glob("*/[!.]*")] == [NOTE]
+
+
+def test_a_run_that_is_stopped_before_it_trains_stays_unfinished(link: Link) -> None:
+    link.lines = []
+    assert link.command([None, STOPPED]).exit_code == 130
+    link.command([None, COMPLETED])
+    assert link.trainings[0] == link.trainings[1]
+
+
+def test_a_model_on_another_machine_is_not_taken_for_granted(link: Link) -> None:
+    result = link.command([None, STOPPED])
+    assert result.exit_code == 0
+    assert "cannot see whether the model was saved" in result.stderr
+
+
+def test_a_stop_that_did_not_get_through_is_repeated(link: Link, monkeypatch) -> None:
+    def press() -> Exception:
+        send(signal.SIGINT)()
+        return Unavailable("no answer")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(link, "stop", lambda run_id: None)
+        assert link.command([None, press]).exit_code == 130
+    assert (link.command([None]).exit_code, link.stopped) == (0, ["1"])
+
+
+def test_bad_input_is_named(link: Link) -> None:
+    for words, text in [
+        (["@flwrlabs/app"], "flwr new @flwrlabs/app"),
+        ([str(link.folder / "tiny")], "has no pyproject.toml"),
+        ([str(link.folder), "-c", "name=text"], "--run-config: invalid format"),
+        ([str(link.folder), "-c", "rounds = 3"], "has no pair in 'rounds = 3'"),
+        ([str(link.folder), "-c", "round=1"], "has 'round', allowed are the keys"),
+        ([str(link.folder), "-c", "none.toml"], "none.toml cannot be read"),
+    ]:
+        result = CliRunner().invoke(cli, ["run", *words])
+        assert (result.exit_code, text in result.stderr) == (2, True), result.stderr
+    link.command([None, RAISED])
+    (record,) = trainings_folder().parent.glob("submissions/*/*.json")
+    record.write_text('{"request": ')
+    assert "submission.json cannot be read" in link.command([]).stderr
+
+
+def test_the_words_of_flower_are_understood(monkeypatch: pytest.MonkeyPatch) -> None:
+    from flwr.cli.utils import SUPERLINK_UNAVAILABLE_MESSAGE
+
+    said = {"success": False, "error-message": SUPERLINK_UNAVAILABLE_MESSAGE}
+    done = subprocess.CompletedProcess([], 0, f"A notice\n{json.dumps(said, indent=2)}\n", "")
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: done)
+    with pytest.raises(Unavailable):
+        Flwr("here").runs()
