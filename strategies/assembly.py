@@ -182,7 +182,7 @@ def open_run(
                 if reason := run.why_stuck():  # its model is saved by now
                     raise NoNodesLeft(f"the run has ended after round {state.last}: {reason}")
             except NoNodesLeft as error:
-                if runtime.deployed and (checkpoint or run.planner.retries.has_trained):
+                if runtime.deployed and (spec.resumed or run.planner.retries.has_trained):
                     error.args = (f"{error}\n{way_to_resume(checkpoint)}",)
                 raise
             finally:

@@ -173,7 +173,7 @@ MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
     ),
     "no such key in the node config": (
         lambda: run(reading(lambda _, ctxt: ctxt.node_config["dataset"])),
-        r"KeyError: 'dataset' .*start each SuperNode with --node-config 'dataset=\.\.\.'",
+        r"KeyError: 'dataset' .*give --node-config 'dataset=\.\.\.' to each site",
     ),
     "no arrays returned": (
         lambda: run(replying(lambda _: metrics(loss=1.0))),

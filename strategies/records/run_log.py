@@ -74,6 +74,7 @@ class RunLog:
         self._done = 0  # the latest round with all metrics
         self._before = (0, 0.0)  # round and seconds of the previous report
         self._exchanged: dict[int, int] = {}  # recent round -> bytes until then, where measured
+        self._last_row: Mapping[str, Any] = {}  # the nodes' metrics in the newest row that has any
         self._advice = ""  # that of a simulated clock
         self._shows_evaluations = True
         self._counts_idle = False
@@ -155,6 +156,8 @@ class RunLog:
         text += " since the resume" if self._resumed else ""
         evaluations = result.evaluate_metrics_clientapp or result.evaluate_metrics_serverapp
         last = storable(evaluations[max(evaluations)]) if evaluations else {}
+        if self._last_row and not (result.alone or isinstance(result, SearchResult)):
+            last = self._last_row  # with strategy=, the result has that strategy's means instead
         metrics = metric_cells(last)
         for name, value in list(metrics.items())[:1]:
             text += f", with {name} {value}"
@@ -222,6 +225,7 @@ class RunLog:
         for round in evaluated:
             cells = evaluation_cells(nodes.get(round, {}), storable(server.get(round)))
             self._add_row(round, cells, now)
+            self._last_row = storable(nodes.get(round)) or self._last_row
         is_due = (
             num_silent > self.num_rounds / _FEWEST_ROWS
             or (num_silent and state.is_over)

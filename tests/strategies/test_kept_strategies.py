@@ -514,3 +514,24 @@ def test_a_copy_has_the_same_plan():
         deepcopy(Teleportation(strategy=old.FedAvg(fraction_fit=0.5), seed=2))
     )
     assert_close(arrays, reference(Teleportation(3, seed=2), project))
+
+
+def test_the_last_line_has_the_tables_mean_beside_the_strategys(caplog):
+    app = ClientApp(mods=[gossip_mod])
+
+    @app.train()
+    @app.evaluate()
+    def reply(message, context):
+        node = context.node_config["partition-id"]
+        metrics = MetricRecord({"loss": [10.0, 2.0][node], "num-examples": [1, 7][node]})
+        arrays = (
+            {"arrays": message.content["arrays"]}
+            if message.metadata.message_type == "train"
+            else {}
+        )
+        return Message(RecordDict({"metrics": metrics, **arrays}), reply_to=message)
+
+    with InProcessGrid(app, 2) as grid:
+        result = Gossip(strategy=new.FedAvg()).start(grid, initial(), 2)
+    assert result.evaluate_metrics_clientapp[2]["loss"] == 3.0
+    assert "with loss 6.00 (3.00 weighted by examples, as FedAvg reports it)" in caplog.text

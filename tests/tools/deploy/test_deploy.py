@@ -210,9 +210,10 @@ def test_a_configuration_that_would_lose_entries_is_left_alone(home):
     assert (home / "config.toml").read_text() == text
 
 
-def test_a_replaced_invitation_keeps_the_sites_share(monkeypatch):
+def test_a_replaced_invitation_keeps_the_sites_share(invitation, monkeypatch):
+    Path("b.invite").write_text(invitation.text())
     folder = authority(sites.coordinator_folder())
-    known = {"a": InvitedSite(0, 2, 5), "b": InvitedSite(1, 2, 6, is_revoked=True)}
+    known = {"a": InvitedSite(0, 2, 5), "b": InvitedSite(1, 2, invitation.node_id, True)}
     CoordinatorRecord("127.0.0.1:1", "127.0.0.1:2", known).write(folder / sites.RECORD)
     monkeypatch.setattr(sites.Flwr, "register", lambda self, key: 7)
     sites.invite(folder, ["c", "b", "d"], Path())
@@ -347,7 +348,7 @@ REFUSED, ONLINE = "Failed to activate SuperNode.", "SuperNode ID: 5"
 def test_a_site_waits_while_flower_counts_it_as_online_and_restarts_later(invitation, monkeypatch):
     waits, restarts = serve(invitation, monkeypatch, [REFUSED, REFUSED, ONLINE])
     assert waits.startswith("Flower still counts Zürich as online")
-    assert restarts.startswith("Starting it again")
+    assert restarts.startswith("The SuperNode has ended with code 0")
 
 
 def test_a_site_gives_up_once_that_must_have_expired(invitation, monkeypatch):

@@ -42,6 +42,7 @@ def local_deployment(
         for event in ready:
             while not event.wait(POLL_S):
                 if interrupts():
+                    say("Stopping what was started.")
                     raise KeyboardInterrupt
                 for future in filter(Future.done, futures):
                     future.result()

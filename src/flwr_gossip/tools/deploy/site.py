@@ -99,7 +99,7 @@ class Site:
                     refused_at = self._note_refusal(began, refused_at)
                 elif was_online or output.is_online:
                     was_online, refused_at = True, None
-                    self.say(f"Starting it again: the SuperNode {ending.splitlines()[0]}")
+                    self.say(f"The SuperNode {ending.splitlines()[0]} Trying again.")
                 else:
                     raise RunError(f"the SuperNode did not start. It {ending}")
                 stop.wait(RESTART_S)

@@ -18,7 +18,7 @@ from ...server_free.invited import CoordinatorRecord, InvitedSite, read_record
 from ...server_free.support.logs import listed
 from ..supervisor.flwr_cli import Flwr
 from .certificates import CA
-from .invitations import Invitation, check_name, new_key
+from .invitations import Invitation, check_name, new_key, read_invitation
 
 CONNECTION = "gossip-coordinator"
 """The name of the SuperLink in Flower's config.toml."""
@@ -75,10 +75,19 @@ def check_new(names: Sequence[str], record: CoordinatorRecord, out: Path) -> Non
                 f"flwr-gossip remove {name} --revoke, then flwr-gossip sites --add {name}."
             )
         taken.add(name.casefold())
-        if os.path.lexists(file := out / f"{name}.invite"):
-            raise RunError(f"{file} exists. Move it away, or delete it if it was revoked.")
+        file = out / f"{name}.invite"
+        if os.path.lexists(file) and not _is_revoked(file, record):
+            raise RunError(f"{file} exists, and would be replaced. Move it away.")
         if not os.access(out, os.W_OK):
             raise RunError(f"{file} cannot be written. Work in a folder of your own.")
+
+
+def _is_revoked(file: Path, record: CoordinatorRecord) -> bool:
+    revoked = {site.node_id for site in record.sites.values() if site.is_revoked}
+    try:
+        return read_invitation(file).node_id in revoked
+    except RunError:
+        return False
 
 
 def invite(folder: Path, names: Sequence[str], out: Path) -> dict[Path, Invitation]:

@@ -200,12 +200,13 @@ def _introduce(record: SubmissionFile) -> None:
             "another SuperLink": other.request.connection != own.request.connection,
         }
         cause = " and ".join(name for name, differs in differences.items() if differs)
+        bundle = " Each file of the bundle counts, also a README." * differences["other files"]
         live = f" Its Flower run {other.run_id} may still be at work." if other.run_id else ""
         _say(
             f"This is a new run. The unfinished one of {other.began} has {cause}, so it is "
             f"not continued. Its checkpoints stay in gossip/trainings/{other.training} in the "
             f"ServerApp's Flower home.{live} To continue it instead, press Ctrl-C, undo the "
-            "change, and run the command again. Each file of the bundle counts, also a README."
+            f"change, and run the command again.{bundle}"
         )
 
 
