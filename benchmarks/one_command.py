@@ -53,11 +53,10 @@ def install(folder: Path) -> Path:
 
 
 def write_app(operator: Operator) -> None:
-    """Create the app, with two active sites and with a pause that makes its rounds longer."""
+    """Create the app, with a pause that makes its rounds longer."""
     operator.call("new", "my-app", "--strategy", "teleportation", on_line=str)
     rate = '    rate = message.content["config"]'
     edits = {
-        "my_app/server_app.py": ("num_active=4", "num_active=2"),
         "my_app/client_app.py": (
             rate,
             f'    __import__("time").sleep(context.run_config["pause"])\n{rate}',

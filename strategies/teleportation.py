@@ -172,7 +172,8 @@ class Teleportation(Decentralized):
         if count > num_nodes:
             raise PlanError(
                 f"num_active is {self.num_active}, allowed is 1..{num_nodes} (there are "
-                f"{num_nodes} nodes); lower it, or start more nodes: with simulate --nodes, or "
+                f"{num_nodes} nodes); lower it, or start more nodes: with further sites, simulate "
+                "--nodes, run --local, or "
                 f"flwr run ... --federation-config 'num-supernodes={self.num_active}'."
             )
         kind = Batches if self.settings.secure else Teleport

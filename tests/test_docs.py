@@ -193,7 +193,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     pytest.importorskip("mkdocstrings_handlers.python")
     package = tmp_path / "sources" / "flwr_gossip"
     package.mkdir(parents=True)
-    for source in ("clients", "server_free", "strategies", "src/flwr_gossip/__init__.py"):
+    own = ("src/flwr_gossip/__init__.py", "src/flwr_gossip/tools")
+    for source in ("clients", "server_free", "strategies", *own):
         (package / Path(source).name).symlink_to(ROOT / source)
     settings = yaml.safe_load((ROOT / "mkdocs.yml").read_text())
     handler = settings["plugins"][-1]["mkdocstrings"]["handlers"]["python"]

@@ -52,7 +52,7 @@ def test_each_entry_begins_with_an_error_text() -> None:
 
 
 def test_the_product_prints_each_quoted_error() -> None:
-    folders = (ROOT / "clients", ROOT / "server_free", ROOT / "strategies")
+    folders = (ROOT / "clients", ROOT / "server_free", ROOT / "strategies", ROOT / "src")
     assert [text for text in quoted(by_flower=False) if not is_printed(text, *folders)] == []
     assert not is_printed("still waiting for node 3", *folders)  # it is only in a docstring
 

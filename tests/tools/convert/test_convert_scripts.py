@@ -5,7 +5,7 @@ import tomllib
 import numpy as np
 import pytest
 
-from flwr_gossip.tools.convert import convert_app, plan_conversion
+from flwr_gossip.clients.cli.convert import convert_app, plan_conversion
 from script_projects import PAIR, SIMULATED, SIMULATION, by_hand, write
 from simulated_apps import run_app_in_process
 

@@ -225,7 +225,7 @@ def test_what_cannot_be_kept_is_refused(tmp_path, call, reason):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "call"),
-    [(["gossip"], "Gossip()"), (["teleportation", "--torch"], "Teleportation(num_active=4)")],
+    [(["gossip"], "Gossip()"), (["teleportation", "--torch"], "Teleportation(num_active=2)")],
 )
 def test_a_new_app_learns_with_either_strategy(tmp_path, monkeypatch, flags, call):
     monkeypatch.chdir(tmp_path)

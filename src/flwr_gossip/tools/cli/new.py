@@ -19,7 +19,7 @@ _NAME = re.compile(r"[A-Za-z]([A-Za-z0-9_-]{0,30}[A-Za-z0-9])?")  # Flower allow
 
 _CALLS = {
     Choice.Gossip: "Gossip()",
-    Choice.Teleportation: "Teleportation(num_active=4)",
+    Choice.Teleportation: "Teleportation(num_active=2)",
     Choice.serverless: "serverless(strategy)  # the nodes average among themselves",
 }
 

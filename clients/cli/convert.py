@@ -1,0 +1,8 @@
+"""The two functions that earlier releases had here."""
+
+from __future__ import annotations
+
+from ...tools.convert.command import convert_app
+from ...tools.convert.planning import plan_conversion
+
+__all__ = ["convert_app", "plan_conversion"]
