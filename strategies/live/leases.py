@@ -73,7 +73,7 @@ class Leases:
             self._held = set(sites)
             self.contact.expect({node_id: site.name for node_id, site in sites.items()})
             self._invited = {id: at for id, at in self._invited.items() if id not in sites}
-            for node_id in self._leases.keys() - sites.keys() - self._starting():
+            for node_id in self._leases.keys() - sites.keys() - self._entering():
                 other = self._leases[node_id]
                 if other.phase is not Phase.LIVE or (other.is_silent and node_id in removed):
                     # Flower may have lost the lease's message or its reply. The requests to join
@@ -100,7 +100,7 @@ class Leases:
             self._invited.setdefault(node_id, time.monotonic())
             self.contact.follow(node_id, site.name)
             self._provide(node_id, site)  # each time, since an earlier lease may just have ended
-            return node_id not in self._starting()
+            return node_id not in self._entering() or self._leases[node_id].has_begun
 
     def begin_rounds(self, num_rounds: int, sites: Mapping[int, LeaseSite]) -> None:
         """Renew all leases before these rounds, if that is due; only ``sites`` get a new one."""
@@ -109,7 +109,7 @@ class Leases:
             is_due = has_too_many or time.monotonic() >= self._due_at
             if is_due and self._num_rounds:  # new leases serve at least one segment
                 log(DEBUG, "The leases end, and new ones are asked for.")
-                self._expire_all()
+                self._expire_all(new=self._entering() - sites.keys())
                 self.hold(sites)
             self._num_rounds += num_rounds
 
@@ -333,17 +333,20 @@ class Leases:
         elif lease is not None and not lease.goes_on_with(site):
             lease.expire(Lease(site))
 
-    def _starting(self) -> set[int]:
-        """Return the invited nodes whose leases may still begin."""
-        since = time.monotonic() - self.terms.longest_wait_s
-        recent = (id for id, at in self._invited.items() if at > since and id in self._leases)
-        return {id for id in recent if not self._leases[id].has_begun}
+    def _entering(self) -> set[int]:
+        """Return the invited nodes whose leases are kept for them.
 
-    def _expire_all(self) -> None:
+        A lease that ended before its node is let in would have to start again, perhaps forever.
+        """
+        since = time.monotonic() - self.terms.longest_wait_s
+        return {id for id, at in self._invited.items() if at > since and id in self._leases}
+
+    def _expire_all(self, new: Collection[int] = ()) -> None:
         """Let the leases end, so that the next :meth:`hold` asks for new ones together."""
         for node_id, lease in self._leases.items():
             # One that was asked for is still new, and a lost site returns over its own.
-            if lease.phase is not Phase.ASKED and not self.contact.is_lost(node_id):
+            is_new = lease.phase is Phase.ASKED or node_id in new
+            if not is_new and not self.contact.is_lost(node_id):
                 lease.expire(None)
         self.fallbacks.retry_older(self.terms.lease_s)
         self._needs_gate = True

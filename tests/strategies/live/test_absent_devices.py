@@ -30,6 +30,8 @@ from flwr_gossip.server_free.leases.lease_messages import Absences
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.strategies.live.leases import Leases
 from flwr_gossip.strategies.nodes.arbiter import Arbiter
+from flwr_gossip.strategies.nodes.arrivals import Arrivals
+from superlink import wait_until
 
 
 @pytest.mark.parametrize(("quiet", "named"), [({4}, {4}), ({2, 3, 4}, set())])
@@ -73,6 +75,38 @@ def test_a_site_enters_again_only_once_its_client_runs(monkeypatch):
         app = quadratic_app(before_train=crash_once)
         result = play(strategy, app, 4, 2000, grid=over_grpc(hosts), should_stop=is_back)
     assert entering == [True]
+    assert [len(nodes) for _, nodes in result.plan.live] == [4, 3, 4]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("patient_probes", "whole_segments")
+def test_a_site_returns_although_the_leases_are_renewed_in_every_round(monkeypatch):
+    hold, crashed, invited = Leases.hold, [], []
+
+    def hold_later(leases, sites, *more, **options):
+        """Let the site's client start just too late for this round."""
+        late = leases._invited.keys() - sites.keys()
+        if late and not leases._lock._is_owned():
+            invited.append(late)
+            wait_until(
+                lambda: all(v.has_begun for k, v in leases._leases.copy().items() if k in late)
+            )
+        hold(leases, sites, *more, **options)
+
+    def crash_once(node, round):
+        if round == 2 and not crashed:
+            crashed.append(node)
+            raise Crash("no power")
+
+    def is_over(round, result):
+        return len(invited) > 5 or len(result.plan.live) == 3
+
+    monkeypatch.setattr(Leases, "hold", hold_later)
+    monkeypatch.setattr(Arrivals, "has_changes", lambda self: False)
+    strategy = Teleportation(2, rounds_per_message=1, fraction_evaluate=0.0)
+    with peers(4) as hosts:
+        app = quadratic_app(before_train=crash_once)
+        result = play(strategy, app, 4, 2000, grid=over_grpc(hosts), should_stop=is_over)
     assert [len(nodes) for _, nodes in result.plan.live] == [4, 3, 4]
 
 
