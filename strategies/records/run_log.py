@@ -74,7 +74,7 @@ class RunLog:
         self._done = 0  # the latest round with all metrics
         self._before = (0, 0.0)  # round and seconds of the previous report
         self._exchanged: dict[int, int] = {}  # recent round -> bytes until then, where measured
-        self._last_row: Mapping[str, Any] = {}  # the nodes' metrics in the newest row that has any
+        self._last_row: dict[str, Any] = {}  # the nodes' metrics in the newest row that has any
         self._advice = ""  # that of a simulated clock
         self._shows_evaluations = True
         self._counts_idle = False
