@@ -34,7 +34,10 @@ NO_NODE = (1 << 31) - 1
 """The ServerApp's number at a relay."""
 HEAD_START_S = 1.0
 """How long the direct way is tried before the relays are tried too."""
+GRACE_S = 3.0
+"""How long a peer that answers through a relay gets to do so on its open port too."""
 RETRY_S = 0.1
+_SILENT = "no answer"
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +101,7 @@ class Ways:
         if has_relay:
             gateway = await self._site.join(self._tickets)
             targets.append(replace(direct, gateway=gateway, node=node))
-        reasons = dict.fromkeys(targets, "no answer")
+        reasons = dict.fromkeys(targets, _SILENT)
         found: asyncio.Future[Any] = asyncio.Future()
 
         def note_all() -> None:
@@ -143,6 +146,11 @@ class Ways:
                         reasons[target] = reason
                         note_all()
                         await asyncio.sleep(RETRY_S)
+                    # Until its client has started, a peer turns us away on both ways. Chance must
+                    # not decide then, or models would pass the relay for the whole lease.
+                    is_open = reasons.get(direct, _SILENT) != _SILENT
+                    if target is not direct and is_open and peer.address not in self._refusing:
+                        await asyncio.wait([found], timeout=GRACE_S)
                     if take(target, channel):
                         channel = None
                 except TimeoutError:  # a new channel, in case a NAT has forgotten this one
