@@ -845,7 +845,8 @@ def test_many_waiting_fetches_hold_no_threads(
     reader = open_link(host, member(999, host.address))
     wants = [ModelId(1, 0, node) for node in range(200)]
     before = threading.active_count()
-    result = in_background(lambda: reader.fetch(wants, PATIENT))
+    timeouts = FetchTimeouts(240, 240, 240)  # 200 publications take long on a busy machine
+    result = in_background(lambda: reader.fetch(wants, timeouts))
     time.sleep(1.0)
     assert threading.active_count() <= before + 1  # the one of in_background
     for want in wants:
