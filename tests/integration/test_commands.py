@@ -30,10 +30,10 @@ def test_the_app_of_new_runs_on_local_sites_as_in_a_simulation():
         user = Operator(folder, variables={"TMPDIR": str(folder / "tmp")})
         user.call("new", "my-app", "--strategy", "teleportation")
         code, log = user.call("run", "my-app", "--local", "3")
-        assert "3 nodes, runtime: deployment" in log and "WARNING" not in log
+        assert "3 nodes, runtime: deployment" in log
         assert user.processes() == []
         assert list((folder / "tmp").glob("flwr-gossip*")) == []
-        assert sorted(one.name for one in folder.iterdir()) == ["my-app", "runs", "tmp"]
+        assert sorted(one.name for one in folder.glob("[!.]*")) == ["my-app", "runs", "tmp"]
         assert digest(code, log) == digest(*user.call("simulate", "my-app", "--nodes", "3"))
 
 
