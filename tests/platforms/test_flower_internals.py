@@ -25,6 +25,7 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free import flower_internals as internals
 from flwr_gossip.server_free.errors import FlowerVersionError, GossipError
 from flwr_gossip.server_free.flower_internals import lookup, mods, record_contents, sizes
+from flwr_gossip.server_free.flower_internals.scripts import start_functions
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, serverless
 from harness.local_servers import ONE_PORT
@@ -214,10 +215,10 @@ def test_a_proxy_with_other_parameters_is_an_error(hide):
 @pytest.mark.slow
 def test_scripts_need_one_start_function(hide):
     hide("flwr.simulation", "flwr.server")
-    assert "start_client" in {name for _, name in internals.start_functions()}
+    assert "start_client" in {name for _, name in start_functions()}
     hide("flwr")
     with pytest.raises(FlowerVersionError) as caught:
-        internals.start_functions()
+        start_functions()
     assert_explains(caught.value, "scripts", "start_client")
 
 
