@@ -45,7 +45,7 @@ from flwr_gossip.strategies import (
     TeleportationSearch,
     serverless,
 )
-from flwr_gossip.strategies.runtimes import simulated_time
+from flwr_gossip.strategies.runtimes.simulated_time import run_clock
 
 BYTES = 8 * SIZE
 X0 = to_vector(initial("float64"))
@@ -528,7 +528,7 @@ def test_a_dense_topology_of_many_nodes_is_refused() -> None:
 
 @pytest.mark.slow
 def test_an_exact_average_in_parts_has_no_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(simulated_time, "MAX_NEIGHBOURS", 8)
+    monkeypatch.setattr(run_clock, "MAX_NEIGHBOURS", 8)
     result = run(Gossip("complete"), Network(server_bytes_per_s=1e6), 17, 2)
     # The last round goes through the trees too, and the mean needs no further models.
     assert result.traffic.bytes_between_clients == 2 * 2 * 16 * BYTES

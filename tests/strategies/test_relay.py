@@ -137,10 +137,10 @@ def test_sites_that_are_lost_as_the_leases_are_renewed_are_not_waited_for(
     """The others would wait two minutes for them at the relay, and two more for their clients."""
     calls, expire_all, starting = Calls(), Leases._expire_all, {}
 
-    def expiring(self: Leases) -> None:
+    def expiring(self: Leases, **options: object) -> None:
         if grid.nodes[2].cut_at is None:
             grid.cut(2, 3)
-        expire_all(self)
+        expire_all(self, **options)
 
     hurry(monkeypatch)
     monkeypatch.setattr(Leases, "_expire_all", expiring)

@@ -210,10 +210,10 @@ def test_an_outage_hits_the_change_of_leases(when: str, monkeypatch: Any, caplog
         if when == "started" and calls.trained and message.content[RECORD]["kind"] == LEASE:
             cut()
 
-    def expiring(self: leases.Leases) -> None:
+    def expiring(self: leases.Leases, **options: object) -> None:
         if when in ("end", "lost reply"):
             cut()
-        expire_all(self)
+        expire_all(self, **options)
 
     def lose() -> bool:
         grid.nodes[0].swallows = int(when.startswith("lost"))
