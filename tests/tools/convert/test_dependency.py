@@ -140,5 +140,5 @@ def test_the_copy_travels_with_the_app_and_builds(
     subprocess.run([sys.executable, "-c", build], cwd=tmp_path / VENDORED, check=True)
     (wheel,) = tmp_path.glob(f"flwr_gossip-{version('flwr-gossip')}+vendored-*.whl")
     names = zipfile.ZipFile(wheel).namelist()
-    for name in ("runs/reader.py", "report/page.html"):
-        assert f"flwr_gossip/server_free/{name}" in names
+    for name in ("server_free/runs/reader.py", "tools/report/page.html"):
+        assert f"flwr_gossip/{name}" in names
