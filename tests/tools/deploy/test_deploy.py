@@ -365,7 +365,7 @@ def test_a_supernode_that_never_starts_is_quoted(invitation, monkeypatch):
 def test_only_a_site_that_has_joined_before_waits_for_its_coordinator(invitation):
     said, stop = [], threading.Event()
     own = site.Site(invitation, None, {}, "1GB", lambda text: (said.append(text), stop.set()), str)
-    with pytest.raises(preflight.Unreachable):
+    with pytest.raises(preflight.NoAnswer):
         own.serve(stop, str)
     (site.site_folder(invitation) / "joined").touch()
     own.serve(stop, str)

@@ -174,7 +174,7 @@ class Coordinator:
         owner = folder / sites.RUNNING / server.name
         log = _log(f"{owner}.log")
         variables = {RECORD_VARIABLE: str(folder / sites.RECORD)}
-        # The ServerApp works in the operator's folder, so its runs are there too.
+        # The others stay in the operator's folder, so that the runs are written there.
         cwd = owner if server.name == "nginx" else None
         return Program(server.command, owner, variables, partial(self._note, log, folder), cwd)
 

@@ -34,8 +34,8 @@ _DATE = re.compile(rb"\r\ndate: ([ -~]{1,40})\r\n", re.IGNORECASE)
 _OUTSIDE_ITS_DATES = (9, 10)  # OpenSSL's codes for "not yet valid" and "has expired"
 
 
-class Unreachable(RunError):
-    """The coordinator does not answer, which may pass."""
+class NoAnswer(RunError):
+    """The coordinator cannot be reached; a later attempt may succeed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,9 +53,9 @@ def check(invitation: Invitation) -> None:
     if isinstance(superlink, _Answer):
         failures += _differences(superlink)
     if failures:
-        may_pass = all(isinstance(one, Unreachable) for one in failures)
+        is_temporary = all(isinstance(one, NoAnswer) for one in failures)
         lines = dict.fromkeys(map(str, failures))
-        raise (Unreachable if may_pass else RunError)("\n".join(lines))
+        raise (NoAnswer if is_temporary else RunError)("\n".join(lines))
     if refuses_key(invitation.address, invitation.ca, invitation.private_key(), invitation.node_id):
         raise RunError(
             f"the invitation of {invitation.name} was revoked. Ask the coordinator for a new one."
@@ -122,7 +122,7 @@ async def _ask(name: str, address: HostPort, context: ssl.SSLContext) -> _Answer
             "inspects TLS and must exempt this address."
         )
     except (*FAULTS, ValueError) as error:
-        return Unreachable(f"{subject} cannot be reached: {_in_words(error)}. {advice}".rstrip())
+        return NoAnswer(f"{subject} cannot be reached: {_in_words(error)}. {advice}".rstrip())
 
 
 async def _clock_ahead_s(connection: Connection) -> float:

@@ -111,7 +111,7 @@ class Site:
             try:
                 preflight.check(self.invitation)
                 return not stop.is_set()
-            except preflight.Unreachable as error:
+            except preflight.NoAnswer as error:
                 if not (folder / _JOINED).exists():
                     raise
                 if time.monotonic() >= remind_at:

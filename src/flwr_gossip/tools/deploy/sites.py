@@ -110,7 +110,7 @@ def invite(folder: Path, names: Sequence[str], out: Path) -> dict[Path, Invitati
             invitation = Invitation(
                 name, *places[name], node_id, key, record.address, record.relay, ca
             )
-            # The record comes first: after a crash, no key that has left must be without a name.
+            # The record comes first, so that every invitation can be revoked after a crash.
             sites = record.sites | {name: InvitedSite(*places[name], node_id)}
             record = replace(record, sites=sites)
             record.write(folder / RECORD)
