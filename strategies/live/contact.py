@@ -13,6 +13,8 @@ A node that is known to have *ended* is lost at once, and is not counted.
 - A node that was given up because it fell silent still counts among the silent ones until the next
   order, as it does for the sites. With nodes that fall silent later, it may form a majority that
   trains on.
+- A gap that most lines share, as at the restart of a relay, is held against no node. Lines return
+  at different times, so each has its full time from the end of the gap.
 - Exactly half are an outage too while no relay answers, for ten minutes.
 - An outage is over when all nodes are back, or at most three minutes after half of them are.
 - After six hours, the run goes on with the nodes that are heard, or else ends. So it does after
@@ -63,6 +65,7 @@ class _Node:
     line: LineState | None = None
     word_at: float = -math.inf  # of its client, over a line or in a reply
     silent_at: float = -math.inf  # the latest time at which its line was silent
+    excused_at: float = -math.inf  # the latest time at which most lines were quiet with its own
     offline_at: float | None = None
     online_at: float = -math.inf  # the time at which Flower last had it back
     has_said_goodbye: bool = False
@@ -211,6 +214,8 @@ class Contact:
             self._heard_at = _by_half([one.line_at for one in counted])
             was_in_outage = self.is_in_outage
             self._follow_outage(now, counted, lacks_relay)
+            for node in self._in_common_gap(now, counted, lacks_relay):
+                node.excused_at = now
             if was_in_outage and not self.is_in_outage:  # the others have had their time
                 self._lost |= silent
                 for node in counted:
@@ -219,8 +224,9 @@ class Contact:
                 # The lines of an outage do not all fall silent in the same second.
                 sure_at = _by_half([one.surely_heard_at(now) for one in counted])
                 margin_s = self._silence_s
+                overdue = {id for id in silent if nodes[id].excused_at <= now - self._silence_s}
                 self._lost |= {
-                    id for id in silent if sure_at > nodes[id].surely_silent_at(margin_s)
+                    id for id in overdue if sure_at > nodes[id].surely_silent_at(margin_s)
                 }
             return {node_id: nodes[node_id].reason for node_id in self._lost & silent} | dismissed
 
@@ -248,9 +254,8 @@ class Contact:
         """Return the live nodes that are lost, or whose lines have been quiet for this time."""
         with self._lock:
             since = self._looked_at - seconds
-            return {
-                id for id in self._members if id in self._lost or self._nodes[id].line_at < since
-            }
+            last = {id: max(one.line_at, one.excused_at) for id, one in self._nodes.items()}
+            return {id for id in self._members if id in self._lost or last[id] < since}
 
     def in_doubt(self) -> set[int]:
         """Return the nodes of the current order that are lost, but may train on unheard."""
@@ -303,6 +308,16 @@ class Contact:
     def _in_doubt(self) -> set[int]:
         lost = (self._members & self._lost) - self._given_up
         return {id for id in lost if self._nodes[id].is_silent and not self._nodes[id].has_ended}
+
+    def _in_common_gap(
+        self, now: float, counted: Sequence[_Node], lacks_relay: bool
+    ) -> list[_Node]:
+        quiet = [node for node in counted if node.line_at < now - self._silence_s / 4]
+        num_heard = len(counted) - len(quiet)
+        if len(quiet) < num_heard or (len(quiet) == num_heard and not lacks_relay):
+            return []
+        # Slow lines have gaps again and again, which must not keep a dead node for ever.
+        return [node for node in quiet if self.is_in_outage or not node.is_silent]
 
     def _follow_outage(self, now: float, counted: Sequence[_Node], lacks_relay: bool) -> None:
         outage = self.outages.current

@@ -92,6 +92,31 @@ def test_with_half_of_the_nodes_heard_the_others_are_lost_at_once(run: Run, sile
     assert (run.contact.outages.stood_s, run.contact.awaited()) == (0.0, set(NODES))
 
 
+@pytest.mark.parametrize("gap_s", [4.0, 8.0, 9.5, 10.0, 15.0])
+@pytest.mark.parametrize("behind_relay", [[1, 2], [1, 2, 3], NODES])
+def test_the_last_node_to_return_after_a_common_gap_has_its_full_time(
+    run: Run, behind_relay, gap_s: float
+) -> None:
+    run.cut = dict.fromkeys(behind_relay, 5.0)
+    run.until(5.0)
+    run.lacks_relay = True
+    run.until(5.0 + gap_s)
+    run.cut, run.lacks_relay = {1: 5.0}, False
+    run.until(run.now + SILENCE_S - 1.0)
+    assert (run.lost_at, run.contact.quiet(SILENCE_S)) == ({}, set())
+    run.until(100.0)
+    assert run.lost_at.keys() == run.contact.quiet(SILENCE_S) == {1}
+
+
+def test_gaps_of_the_other_lines_do_not_keep_a_silent_node_for_ever(run: Run) -> None:
+    for began in range(5, 60, 5):
+        run.cut = dict.fromkeys(NODES, float(began)) | {1: 5.0}
+        run.until(began + 4.5)
+        run.cut = {1: 5.0}
+        run.until(began + 5.0)
+    assert run.lost_at == {1: 24.5}
+
+
 def test_nodes_that_fall_silent_one_by_one_may_be_a_majority(run: Run) -> None:
     run.cut = {1: 5.0, 2: 25.0, 3: 45.0}
     run.until(600.0)
