@@ -30,7 +30,7 @@ from pathlib import Path
 from queue import SimpleQueue
 
 from harness import firewalls
-from harness.commands import ONLINE, READY, Operator, place_site, wait_for
+from harness.commands import ONLINE, READY, READY_S, Operator, place_site, wait_for
 from harness.local_processes import Program, private_folder, read
 from harness.machines import NoNamespaces, as_script, machines
 from harness.sites import PEER_PORT, RELAY_PORT
@@ -177,7 +177,7 @@ class Trial:
         """Move the closed sites onto their routers, and watch the relay's port."""
         for name, router in list(zip(KINDS, self.routers, strict=True))[2:]:
             self.joins[name].process.terminate()
-            self.joins[name].process.wait()
+            self.joins[name].process.wait(READY_S)
             left = self.sites[name].processes()
             self.check(f"SIGTERM leaves no process at {name}", not left, f"{len(left)} left")
             self.sites[name] = replace(self.sites[name], machine=router, variables={})

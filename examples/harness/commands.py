@@ -18,6 +18,7 @@ from harness.machines import Machine
 from harness.sites import PEER_PORT
 
 READY_S = 300.0
+CALL_S = 900.0
 READY, ONLINE = "The coordinator is ready", " is online"
 
 
@@ -49,8 +50,8 @@ class Operator:
             return start(words[0], self._command(words), self.folder, self._env(), self.folder)
 
     def call(self, *words: str, on_line: Callable[[str], None] = print) -> tuple[int, str]:
-        """Run a command to its end; return its exit code and its output."""
-        lines = []
+        """Run a command to its end, or for ``CALL_S``; return its exit code and its output."""
+        lines: list[str] = []
         with self._inside():
             process = subprocess.Popen(
                 self._command(words),
@@ -60,8 +61,17 @@ class Operator:
                 cwd=self.folder,
                 text=True,
             )
+
+        def reap() -> None:
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(CALL_S)
+                return
+            lines.append(f"flwr-gossip {words[0]} was killed after {CALL_S:g} s.\n")
+            process.kill()
+            process.wait()
+
         # Flower's children end, and close the pipe, only once their parent was waited for.
-        threading.Thread(target=process.wait, daemon=True).start()
+        threading.Thread(target=reap, daemon=True).start()
         try:
             for line in process.stdout or ():
                 lines.append(line)
