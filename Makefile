@@ -40,8 +40,8 @@ WITHOUT_FLOWER := tests/clients/test_all_reduce.py tests/tools/report \
     $(addprefix tests/tools/cli/test_, live_page.py topology_command.py watch_command.py)
 FLOWER_TESTS := $(addprefix tests/integration/test_, deployment.py simulation.py secure_deployment.py \
     small_deployment.py commands.py) tests/strategies tests/clients tests/tools \
-    tests/test_likely_mistakes.py \
-    $(addprefix tests/secure/test_, convert_secagg.py shared_noise.py) \
+    $(addprefix tests/addons/, late_sites privacy resume serverless) tests/test_likely_mistakes.py \
+    $(addprefix tests/addons/secure/test_, convert_secagg.py shared_noise.py) \
     $(addprefix tests/platforms/test_, flower_internals.py flower_releases.py no_patches.py) \
     $(addprefix tests/server_free/simulation/test_, in_process.py app_folder.py) \
     $(addprefix --ignore=, $(WITHOUT_FLOWER))

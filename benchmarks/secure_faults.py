@@ -24,8 +24,8 @@ from rich.console import Console
 from rich.table import Table
 
 from common.secure_stage import Death, dying, losing_calls, members_by_round, own_peers
-from flwr_gossip.clients.secure.transport import Purpose
-from flwr_gossip.server_free.secure.protocol import Step
+from flwr_gossip.addons.secure.client.transport import Purpose
+from flwr_gossip.addons.secure.protocol import Step
 
 SITES, VICTIM = 5, 1
 

@@ -6,7 +6,7 @@ this looks for pieces of the markers in the memory of all processes that it has 
 still run (peers, relay, SuperNodes, SuperLink), and in all their files. Flower's FedAvg runs last,
 on the same SuperNodes.
 
-tests/secure/test_what_sites_show.py looks into each message that a peer gets during a run.
+tests/addons/secure/test_what_sites_show.py looks into each message that a peer gets during a run.
 
     python benchmarks/secure_markers.py [--sites 8] [--closed 3]
 """

@@ -40,7 +40,8 @@ from itertools import combinations, permutations, product
 from typing import Any, NamedTuple
 
 from common.secure_members import Client, Heard, Masked, Members, Nodes, Violation, members_of
-from flwr_gossip.server_free.secure.protocol import ATTEMPTS, SMALLEST_GROUP, Member, Step
+from flwr_gossip.addons.secure.protocol import ATTEMPTS, Member, Step
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 
 PLACES = ATTEMPTS * len(Step)
 

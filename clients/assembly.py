@@ -1,28 +1,46 @@
-"""Puts a node's exchange together, and imports an add-on's part only if the run uses it."""
+"""Puts a node together: its exchange, and the add-ons in its :mod:`.seams`.
+
+The rest of the client's core imports no add-on. Here one is imported when a run or a site uses it.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
-from flwr.app import Context
+from flwr.app import ArrayRecord, Context, Message, RecordDict
 from msgspec import structs
 
+from ..server_free.algorithms.weights_only import for_clients
 from ..server_free.arrays.models import Signature
 from ..server_free.compression import Codec, compressor_for
-from ..server_free.messages import Arrived, ExchangeOptions
-from ..server_free.peers.client.connect import PeerClient
-from ..server_free.peers.types import FetchTimeouts
+from ..server_free.flower_internals import from_record
+from ..server_free.messages import (
+    BOOKMARK_RECORD,
+    BUDGET_RECORD,
+    INITIAL_RECORD,
+    UPLOAD_RECORD,
+    Arrived,
+    ExchangeOptions,
+    WorkRequest,
+)
+from ..server_free.peers.client.connect import PeerClient, connect
+from ..server_free.peers.types import INITIAL, FetchTimeouts
 from ..server_free.plans import Plan
+from ..server_free.reachability import Probed
+from ..server_free.sections.secure_sums import MIN_GROUP_KEY
 from ..server_free.support.logs import RateLimitedLog
+from ..server_free.support.versions import has_addon
 from .exchange.all_reduce import AllReduce
 from .exchange.averaging import Averaging, Way, way_of
 from .exchange.bases import Bases
 from .exchange.exchange import Exchange
 from .exchange.fallback import Fallback
 from .exchange.fetcher import Fetcher, initial_arrays
-from .exchange.mean import MeanExchange, Ordered, OrderedExchange
+from .exchange.mean import MeanExchange, Ordered
 from .exchange.model_parts import ModelParts
 from .exchange.omissions import OmittingLink
 from .exchange.publisher import Publisher
@@ -30,6 +48,127 @@ from .exchange.shared_mean import SharedMean
 from .exchange.users_mixer import UsersMixer
 from .exchange.validator import ModelValidator
 from .exchange.whole_models import WholeModels
+from .lease.pauses import pausing
+from .local_training import LocalTrainer
+from .seams import Budget, Group, StateSaver, Train
+from .session import Session, check_unchanged, context_of, own_peer, probe
+from .steps import Participant
+from .user.adapters import plain_training
+from .user.first_reply import Calls
+from .user.records import record_of, state_key
+from .user.user_code import UserCode
+
+
+@contextmanager
+def open_session(request: WorkRequest, msg: Message, ctxt: Context) -> Iterator[Session]:
+    """Connect to this client's peer for one request.
+
+    If the message carries the initial arrays, they are published first. The message is emptied,
+    since Flower keeps it until the reply: take the user's records out of it before.
+    """
+    run, plan = request.run, request.run.plan
+    context = context_of(request)
+    local = own_peer(request, ctxt)
+    # Nodes on one peer have no transfers to hide. They mix first, with the same result.
+    is_remote = not (run.local or local.startswith("memory:"))
+    overlaps = is_remote and bool(context.segment) and plan.algorithm.overlaps
+    # Other nodes wait silence_s for a peer that restarts, so its own client waits as long.
+    return_s, pauses = run.options.silence_s, pausing(run, msg.metadata)
+    with connect(local, context, return_s=return_s, overlaps=overlaps, pausing=pauses) as link:
+        check_unchanged(request, link.info)
+        initial = record_of(msg.content, INITIAL_RECORD, ArrayRecord)
+        if initial is not None:
+            link.publish(INITIAL, from_record(initial), ())
+        del initial  # else this frame would keep the arrays in memory until the segment ends
+        upload = record_of(msg.content, UPLOAD_RECORD, ArrayRecord)
+        msg.content = RecordDict()
+        # In a simulation all nodes share one terminal, and the ServerApp logs what is missing.
+        log_context = "" if run.local else f"run={ctxt.run_id} training={run.training}"
+        exchange = open_exchange(
+            plan,
+            link,
+            run.signature,
+            run.options,
+            log_context,
+            bool(run.local),
+            request.arrived,
+            Ordered(run.ordered, from_record(upload) if upload else {}) if run.ordered else None,
+            ctxt,
+        )
+        algorithm = for_clients(plan.algorithm, run.options.roles)
+        probed = probe(link, request.probe) if request.probe else Probed()
+        yield Session(run, link, exchange, algorithm, local, probed, overlaps)
+
+
+def check_site_rules(asked: WorkRequest | str, ctxt: Context) -> None:
+    """Raise ``ModError`` if an order, or a plain message of this type, would show too much."""
+    is_secure = not isinstance(asked, str) and asked.run.options.secure
+    if not (is_secure or MIN_GROUP_KEY in ctxt.node_config):
+        return
+    from ..addons.secure.client import site_rules
+
+    if isinstance(asked, str):
+        site_rules.check_plain_message(asked, ctxt.node_config)
+    else:
+        site_rules.check_order(asked, ctxt.node_config)
+
+
+def min_group(ctxt: Context) -> int:
+    """Return the smallest secure sum that this site joins, or 0 if it does not insist on any."""
+    if MIN_GROUP_KEY not in ctxt.node_config:
+        return 0
+    from ..addons.secure.client import site_rules
+
+    return site_rules.min_group(ctxt.node_config)
+
+
+def participant(
+    session: Session, code: UserCode, max_epsilon: float, earlier: Calls
+) -> Participant:
+    """Return the node that runs rounds in this session; a ``max_epsilon`` of 0 is no limit."""
+    call, budget = _counted_training(session, code, max_epsilon)
+    trainer = LocalTrainer(code, call, budget, session.exchange.check, earlier)
+    return Participant(session, code, trainer, node_group(session, code))
+
+
+def node_group(session: Session, code: UserCode) -> Group | None:
+    """Return the node's group, if the run is secure."""
+    secure = session.run.options.secure
+    if secure is None:
+        return None
+    from ..addons.secure.client.group import secure_group
+    from ..addons.secure.client.in_turn import InTurnGroup
+
+    return InTurnGroup(session, secure) if secure.in_turn else secure_group(session, code, secure)
+
+
+def state_saver(ctxt: Context, has_checkpoint: bool) -> StateSaver:
+    """Return what saves the node's state during one message."""
+    if not has_checkpoint:
+        ctxt.state.pop(BOOKMARK_RECORD, None)  # that of an earlier run
+        return StateSaver()
+    from ..addons.resume.client.saved_state import SavedState
+
+    return SavedState(ctxt)
+
+
+def _counted_training(session: Session, code: UserCode, max_epsilon: float) -> tuple[Train, Budget]:
+    """Return the call of the train function, and the budget that it uses up; 0 is no maximum.
+
+    Only a training shows whether it has noise, so each is watched if the add-on is installed.
+    """
+    if not (max_epsilon or has_addon("privacy")):
+        return partial(plain_training, code.train), Budget()
+    from ..addons.privacy.client.budget import PrivacyBudget
+    from ..addons.privacy.client.noise import NoisyTraining
+
+    noisy, state = NoisyTraining(code.train, code.run), code.ctxt.state
+    key = state_key(state, BUDGET_RECORD, code.run.training)
+    timeouts, secure = session.exchange.timeouts, code.run.options.secure
+    budget = PrivacyBudget(
+        session.link, timeouts, state, max_epsilon or None, noisy.mod, key, secure
+    )
+    return noisy, budget
 
 
 def open_exchange(
@@ -89,13 +228,13 @@ def open_exchange(
     validator = ModelValidator(signature, compressor, roles, is_weighted, bases.named, mean)
     stand_ins = None
     if mean and mean.weights and mean.stand_ins:
-        from .exchange.stand_in_link import StandInLink
+        from ..addons.late_sites.client.stand_in_link import StandInLink
 
         stand_ins = StandInLink(link, mean, parts, validator, timeouts)
     fetcher = Fetcher(plan, node, stand_ins or link, timeouts, validator, parts, log)
     publish_update = None
     if ordered and node in ordered.order.update_places:
-        from .exchange.stored_updates import UpdatePublisher
+        from ..addons.late_sites.client.stored_updates import UpdatePublisher
 
         places = ordered.order.update_places[node]
         publish_update = UpdatePublisher(link, parts, roles, places).publish
@@ -110,13 +249,13 @@ def open_exchange(
     if way is Way.USERS_MIXER and plan.mixer:
         averaging = UsersMixer(plan.mixer, context, whole, validator)
     elif way is Way.UNMASKED_SUM and options.secure:
-        from .exchange.unmasked_mean import UnmaskedMean
+        from ..addons.secure.client.unmasked_mean import UnmaskedMean
 
         averaging = UnmaskedMean(
             plan, link, timeouts, signature, given, options.secure, fetcher, publisher, arrived
         )
     elif way is Way.SECURE_SUM:
-        from .exchange.group_mean import GroupMean
+        from ..addons.secure.client.group_mean import GroupMean
 
         averaging = GroupMean(plan, link, fetcher, publisher, fallback)
     elif way is Way.IN_PARTS:
@@ -131,11 +270,13 @@ def open_exchange(
 
     step = None
     if plan.algorithm.steps_after_mixing:
-        from .exchange.server_step import ServerStep
+        from ..addons.serverless.client.server_step import ServerStep
 
         step = ServerStep(cast(Any, plan.algorithm), plan, node, roles, fetcher, initial, arrived)
     by_order = None
     if ordered:
+        from ..addons.serverless.client.ordered_exchange import OrderedExchange
+
         by_order = OrderedExchange(ordered, plan, link, timeouts, fetcher, log, options)
     return Exchange(
         link=link,

@@ -1,27 +1,24 @@
-"""An evaluation outside a segment, and saving the final model."""
+"""An evaluation outside a segment, after which a site may save the final model."""
 
 from __future__ import annotations
 
 import time
 from dataclasses import dataclass, replace
-from logging import INFO, WARNING
 from pathlib import Path
 
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 
 from ..server_free.arrays.layouts import ArrayLayout
-from ..server_free.arrays.models import Model, content_digest, short
-from ..server_free.errors import one_line
+from ..server_free.arrays.models import Model
 from ..server_free.flower_internals import from_record, to_record
 from ..server_free.messages import GIVEN_RECORD, EvaluationRequest, Findings
-from ..server_free.peers.late_models import awaited_path, final_metadata
-from ..server_free.runs.saved_models import ModelInfo, save_model, scarcity_text
-from ..server_free.support.logs import log
+from ..server_free.peers.late_models import final_metadata
+from .assembly import node_group, open_session
 from .instructions import user_config
-from .outcomes import EvaluationOutcome, Fault, Metrics, Usage
+from .last_model import save_final_model
+from .outcomes import EvaluationOutcome, Fault, Usage
 from .reports import evaluation_report
-from .secure import node_group
-from .session import Session, open_session
+from .session import Session
 from .user.records import record_of, users_records
 from .user.user_code import UserCode
 from .user.user_errors import fault_of
@@ -119,31 +116,3 @@ def _fetch(session: Session, request: EvaluationRequest) -> _Fetched:
         about = final_metadata(request.save_as, request.round, request.final_signature)
         exchange.offer_final(layout.arranged(mean), about)
     return _Fetched(mean, findings=findings)
-
-
-def save_final_model(
-    folder: Path, model: Model, metrics: Metrics, request: EvaluationRequest, code: UserCode
-) -> str:
-    """Save the final model in ``folder``; return a warning for the ServerApp's log, or ""."""
-    layout = request.run.layout
-    digest, run = content_digest(layout.arranged(model)), str(code.ctxt.run_id)
-    info = ModelInfo(
-        request.save_as, run, request.round, digest, metrics, training=request.run.training
-    )
-    try:
-        path = save_model(folder, request.node, layout.arranged(code.whole(model)), info)
-        if digest == request.digest:  # else the own peer goes on asking for the common model
-            awaited_path(folder, request.run.training, request.node).unlink(missing_ok=True)
-        if request.run.discarded:  # this node may have been absent since its first segment
-            awaited_path(folder, request.run.discarded, request.node).unlink(missing_ok=True)
-        scarcity = scarcity_text(path)
-    except Exception as error:  # any error: a full disk, for instance, must not fail the run
-        log(WARNING, "gossip: the final model could not be saved: %s", one_line(error))
-        reason = getattr(error, "strerror", None) or one_line(error)  # without the site's paths
-        return f"the final model could not be saved there: {reason}"
-    if request.run.local:  # all nodes share one terminal, and the ServerApp names the folder
-        return scarcity
-    log(INFO, "gossip: saved the final model, digest %s: %s", short(digest), path)
-    if scarcity:
-        log(WARNING, "gossip: %s: %s", scarcity, folder)
-    return scarcity

@@ -18,13 +18,11 @@ from ..server_free.arrays.weighting import examples_in, is_examples
 from ..server_free.errors import ModelError, PlanError
 from ..server_free.flower_internals import from_record
 from ..server_free.messages import Findings
-from ..server_free.secure.metrics import Reply
-from ..server_free.secure.orders import Secure
+from ..server_free.sections.secure_sums import SharedNoise
 from .exchange import HalfStep, frozen_arrays
 from .instructions import Instructions
-from .noise import NoisyTraining
 from .outcomes import Fault, Metrics, TrainingOutcome, TrainReply
-from .privacy import PrivacyBudget
+from .seams import Budget, Train
 from .user.adapters import views_of
 from .user.first_reply import NO_START, Calls, without_arrays
 from .user.records import form_of, join, records_of
@@ -82,8 +80,8 @@ class LocalTrainer:
     """Runs the trainings of one node; ``check`` raises ``ModelError`` for an invalid model."""
 
     code: UserCode
-    noisy: NoisyTraining
-    budget: PrivacyBudget
+    call: Train
+    budget: Budget
     check: Callable[[Model, str], None]
     earlier: Calls  # those of a first segment that has begun again; each is used once
 
@@ -107,7 +105,7 @@ class LocalTrainer:
         with self.code.message(MessageType.TRAIN, start.round, self._content(told, start)) as msg:
             began = time.perf_counter()
             try:
-                reply = earlier or self.noisy(msg, self.code.ctxt)
+                reply = earlier or self.call(msg, self.code.ctxt)
                 trained, outcome = self._read(reply, start)
             except Exception as error:
                 fault = fault_of(error, MessageType.TRAIN, msg.content, self.code.run)
@@ -116,11 +114,16 @@ class LocalTrainer:
             del reply, earlier  # a reply may have the records of the message, which are freed next
         if trained and not self.budget.charge(outcome.metrics or {}, noise):
             return None, TrainingOutcome(call_s=outcome.call_s, travelled=outcome.travelled)
-        return trained, _within_epsilon(outcome, self.code.run.options.secure)
+        return trained, self.budget.disclosed(outcome)
+
+    @property
+    def _shared_noise(self) -> SharedNoise | None:
+        secure = self.code.run.options.secure
+        return secure.noise if secure else None
 
     def _content(self, told: Instructions, start: Start) -> RecordDict:
         kind, round = MessageType.TRAIN, start.round
-        config, shared = told.config, self.budget.shared
+        config, shared = told.config, self._shared_noise
         if shared and shared.tells_norm:
             config = ConfigRecord({**config, "clipping_norm": shared.clipping_norm})
         if start.is_stand_in and told.given is not None:
@@ -177,7 +180,7 @@ class LocalTrainer:
         adapter, run, content = self.code.adapter, self.code.run, reply.content
         metrics = adapter.metrics(content)
         key = run.options.weighted_by
-        if self.budget.shared:
+        if self._shared_noise:
             examples = 1.0  # also without any, since epsilon would not cover that difference
         elif run.ordered and not is_examples(metrics.get(key)):
             examples = 1.0  # the weights come with the order, and may rest on any metric
@@ -216,19 +219,6 @@ def _shared(metrics: Metrics, names: Sequence[str]) -> dict[str, float]:
                 "finite number of that name in the MetricRecord."
             )
     return {name: float(metrics[name]) for name in names}
-
-
-def _within_epsilon(outcome: TrainingOutcome, secure: Secure | None) -> TrainingOutcome:
-    """Return an outcome with one example and no other metric, if its run has shared noise.
-
-    The noise does not cover metrics, so they leave the node only if the user has asked for them.
-    """
-    if not (secure and secure.noise) or secure.site_metrics or secure.noise.sums_metrics:
-        return outcome
-    if outcome.metrics is None:
-        return outcome
-    blank = Reply(outcome.metrics, outcome.records).blank(secure.count_key)
-    return replace(outcome, metrics=blank.metrics, records=blank.records)
 
 
 def _without_examples(outcome: TrainingOutcome, reply: TrainReply, start: Start) -> TrainingOutcome:

@@ -24,9 +24,9 @@ from flwr.app import ConfigRecord, Context, Error, Message, MessageType, RecordD
 from ..server_free.errors import FlowerVersionError, GossipError, ModError, PlanMismatch
 from ..server_free.flower_internals import ClientAppCallable, Placement, find_placement
 from ..server_free.flower_internals.error_replies import ErrorCode
-from ..server_free.flower_strategies import CLIPPING_MOD, why_unsupported
-from ..server_free.leases.lease_messages import LeaseReply, LeaseRequest
+from ..server_free.lease_messages import LeaseReply, LeaseRequest
 from ..server_free.messages import (
+    BOOKMARK_RECORD,
     MAX_SECONDS,
     RECORD,
     SERVER,
@@ -40,6 +40,7 @@ from ..server_free.messages import (
     read,
     read_request,
 )
+from ..server_free.needs_server import CLIPPING_MOD, why_unsupported
 from ..server_free.peers.client.connect import check_relays
 from ..server_free.peers.client.connect import describe as describe_peer
 from ..server_free.peers.own_keys import fingerprint_of
@@ -47,11 +48,10 @@ from ..server_free.peers.types import WIRE_VERSION
 from ..server_free.support.logs import log
 from ..server_free.support.repeats import without_repeats
 from ..server_free.support.versions import mixed_versions
+from . import assembly
 from .evaluation import run_evaluation
 from .lease import serve_lease
-from .saved import put_bookmark, restored, restored_for_project, saving_changes, take_bookmark
-from .saved.repetitions import repeatable, take_copy
-from .secure import site_rules
+from .repetitions import repeatable, take_copy
 from .segment import run_segment
 from .session import configured_peer
 from .user.adapters import adapter_for
@@ -107,31 +107,31 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
     if record is not None and record.get("kind") == LeaseRequest.KIND:
         return _reply(msg, _lease(dict(record.items()), msg.content, find_placement(), ctxt))
     earlier = take_calls(ctxt.state)  # before any code of the user could see them
-    bookmark = take_bookmark(ctxt.state)
     copy = take_copy(ctxt.state)
     if record is None:
         try:
-            site_rules.check_plain_message(msg.metadata.message_type, ctxt.node_config)
+            assembly.check_site_rules(msg.metadata.message_type, ctxt)
         except ModError as error:
-            put_bookmark(ctxt.state, bookmark)
             log(ERROR, "gossip_mod: %s", error)
             return Message(Error(ErrorCode.MOD_FAILED_PRECONDITION, str(error)), reply_to=msg)
         stamp = _take_stamp(msg)
         _log_if_other_strategy(msg)
-        with saving_changes(ctxt.state, restored_for_project(stamp, ctxt, bookmark)):
+        saver = assembly.state_saver(ctxt, stamp is not None or BOOKMARK_RECORD in ctxt.state)
+        saver.restore(stamp)
+        with saver.saving_changes():
             return call_next(msg, ctxt)
     values = dict(record.items())
     placement = find_placement()
     if values.get("kind") == JoinRequest.KIND:
-        put_bookmark(ctxt.state, bookmark)
         return _reply(msg, _identify(values, placement, ctxt))
     try:
         _check_outermost(placement)
         request = read_request(values)
-        site_rules.check_order(request, ctxt.node_config)
+        assembly.check_site_rules(request, ctxt)
+        saver = assembly.state_saver(ctxt, request.checkpoint >= 0)
         is_evaluation = isinstance(request, EvaluationRequest)
         if isinstance(request, EvaluationRequest):
-            bookmark = restored(request, ctxt, bookmark)
+            saver.restore(request)
         code = UserCode(
             train=call_next,
             evaluate=call_next if is_evaluation else placement.evaluate_function(call_next),
@@ -143,11 +143,11 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
         )
         with repeatable(ctxt.state, request.run.layout.attempt, copy) as begin_attempt:
             if isinstance(request, EvaluationRequest):
-                with saving_changes(ctxt.state, bookmark):
+                with saver.saving_changes():
                     begin_attempt()
                     return run_evaluation(request, code, msg)
             with without_repeats():
-                return run_segment(request, code, msg, earlier, bookmark, begin_attempt)
+                return run_segment(request, code, msg, earlier, saver, begin_attempt)
     except GossipError as error:
         log(ERROR, "gossip_mod: %s", error)
         return _reply(msg, Report(failure=str(error)))
@@ -188,7 +188,7 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
         _check_outermost(placement)
         _check_mods(placement)
         request = read(JoinRequest, values, SERVER)
-        min_group = site_rules.min_group(config)
+        min_group = assembly.min_group(ctxt)
         for field, value in numbers.items():
             if type(value) is not int:
                 raise ModError(

@@ -26,8 +26,8 @@ from ..server_free.messages import (
 from ..server_free.peers.types import Traffic
 from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
-from ..server_free.secure.orders import SumReport
-from ..server_free.site_progress import SiteProgress
+from ..server_free.sections.secure_sums import SumReport
+from ..server_free.sections.site_progress import SiteProgress
 from .exchange import Published
 
 Metrics = dict[str, Any]

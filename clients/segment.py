@@ -8,37 +8,28 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from logging import WARNING
-from pathlib import Path
 
 import numpy as np
 from flwr.app import ArrayRecord, Message, RecordDict
 
 from ..server_free.backoff import Backoff
-from ..server_free.errors import PlanMismatch, one_line
+from ..server_free.errors import PlanMismatch
 from ..server_free.flower_internals import to_record
-from ..server_free.messages import BUDGET_RECORD, Findings, MeanTeam, SegmentRequest
-from ..server_free.peers.client.connect import PeerClient
-from ..server_free.peers.late_models import AwaitedModel, awaited_path
+from ..server_free.messages import Findings, MeanTeam, SegmentRequest
 from ..server_free.peers.types import SegmentEnded
-from ..server_free.support.logs import log
 from ..server_free.support.versions import plugin_version
+from .assembly import open_session, participant
 from .instructions import Instructions
+from .last_model import await_final_model, provide_for_final_model
 from .lease.reporter import InterimReporter
-from .local_training import LocalTrainer
-from .noise import NoisyTraining
-from .one_round import run_round, unsaved
-from .outcomes import Fault, LastMixing, Progress, RoundFailed, RoundOutcome, Usage, Work
-from .privacy import PrivacyBudget
+from .one_round import run_round
+from .outcomes import Fault, LastMixing, Progress, RoundFailed, Usage, Work
 from .reports import report_of
-from .saved import Bookmark, SavedRounds, put_bookmark
-from .secure import node_group
-from .session import Session, open_session
+from .seams import RoundSaver, StateSaver
+from .session import Session
 from .steps import Participant
-from .unattended_model import provide_for_final_model
 from .user.first_reply import Calls, calls_in, keep_calls
 from .user.private_layers import PrivateLayers
-from .user.records import state_key
 from .user.user_code import UserCode
 from .user.user_errors import fault_of
 
@@ -48,82 +39,59 @@ def run_segment(
     code: UserCode,
     msg: Message,
     earlier: Calls,
-    bookmark: Bookmark | None = None,
-    begin_attempt: Callable[[], None] = lambda: None,
+    saver: StateSaver,
+    begin_attempt: Callable[[], None],
 ) -> Message:
     """Run the rounds of ``request`` and return the reply to the ServerApp.
 
     The reply has a report, the metrics, and a model if the request asks for one. A failure of the
     training costs that round. Any other one ends the segment; the report then has the error and the
-    rounds that were completed. ``earlier`` and ``bookmark`` are what the previous message has kept.
+    rounds that were completed. ``earlier`` is what the previous message has kept.
     ``begin_attempt`` is called when the node has the state to go on from.
     """
     told = Instructions.of(request, msg.content)
     layout = request.run.layout
     if not (request.first == 1 and layout.has_stand_ins):  # the first segment has counted
         earlier.clear()
-    work, collected, session, saved = Work(), None, None, None
+    work, collected, session, saved = Work(), None, None, RoundSaver()
     try:
         with open_session(request, msg, code.ctxt) as session:
             _check_digest(told)
             if request.final_key and session.link.info.save_models:
-                _await_final(session.link, request, code.ctxt.run_id)
+                await_final_model(session.link, request, code.ctxt.run_id)
+            saved = saver.begin_rounds(session, request)
             if request.checkpoint >= 0:
-                saved = SavedRounds(session, request, code.ctxt.state, bookmark)
                 private = PrivateLayers.of(request.run, RecordDict(), code.ctxt.state)
                 code = replace(code, private=private)  # they may have come back just now
             begin_attempt()
             node = participant(session, code, request.max_epsilon, earlier)
             work, collected = _work(node, told, saved)
-            if saved:
-                progress = saved.progress() if request.survey else None
-                bookmark = saved.close(has_failed=work.fault is not None)
-                work = replace(work, progress=progress, state_warning=saved.warning)
+            work = saver.end_rounds(work)
             provide_for_final_model(request, session, work, code)
     except Exception as error:
         work = replace(work, fault=_fault(error, _outside_rounds(request, work), code))
     if request.first == 1 and layout.follows_shapes:
         keep_calls(code.ctxt.state, calls_in(work))
-    put_bookmark(code.ctxt.state, bookmark if request.checkpoint >= 0 else None)
+    saver.end_segment()
     usage = session.usage(has_failed=work.fault is not None) if session else Usage()
-    content = report_of(work, saved.added_to(usage) if saved else usage, request.run)
+    content = report_of(work, saved.added_to(usage), request.run)
     if collected is not None:
         content[request.run.arrays_key] = _moved_to_record(collected)
     return Message(content, reply_to=msg)
 
 
-def participant(
-    session: Session, code: UserCode, max_epsilon: float, earlier: Calls
-) -> Participant:
-    """Return the node that runs rounds in this session; a ``max_epsilon`` of 0 is no limit."""
-    noisy = NoisyTraining(code.train, code.run)
-    state, secure = code.ctxt.state, code.run.options.secure
-    budget = PrivacyBudget(
-        session.link,
-        session.exchange.timeouts,
-        state,
-        max_epsilon=max_epsilon or None,
-        mod=noisy.mod,
-        key=state_key(state, BUDGET_RECORD, code.run.training),
-        shared=secure.noise if secure else None,
-    )
-    trainer = LocalTrainer(code, noisy, budget, session.exchange.check, earlier)
-    return Participant(session, code, trainer, node_group(session, code))
-
-
 def _work(
-    node: Participant, told: Instructions, saved: SavedRounds | None
+    node: Participant, told: Instructions, saved: RoundSaver
 ) -> tuple[Work, dict[str, np.ndarray] | None]:
     """Run all rounds and the last mixing; also return the model for the ServerApp, if any."""
     session, request = node.session, told.request
     began = time.monotonic()
-    rounds: list[RoundOutcome] = saved.replayed if saved else []
+    rounds = saved.replayed
     progress = Progress(request.run.layout, request.backoff or Backoff())
     last_mixing, collected, fault = LastMixing(), None, None
     reporter = InterimReporter(request, node.code.metadata, session.exchange, saved)
     place = ""
     failed_round = 0
-    save = saved.before_publishing if saved else unsaved
     try:
         if rounds:
             progress = rounds[-1].progress
@@ -132,9 +100,8 @@ def _work(
         for round, slot in _turns(session, request):
             if round > progress.published:  # else this node has skipped it
                 place = f"round {round}"
-                rounds.append(run_round(node, told, slot, round, progress, save))
-                if saved:
-                    saved.after_publishing(rounds[-1])
+                rounds.append(run_round(node, told, slot, round, progress, saved.before_publishing))
+                saved.after_publishing(rounds[-1])
                 progress = rounds[-1].progress
                 reporter.add(rounds[-1])
         place = _outside_rounds(request, Work(rounds))
@@ -230,18 +197,6 @@ def _check_digest(told: Instructions) -> None:
             f"rounds {request.first}..{request.last} than the ServerApp (flwr-gossip "
             f"{told.version!r}); install the same version on both."
         )
-
-
-def _await_final(link: PeerClient, request: SegmentRequest, run_id: int) -> None:
-    """Let the own peer get the final model in case this node is away when the run ends."""
-    folder = Path(link.info.save_models)
-    try:
-        AwaitedModel(link.context, str(run_id), request.final_key).write(folder)
-        if request.run.discarded:
-            awaited_path(folder, request.run.discarded, request.node).unlink(missing_ok=True)
-    except OSError as error:
-        text = "gossip: if this node is offline when the run ends, it gets no final model: %s"
-        log(WARNING, text, one_line(error))
 
 
 def _outside_rounds(request: SegmentRequest, work: Work) -> str:

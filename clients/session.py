@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from logging import WARNING
 from typing import NamedTuple
 
-from flwr.app import ArrayRecord, Context, Message, RecordDict
+from flwr.app import Context
 
 from ..server_free.algorithms import State, Tensors
-from ..server_free.algorithms.weights_only import ClientAlgorithm, for_clients
+from ..server_free.algorithms.weights_only import ClientAlgorithm
 from ..server_free.arrays.models import Model
 from ..server_free.arrays.sketches import sketch
 from ..server_free.errors import ModError, PeerError
-from ..server_free.flower_internals import from_record
 from ..server_free.messages import (
-    INITIAL_RECORD,
-    UPLOAD_RECORD,
     Findings,
     Request,
     RunSetup,
@@ -26,18 +21,16 @@ from ..server_free.messages import (
     WorkRequest,
 )
 from ..server_free.peers.client.auto import AUTO, NO_PEER, ensure_peer
-from ..server_free.peers.client.connect import PeerClient, connect, describe
+from ..server_free.peers.client.connect import PeerClient, describe
 from ..server_free.peers.site_folders import this_site
-from ..server_free.peers.types import INITIAL, PeerInfo, RunContext, SegmentEnded
+from ..server_free.peers.types import PeerInfo, RunContext, SegmentEnded
 from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
 from ..server_free.support.logs import log
-from .assembly import open_exchange
-from .exchange import Exchange, Mixed, Notes, Ordered
+from .exchange import Exchange, Mixed, Notes
 from .exchange.model_parts import ModelParts
-from .lease.pauses import pausing
 from .outcomes import Fault, Usage
-from .user.records import record_of, split
+from .user.records import split
 from .user.user_errors import mixer_fault
 
 PADDING_BYTES = 1 << 20
@@ -146,47 +139,6 @@ class Session:
         )
 
 
-@contextmanager
-def open_session(request: WorkRequest, msg: Message, ctxt: Context) -> Iterator[Session]:
-    """Connect to this client's peer for one request.
-
-    If the message carries the initial arrays, they are published first. The message is emptied,
-    since Flower keeps it until the reply: take the user's records out of it before.
-    """
-    run, plan = request.run, request.run.plan
-    context = context_of(request)
-    local = own_peer(request, ctxt)
-    # Nodes on one peer have no transfers to hide. They mix first, with the same result.
-    is_remote = not (run.local or local.startswith("memory:"))
-    overlaps = is_remote and bool(context.segment) and plan.algorithm.overlaps
-    # Other nodes wait silence_s for a peer that restarts, so its own client waits as long.
-    return_s, pauses = run.options.silence_s, pausing(run, msg.metadata)
-    with connect(local, context, return_s=return_s, overlaps=overlaps, pausing=pauses) as link:
-        _check_unchanged(request, link.info)
-        initial = record_of(msg.content, INITIAL_RECORD, ArrayRecord)
-        if initial is not None:
-            link.publish(INITIAL, from_record(initial), ())
-        del initial  # else this frame would keep the arrays in memory until the segment ends
-        upload = record_of(msg.content, UPLOAD_RECORD, ArrayRecord)
-        msg.content = RecordDict()
-        # In a simulation all nodes share one terminal, and the ServerApp logs what is missing.
-        log_context = "" if run.local else f"run={ctxt.run_id} training={run.training}"
-        exchange = open_exchange(
-            plan,
-            link,
-            run.signature,
-            run.options,
-            log_context,
-            bool(run.local),
-            request.arrived,
-            Ordered(run.ordered, from_record(upload) if upload else {}) if run.ordered else None,
-            ctxt,
-        )
-        algorithm = for_clients(plan.algorithm, run.options.roles)
-        probed = _probe(link, request.probe) if request.probe else Probed()
-        yield Session(run, link, exchange, algorithm, local, probed, overlaps)
-
-
 def context_of(request: WorkRequest) -> RunContext:
     """Return this client's role in the run, as its peer needs it."""
     run, plan = request.run, request.run.plan
@@ -236,7 +188,7 @@ def _readers_before(segment: SegmentRequest) -> frozenset[int]:
     return frozenset({segment.node, *parts.awaited(segment.node, segment.first - 1)})
 
 
-def _check_unchanged(request: Request, info: PeerInfo) -> None:
+def check_unchanged(request: Request, info: PeerInfo) -> None:
     """Raise ``ModError`` if the others know another peer of this node, so that it joins again.
 
     A site can restart between two messages, and keep its Flower node id.
@@ -249,7 +201,7 @@ def _check_unchanged(request: Request, info: PeerInfo) -> None:
         )
 
 
-def _probe(link: PeerClient, nodes: list[int]) -> Probed:
+def probe(link: PeerClient, nodes: list[int]) -> Probed:
     """Try to reach the peers of ``nodes``, and log those that cannot be reached."""
     unreachable = link.probe(nodes)
     for one in unreachable:

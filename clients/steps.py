@@ -12,13 +12,13 @@ from ..server_free.arrays.layouts import ArrayLayout
 from ..server_free.arrays.models import Model
 from ..server_free.messages import OTHER_SHAPES, SITS_OUT, Findings
 from ..server_free.peers.types import SegmentEnded
-from ..server_free.secure.orders import SUM_SKIPPED
+from ..server_free.sections.secure_sums import SUM_SKIPPED
 from .exchange import HalfStep, Mixed
 from .instructions import Instructions
 from .local_arrays import keep_local, with_local
 from .local_training import LocalTrainer, Start, TrainedModel, half_step
 from .outcomes import EvaluationOutcome, Progress, RoundFailed, RoundOutcome, TrainingOutcome
-from .secure import InTurnGroup, SecureGroup
+from .seams import Group
 from .session import Session
 from .user.first_reply import NO_START, awaits_shapes, is_stand_in
 from .user.user_code import UserCode
@@ -32,7 +32,7 @@ class Participant:
     session: Session
     code: UserCode
     trainer: LocalTrainer
-    group: SecureGroup | InTurnGroup | None = None
+    group: Group | None = None
 
 
 @dataclass(frozen=True, slots=True)

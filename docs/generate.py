@@ -24,6 +24,7 @@ from typing import Any, get_args
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from typer.models import ArgumentInfo
 
+from flwr_gossip.addons.resume.migrations import CHECKPOINT
 from flwr_gossip.server_free import compat
 from flwr_gossip.server_free.aggregation import aggregate
 from flwr_gossip.server_free.algorithms import ALGORITHMS
@@ -318,6 +319,7 @@ def prometheus_metrics() -> list[Any]:
 def formats() -> list[stored.Format]:
     """Return one format for each kind of stored data."""
     found = [one for one in vars(stored).values() if isinstance(one, stored.Format)]
+    found.insert(found.index(stored.MODEL_FILE), CHECKPOINT)
     return list({one.name: one for one in found}.values())
 
 

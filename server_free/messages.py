@@ -30,12 +30,12 @@ from .errors import PlanError, PlanMismatch
 from .files import to_json
 from .membership import Membership
 from .migrations.fields import replacement_in
-from .ordered_models import ModelOrder
 from .plans import Plan, PlanContent
 from .quorum import PauseState
 from .reachability import Probed, RelayAccess, Relayed
-from .secure.orders import Secure, SumReport
-from .site_progress import SiteProgress
+from .sections.ordered_models import ModelOrder
+from .sections.secure_sums import Secure, SumReport
+from .sections.site_progress import SiteProgress
 from .support.logs import brief
 from .support.versions import mixed_versions, plugin_version
 

@@ -18,7 +18,7 @@ from .algorithms.push_sum import PushSum
 from .algorithms.registry import keeps_noise
 from .compression.codec import AUTO, CHOICE, Codec
 from .errors import PlanError
-from .secure.orders import UPDATE_BITS
+from .sections.secure_sums import UPDATE_BITS
 from .support.logs import log
 from .topologies import Topology, resized
 

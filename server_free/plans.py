@@ -778,3 +778,13 @@ def _complement(nodes: Collection[int], num_nodes: int) -> list[int]:
 def holders(plan: Plan, round: int) -> dict[int, int]:
     """Return node -> slot for the nodes that are active in ``round``."""
     return {node: slot for slot, node in enumerate(plan.active(round)) if node != VACANT}
+
+
+def num_first_nodes(plan: Plan) -> int:
+    """Return the number of nodes with which the run has begun. It decides on the batches."""
+    return plan.num_nodes - len(plan.joined)
+
+
+def batches_of(plan: Plan, size: int, seed: int) -> Batches:
+    """Return batches of the plan's nodes, for turns that the plan itself does not decide."""
+    return Batches(plan.num_nodes, size, seed, plan.joined)

@@ -12,13 +12,17 @@ from bisect import bisect_right
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from logging import WARNING
 from operator import itemgetter
 from typing import Any, Protocol
 
 from .errors import PlanError
-from .secure.protocol import SMALLEST_GROUP
+from .support.logs import log, node_list
 from .support.rng import check_seed, sample
 from .support.validation import as_int, check_int
+
+SMALLEST_GROUP = 3
+"""The size of a secure sum. Of two members, each could subtract its own input."""
 
 __all__ = ["AllActive", "Batches", "Chosen", "Schedule", "Teleport", "check_seed", "sample"]
 
@@ -309,3 +313,26 @@ def checked_active(active: Any, num_nodes: int, num_slots: int, where: str) -> t
 def _check_round(round: int) -> None:
     if round < 1:
         raise PlanError(f"round is {round}; rounds count from 1.")
+
+
+def batch_size(num_sampled: int, num_nodes: int) -> int:
+    """Return the least size of the batches that replace a sample of ``num_sampled`` nodes."""
+    return min(max(num_sampled, SMALLEST_GROUP), num_nodes)
+
+
+def batches_text(batches: Batches) -> str:
+    """Return "3 fixed batches of 3 or 4 nodes", or the corresponding text for a single batch."""
+    sizes = [len(one) for one in batches.batches(1)]
+    if len(sizes) == 1:
+        return f"one batch of all {sizes[0]} nodes (two need {2 * batches.num_active} nodes)"
+    return f"{len(sizes)} fixed batches of {' or '.join(map(str, sorted(set(sizes))))} nodes"
+
+
+def warn_of_waiting(batches: Batches, round: int, nodes: Collection[int]) -> None:
+    """Warn that these nodes, if there are any, are online but get no turns to train."""
+    if nodes:
+        text = (
+            "From round %d on, there is no batch for %s to train in. With secure=True, a batch "
+            "needs at least %d live members, and new nodes wait until there are %d for a new batch."
+        )
+        log(WARNING, text, round, node_list(nodes), SMALLEST_GROUP, batches.num_active)

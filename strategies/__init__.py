@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from .adapted.function import adapt as _adapt
-from .adapted.function import serverless
+from typing import TYPE_CHECKING
+
+from .bridge.choice import adapt as _adapt
 from .gossip import Gossip
 from .results import GossipResult, SearchResult, Trial
 from .saving import save_result
@@ -11,6 +12,9 @@ from .search import TeleportationSearch
 from .settings import Settings
 from .strategy import Decentralized as _Decentralized
 from .teleportation import Teleportation
+
+if TYPE_CHECKING:
+    from ..addons.serverless.function import serverless
 
 # The adapter builds on Gossip and Teleportation, so they cannot import it.
 _Decentralized._adapter = staticmethod(_adapt)
@@ -26,3 +30,15 @@ __all__ = [
     "save_result",
     "serverless",
 ]
+
+
+def __getattr__(name: str) -> object:
+    if name != "serverless":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from ..addons.serverless.function import serverless
+
+    return serverless
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

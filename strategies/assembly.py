@@ -1,12 +1,13 @@
 """Puts a run together from the arguments of ``start``: its runtime, its parts and its records.
 
-The rest of the ServerApp's core imports no tool. Here one is imported when a run asks for it.
+The rest of the ServerApp's core imports no add-on and no tool. Here one is imported when a run asks
+for it, and takes its place in the :mod:`.seams`.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -17,43 +18,43 @@ from typing import Any
 
 from flwr.serverapp import Grid
 
-from ..server_free.errors import NoNodesLeft
-from ..server_free.flower_internals import from_record, to_record
+from ..server_free.errors import ModError, NoNodesLeft
+from ..server_free.flower_internals import from_record
+from ..server_free.needs_server import CLIPPING_MOD, why_unsupported
 from ..server_free.plans import Plan
-from ..server_free.support.logs import counted, log
+from ..server_free.sections.secure_sums import SharedNoise
+from ..server_free.support.logs import counted, log, node_list
+from ..server_free.support.versions import has_addon
+from ..server_free.topologies import Topology
+from .bridge.refusals import Refusals
+from .bridge.rounds import Rounds, Sampling
+from .bridge.traits import Setting, Traits
 from .loop.accounting import Accounting, without_reason
 from .loop.carrier import MessageCarrier
-from .loop.contract import SegmentStrategy, overrides, reads_evaluations
-from .loop.stamps import stamping
-from .loop.start_arguments import StartArguments
+from .loop.contract import SegmentStrategy, overrides, reads_evaluations, reads_trainings
+from .loop.start_arguments import Resuming, StartArguments
 from .loop.training_run import TrainingRun
 from .nodes.arrivals import Arrivals
-from .nodes.messenger import Messenger
+from .nodes.joining import Member
+from .nodes.messenger import LateWork, Messenger
 from .nodes.retries import Retries
 from .nodes.roster import Roster
-from .planning.budgets import PrivacyLedger
 from .planning.evaluations import Evaluations, Evaluators, IdleNodes
-from .planning.noise import check_clipping_mods, with_arrays
 from .planning.planner import OrderPlanner
 from .planning.scheduler import SegmentScheduler
-from .records.chronicle import opening
 from .records.provenance import reopened
-from .records.recording import run_config
-from .records.resume_advice import way_to_resume
+from .records.recording import Recording, run_config
 from .results import GossipResult, SearchResult
-from .run.initial import InitialModel
-from .run.order import Policy
-from .run.outcome import Outcome, RunObserver, merged
-from .run.spec import RunSpec, new_training_id
-from .run.state import RunState
 from .runtimes.runtime import Runtime
 from .runtimes.selection import open_runtime
-from .secure.admission import check_members, check_start, log_start
-from .secure.sums import SumWatch
-from .settings import Settings
-from .supervised.progress import ProgressLog
-from .supervised.release import release_sites
-from .supervised.training import waits_for_relays
+from .runtimes.shared_peer import SumsInTurn
+from .seams import AddOn, supervisions
+from .settings import Options, Settings
+from .values.initial import InitialModel
+from .values.order import Policy
+from .values.outcome import Outcome, RunObserver, merged
+from .values.spec import RunSpec, new_training_id
+from .values.state import RunState
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,29 +116,31 @@ def open_run(
 
     ``policy`` is that of its first segment.
     """
-    checkpoint, saved, grid = arguments.checkpoint, arguments.saved, roster.grid
+    resuming, grid = arguments.resuming, roster.grid
     spec = _specification(strategy, arguments, kind)
-    check_clipping_mods(roster, spec.noise)
-    if saved:
-        state, earlier = saved.state, saved.outcome
-    else:
-        state = RunState(plan, kind.result or GossipResult(arrays=spec.initial.whole))
-        earlier = Outcome()
-    has_sums = spec.settings.secure and spec.resumed < plan.num_rounds
-    check_start(spec, roster, strategy._secure_schedule(plan) if has_sums else None)
-    store = checkpoint.folder / "peer" if checkpoint else None
-    on_network = _on_network(roster, arguments, policy, kind)
-    may_wait = partial(waits_for_relays, checkpoint)
+    state = resuming.state or RunState(plan, kind.result or GossipResult(arrays=spec.initial.whole))
+    _check_start(strategy, spec, roster, plan)
+    initial, on_network = (
+        from_record(spec.initial.shared),
+        _on_network(roster, arguments, policy, kind),
+    )
     with open_runtime(
-        roster, plan, from_record(spec.initial.shared), store, policy, may_wait, on_network
+        roster,
+        plan,
+        initial,
+        resuming.store,
+        policy,
+        resuming.waits_for_relays,
+        on_network,
+        _sums_in_turn,
     ) as runtime:
         arguments.check_options(*runtime.places)
-        opened = Outcome(plan=plan, events=opening(saved, roster.live))
+        opened = Outcome(plan=plan, events=resuming.opening(roster.live))
         beginning = merged([opened, reopened(state), runtime.begin(spec, plan)])
         state.apply(beginning)
-        earlier = merged([earlier, beginning])
+        earlier = merged([resuming.outcome, beginning])
         log(INFO, "%s, runtime: %s", counted(len(roster.members), "node"), runtime.kind)
-        log_start(spec)
+        addons = _addons(strategy, spec, state, roster, kind, arguments.warned)
         evaluations = _evaluations(spec, plan, roster, policy, kind)
         config = run_config(description_of(strategy, kind), spec, plan, roster, runtime)
         recording = arguments.recording.record(
@@ -154,41 +157,85 @@ def open_run(
             if keeps_own and folder and not (runtime.deployed or spec.orders_models):
                 spec = replace(spec, models_folder=_models_folder(folder))
             arguments.log.begin(plan, earlier, not is_search, evaluations.idle is not None)
-            if checkpoint:
-                checkpoint.add(beginning)
-            missing = state.result.missing_models
-            messenger = Messenger(roster, spec.timeout_s, set(missing), arguments.given_timeout_s)
-            ledger = _ledger(spec, state, roster, kind, arguments.warned)
+            checkpointer = resuming.checkpointer(type(strategy).__name__)
+            checkpointer.add(beginning)
+            missing, late = state.result.missing_models, _late_work(spec, roster)
+            messenger = Messenger(
+                roster, spec.timeout_s, set(missing), arguments.given_timeout_s, late
+            )
             entered = set(map(without_reason, missing))
-            sums = SumWatch(arguments.warned)
             run = TrainingRun(
                 spec=spec,
                 state=state,
-                planner=_planner(spec, plan, roster, runtime, evaluations, kind, folder),
+                planner=_planner(spec, plan, roster, runtime, evaluations, addons, kind, folder),
                 carrier=MessageCarrier(roster, runtime, messenger, type(strategy).__name__),
-                accounting=Accounting(roster, runtime, ledger, arguments.warned, entered, sums),
-                records=[
-                    arguments.log,
-                    recorder,
-                    *([checkpoint, ProgressLog(checkpoint)] if checkpoint else ()),
-                    *kind.records,
-                ],
-                checkpoint=checkpoint,
+                accounting=Accounting(roster, runtime, addons, arguments.warned, entered),
+                records=[arguments.log, recorder, checkpointer, *kind.records],
+                checkpointer=checkpointer,
             )
             try:
-                with strategy._working_on(run), stamping(run):
+                with strategy._working_on(run), checkpointer.running(run):
                     yield run
                 run.record_outages(is_last=True)
                 if reason := run.why_stuck():  # its model is saved by now
                     raise NoNodesLeft(f"the run has ended after round {state.last}: {reason}")
             except NoNodesLeft as error:
                 if runtime.deployed and (spec.resumed or run.planner.retries.has_trained):
-                    error.args = (f"{error}\n{way_to_resume(checkpoint)}",)
+                    error.args = (f"{error}\n{checkpointer.way_to_resume()}",)
                 raise
             finally:
                 run.apply(runtime.time.finish(state, is_complete=False))
         if not arguments.recording.lacks_model:  # else the checkpoint stays
-            release_sites(run, checkpoint)
+            checkpointer.release(run)
+
+
+def open_resuming(
+    grid: Grid, settings: Settings, recording: Recording, why_not_resumable: Callable[[], str]
+) -> AbstractContextManager[Resuming]:
+    """Open the checkpoint that the options ask for, or that of ``flwr-gossip run``."""
+    if not (settings.checkpoint or settings.resume or supervisions):
+        return nullcontext(Resuming())
+    from ..addons.resume.server.earlier_run import open_earlier_run
+
+    return open_earlier_run(grid, settings, recording, why_not_resumable)
+
+
+def serverless_run(
+    project: Any, setting: Setting, topology: str | Topology, options: Options
+) -> Any:
+    """Return the :class:`.ProjectStrategy` for one run of ``serverless``."""
+    from ..addons.serverless.server.strategy import Serverless
+
+    return Serverless(project, setting, topology, options)
+
+
+def secure_rounds(inner: Rounds, run: TrainingRun, traits: Traits, refusals: Refusals) -> Rounds:
+    """Return rounds in which a project's strategy can only take the means of secure sums."""
+    from ..addons.secure.server.rounds import SecureRounds
+
+    return SecureRounds(inner, run, traits, refusals)
+
+
+def secure_sampling(
+    run: TrainingRun, traits: Traits, is_imposed: bool, refusals: Refusals, evaluating: bool
+) -> Sampling:
+    """Return what replaces that strategy's samples by fixed batches."""
+    from ..addons.secure.server.sampling import SecureSampling
+
+    return SecureSampling(run, traits, is_imposed, refusals, evaluating)
+
+
+def run_without_late_nodes(
+    strategy: SegmentStrategy,
+    run: TrainingRun,
+    arguments: StartArguments,
+    policy: Policy,
+    is_stop_requested: Callable[[], bool],
+) -> None:
+    """Train to the end of a run of Gossip with the option ``wait_for``."""
+    from ..addons.late_sites.server.exact_gossip import ExactGossip
+
+    ExactGossip(strategy, run, arguments, policy, is_stop_requested).run()
 
 
 def without_server_clock(grid: Grid) -> AbstractContextManager[None]:
@@ -211,6 +258,75 @@ def train_alone(run: TrainingRun, arguments: StartArguments) -> Outcome:
     from ..tools.compare import alone
 
     return alone.compare(run, arguments)
+
+
+def _addons(
+    strategy: SegmentStrategy,
+    spec: RunSpec,
+    state: RunState,
+    roster: Roster,
+    kind: RunKind,
+    warned: set[str],
+) -> list[AddOn]:
+    """Return the add-ons that read the reports of a run, in that order."""
+    addons: list[AddOn] = []
+    if spec.settings.secure:
+        from ..addons.secure.server.admission import log_start
+        from ..addons.secure.server.secure_run import SecureRun
+
+        log_start(spec)
+        addons.append(SecureRun(spec, warned, reads_trainings(strategy)))
+    # Only the reports show whether the nodes add noise, and then all earlier rounds count.
+    if spec.settings.max_epsilon is not None or has_addon("privacy"):
+        from ..addons.privacy.server.ledger import open_ledger
+
+        addons.append(open_ledger(spec, state, roster, kind, warned))
+    return addons
+
+
+def _check_start(strategy: SegmentStrategy, spec: RunSpec, roster: Roster, plan: Plan) -> None:
+    """Raise a ``GossipError`` if the options, the model or the nodes rule each other out."""
+    clipping = [node for node, member in enumerate(roster.members) if member.join_reply.clips]
+    if clipping and not (spec.noise and spec.noise.tells_norm):
+        raise ModError(f"{node_list(clipping)}: {why_unsupported(CLIPPING_MOD)}")
+    members = {node: roster.members[node] for node in sorted(roster.live)}
+    schedule = None
+    if spec.settings.secure and spec.resumed < plan.num_rounds:
+        schedule = strategy._secure_schedule(plan)
+    _check_members(spec.settings, members)
+    if schedule:
+        from ..addons.secure.server.admission import check_sums
+
+        check_sums(spec.initial, schedule, members)
+
+
+def _check_members(settings: Settings, members: Mapping[int, Member]) -> None:
+    if settings.secure or any(member.join_reply.min_group for member in members.values()):
+        from ..addons.secure.server.admission import check_members
+
+        check_members(settings, members)
+
+
+def _shared_noise(strategy: SegmentStrategy, initial: InitialModel) -> SharedNoise | None:
+    if strategy._noise is None:
+        return None
+    from ..addons.privacy.server.noise import with_arrays
+
+    return with_arrays(strategy._noise, initial, strategy.settings)
+
+
+def _sums_in_turn(spec: RunSpec) -> SumsInTurn | None:
+    from ..addons.secure.server.unmasked_sums import unmasked_sums
+
+    return unmasked_sums(spec)
+
+
+def _late_work(spec: RunSpec, roster: Roster) -> LateWork | None:
+    if spec.settings.wait_for == 1:
+        return None
+    from ..addons.late_sites.server.late_orders import LateOrders
+
+    return LateOrders(roster)
 
 
 def _on_network(
@@ -244,7 +360,7 @@ def _models_folder(run_folder: Path) -> str:
 
 def _specification(strategy: SegmentStrategy, arguments: StartArguments, kind: RunKind) -> RunSpec:
     """Return that of a new run, or of one that goes on with the training of a checkpoint."""
-    settings, checkpoint, saved = strategy.settings, arguments.checkpoint, arguments.saved
+    settings = strategy.settings
     spec = RunSpec(
         settings=settings,
         initial=arguments.initial,
@@ -261,22 +377,9 @@ def _specification(strategy: SegmentStrategy, arguments: StartArguments, kind: R
         compares_sizes=strategy._sizes.is_due,
         orders_models=kind.orders_models,
         least_nodes=kind.least_nodes,
-        noise=strategy._noise and with_arrays(strategy._noise, arguments.initial, settings),
+        noise=_shared_noise(strategy, arguments.initial),
     )
-    if checkpoint is None or saved is None:
-        return spec
-    run_no, order = checkpoint.begin_resumed(saved), saved.adoptable
-    spec = replace(
-        spec,
-        initial=InitialModel.of(to_record(saved.initial), settings, saved.head.as_server),
-        training=saved.head.training,
-        resumed=saved.state.last,
-        adopted=order.last if order and order.last <= arguments.num_rounds else 0,
-        run_no=run_no,
-        whole_models=saved.head.whole_models,
-        one_part_each=saved.head.one_part_each,
-    )
-    return spec.reshaped(saved.state.reshaped) if saved.state.reshaped else spec
+    return arguments.resuming.continued(spec, arguments.num_rounds)
 
 
 def _evaluations(
@@ -299,6 +402,7 @@ def _planner(
     roster: Roster,
     runtime: Runtime,
     evaluations: Evaluations,
+    addons: Sequence[AddOn],
     kind: RunKind,
     folder: Path | None,
 ) -> OrderPlanner:
@@ -306,30 +410,14 @@ def _planner(
     admits = _admits(settings, kind)
     relays = settings.relays if runtime.deployed else ()
     admits = admits and not settings.rehearsal
-    check = partial(check_members, settings)
+    check = partial(_check_members, settings)
     has_spares = plan.has_idle_nodes and runtime.deployed and not spec.orders_models
     enough = max(plan.num_slots, spec.least_nodes) if has_spares else inf
     arrivals = Arrivals(
         roster, admits, settings.peer_timeout, relays, folder, check, runtime.prepare, enough
     )
     scheduler = SegmentScheduler.of(plan, spec.timeout_s, spec.resumed)
-    return OrderPlanner(roster, arrivals, runtime, scheduler, Retries(roster), evaluations)
-
-
-def _ledger(
-    spec: RunSpec, state: RunState, roster: Roster, kind: RunKind, warned: set[str]
-) -> PrivacyLedger:
-    settings = spec.settings
-    is_compared = settings.compare == "cross-site" and not settings.rehearsal
-    is_partial = is_compared or kind.follows_search or isinstance(state.result, SearchResult)
-    noise = None if spec.run_no else spec.noise
-    bounds = dict(state.result.privacy)
-    ledger = PrivacyLedger(settings, bounds, is_partial, kind.is_alone, warned, noise)
-    if spec.resumed:
-        ledger.resume(len(roster.members), roster.live | roster.removed, spec.resumed)
-    if settings.mixer:
-        ledger.add_mixer(len(roster.members))
-    return ledger
+    return OrderPlanner(roster, arrivals, runtime, scheduler, Retries(roster), evaluations, addons)
 
 
 def _admits(settings: Settings, kind: RunKind) -> bool:

@@ -31,10 +31,10 @@ from .loop.training_run import TrainingRun
 from .nodes.client_errors import NO_EVALUATE, lacks_evaluate
 from .nodes.roster import Roster
 from .results import SearchResult, TrafficTotal, Trial
-from .run.order import EvaluationOrder, EvaluationTask, UserRecords
-from .run.outcome import Outcome, ServedModel
 from .settings import ONE_PEER, Options, check_spec, topology_of_slots
 from .strategy import Decentralized
+from .values.order import EvaluationOrder, EvaluationTask, UserRecords
+from .values.outcome import Outcome, ServedModel
 
 _NO_CRITERION = (
     "a search compares candidates by the nodes' evaluation metrics, and the ClientApp has no "

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import cache, partial
 from inspect import signature
-from logging import INFO, WARNING
+from logging import WARNING
 from typing import Any, ClassVar, Self, Unpack
 
 import numpy as np
@@ -33,29 +33,31 @@ from ..server_free.support.logs import log
 from ..server_free.support.tracebacks import is_of_project
 from ..server_free.support.validation import check_int
 from ..server_free.topologies.specs import warn_of_seed
-from .assembly import RunKind, default_policy, open_run, rehearse, train_alone, without_server_clock
-from .live.grid import leasing
+from .assembly import (
+    RunKind,
+    default_policy,
+    open_resuming,
+    open_run,
+    rehearse,
+    run_without_late_nodes,
+    train_alone,
+    without_server_clock,
+)
+from .control.grid import leasing
 from .loop.contract import SegmentStrategy, is_replaced
 from .loop.evaluating import EvaluateFn, evaluate_at_server
 from .loop.flower_stop import surviving_flwr_stop
 from .loop.segments import run_segments
-from .loop.start_arguments import OnRound, ShouldStop, StartArguments
+from .loop.start_arguments import CurrentModel, OnRound, ShouldStop, StartArguments
 from .loop.stop_requests import stop_requests
 from .loop.training_run import TrainingRun
-from .loop.wrap_up import wrap_up
 from .nodes.roster import Roster
-from .ordered.exact_gossip import ExactGossip
-from .own_state.snapshots import OwnState
-from .own_state.values import Models
-from .planning.budgets import lacks_quorum
 from .planning.site_names import by_name, warn_of_names
-from .records.checkpoint import Checkpoint, open_checkpoint
 from .records.recording import Recording
 from .records.run_log import RunLog
 from .results import GossipResult
-from .run.initial import InitialModel
 from .settings import Options, Settings, check_arguments
-from .supervised.training import current_training
+from .values.initial import InitialModel
 
 
 class Decentralized(SegmentStrategy):
@@ -191,8 +193,7 @@ class Decentralized(SegmentStrategy):
             grid, initial_arrays, num_rounds, timeout, train_config, evaluate_config, *callbacks
         ) as arguments:
             result = self._finished_result(grid, arguments)
-            if arguments.own_state:
-                arguments.own_state.begin()
+            arguments.resuming.restore_code()
             if result is None:
                 result = self._execute(arguments.roster(grid, self.settings), arguments)
         arguments.log.end(result, arguments.recording.written)
@@ -241,14 +242,12 @@ class Decentralized(SegmentStrategy):
             with (
                 without_server_clock(grid),
                 closing(recording),
-                self._checkpoint(grid, settings, recording) as checkpoint,
+                open_resuming(grid, settings, recording, self._why_not_resumable) as resuming,
                 surviving_flwr_stop(grid),
                 leasing(grid),
-                ExitStack() as stack,
             ):
                 model = initial
-                if checkpoint and checkpoint.saved:
-                    state = checkpoint.saved.state
+                if state := resuming.state:
                     self._follow(state.plan)
                     if state.reshaped:
                         model = initial.reshaped(state.reshaped.shapes, settings)
@@ -265,10 +264,8 @@ class Decentralized(SegmentStrategy):
                     "should_stop": should_stop,
                     "on_round": on_round,
                 }
-                own_state = None
-                if checkpoint:
-                    own_state = self._own_state(checkpoint, given, model)
-                    stack.callback(own_state.close)
+                subject, further = self._users_code()
+                resuming.watch_code(subject, given | further, signature_bytes(model.shapes))
                 yield StartArguments(
                     initial=initial,
                     num_rounds=num_rounds,
@@ -282,35 +279,19 @@ class Decentralized(SegmentStrategy):
                     recording=recording,
                     log=run_log,
                     check_options=cache(partial(check_run, settings.changed(), *places)),
-                    checkpoint=checkpoint,
-                    own_state=own_state,
+                    resuming=resuming,
                 )
         except GossipError as error:
             # The message says what to do; our own frames would only bury the user's line.
             raise error.with_traceback(None) from None
 
-    def _checkpoint(
-        self, grid: Grid, settings: Settings, recording: Recording
-    ) -> AbstractContextManager[Checkpoint | None]:
-        """Open the checkpoint that the options ask for, or that of ``flwr-gossip run``."""
-        training = current_training()
-        if training is None:
-            return open_checkpoint(settings, recording.folder)
-        obstacle = self._why_not_resumable()
-        if getattr(grid, "network", None) or getattr(grid, "shared_peer", None):
-            obstacle = "This run has a simulated network or shards"
-        return training.checkpoint(settings, recording, obstacle)
-
-    def _own_state(
-        self, checkpoint: Checkpoint, given: dict[str, object], model: InitialModel
-    ) -> OwnState:
-        """Return the state of a subclass, and of the functions that the user has given."""
-        functions = {
+    def _users_code(self) -> tuple[object, dict[str, object]]:
+        """Return the user's strategy, if any, and further objects whose state a checkpoint has."""
+        functions: dict[str, object] = {
             "train_metrics_aggr_fn": self.settings.train_metrics_aggr_fn,
             "evaluate_metrics_aggr_fn": self.settings.evaluate_metrics_aggr_fn,
         }
-        subclass = self if is_of_project(type(self)) else None
-        return OwnState(checkpoint, subclass, given | functions, signature_bytes(model.shapes))
+        return (self if is_of_project(type(self)) else None), functions
 
     def _why_not_resumable(self) -> str:
         """Return why this strategy cannot go on from a checkpoint, as a clause; "" if it can."""
@@ -331,49 +312,10 @@ class Decentralized(SegmentStrategy):
         """Take what the user has left open from the plan of the run to resume."""
 
     def _finished_result(
-        self, grid: Grid, arguments: StartArguments, models: Models | None = None
+        self, grid: Grid, arguments: StartArguments, current: CurrentModel | None = None
     ) -> GossipResult | None:
-        """Return the result of the run to resume if that run is complete, else None.
-
-        A run is complete after its last round, or when ``should_stop`` or ``max_epsilon`` ended it
-        early. Raises ``CheckpointError`` if its settings differ from those of this run.
-        ``models`` are for the state of the user's code.
-        """
-        saved, rounds = arguments.saved, arguments.num_rounds
-        if saved is None:
-            return None
-        plan = self._whole_plan(len(saved.head.roster), rounds)
-        saved.check(type(self).__name__, self.settings, plan, arguments.initial.whole, self._noise)
-        state = saved.state
-        # The plan of a run that should_stop ended was cut to the rounds that it completed.
-        live = set(state.plan.live_in(state.last) or range(len(saved.head.roster)))
-        is_cut = state.plan.num_rounds == state.last
-        is_spent = is_cut and lacks_quorum(live, state.result.without_budget)
-        stop = arguments.should_stop if is_cut else None
-        training = current_training()
-        earlier = training.start_of(saved.folder) if training else None
-        has_returned = earlier is not None and earlier.has_returned
-        was_stopped = earlier is not None and earlier.was_stopped
-        is_over = state.last >= rounds or is_spent or has_returned or was_stopped
-        if stop and not is_over:
-            if arguments.own_state:
-                arguments.own_state.rewind_to_stop(models)
-            is_over = stop(state.last, state.result)
-        if not is_over:
-            return None
-        log(INFO, "The run in %s was completed after round %d.", saved.folder, state.last)
-        if arguments.checkpoint and arguments.checkpoint.is_unattended:
-            text = (
-                "The clients do not get back the Context.state with which that run ended. If "
-                "later code of the app needs it, run the app again from its start."
-            )
-            log(WARNING, text)
-        if self.settings.compare != "none":
-            text = "To compare it, train with Gossip('alone'), and name both runs for the report."
-            log(WARNING, "%s", text)
-        if training and not has_returned:
-            wrap_up(self, grid, arguments, saved, training)
-        return state.result
+        """Return the result of the run to resume if that run is complete, else None."""
+        return arguments.resuming.finished_result(self, self._whole_plan, grid, arguments, current)
 
     def _execute(self, roster: Roster, arguments: StartArguments) -> GossipResult:
         """Run the strategy's plan from the first round, or the resumed one, to the end."""
@@ -389,7 +331,7 @@ class Decentralized(SegmentStrategy):
                 evaluate_at_server(run, arguments.evaluate_fn, is_due=False)
             with stop_requests(run.runtime, arguments.recording.written) as is_stop_requested:
                 if is_ordered:
-                    ExactGossip(self, run, arguments, policy, is_stop_requested).run()
+                    run_without_late_nodes(self, run, arguments, policy, is_stop_requested)
                 else:
                     run_segments(self, run, arguments, policy, is_stop_requested=is_stop_requested)
                 is_stopped = is_stop_requested()
@@ -412,7 +354,8 @@ class Decentralized(SegmentStrategy):
 
     def _plan_of(self, roster: Roster, arguments: StartArguments) -> Plan:
         """Return the plan for these nodes, with the absences of the run to resume."""
-        joined = arguments.saved.state.plan.joined if arguments.saved else ()
+        resumed = arguments.resuming.state
+        joined = resumed.plan.joined if resumed else ()
         plan = self._whole_plan(len(roster.members) - len(joined), arguments.num_rounds)
         sites = [member.join_reply.name for member in roster.members]
         plan = by_name(plan.with_newcomers(joined), sites)
@@ -423,9 +366,9 @@ class Decentralized(SegmentStrategy):
         self._log_plan(plan)
         if self.settings.compare != "none" and plan.num_rounds == 0 and not self.settings.rehearsal:
             raise PlanError("compare needs a run with 1 or more rounds; num_rounds is 0.")
-        if arguments.saved is None:
+        if resumed is None:
             return plan
-        earlier = arguments.saved.state.plan
+        earlier = resumed.plan
         if isinstance(plan.schedule, Chosen):
             plan = replace(plan, topology=earlier.topology, schedule=earlier.schedule)
         elif plan.topology.payload != earlier.topology.payload:

@@ -14,16 +14,14 @@ from typing import Any, Literal, Self, Unpack
 from ..server_free.algorithms.for_devices import MOST_SLOTS, PEER_TIMEOUT_S, ForDevices, num_slots
 from ..server_free.errors import PlanError
 from ..server_free.plans import Plan
-from ..server_free.schedules import Batches, Teleport
+from ..server_free.schedules import SMALLEST_GROUP, Batches, Teleport, batches_text
 from ..server_free.searches import Search
-from ..server_free.secure.protocol import SMALLEST_GROUP
 from ..server_free.support.logs import log, warn_once
 from ..server_free.support.validation import as_int, check_int
 from ..server_free.topologies import Topology, from_spec, resized
 from .loop.contract import HOOKS, overrides
 from .loop.start_arguments import StartArguments
 from .nodes.roster import Roster
-from .planning.batches import batches_text
 from .results import GossipResult
 from .search import TeleportationSearch
 from .settings import ONE_PEER, Options, check_spec, check_topology, topology_for, topology_of_slots

@@ -40,7 +40,7 @@ LONGEST_FIRST = (
     "benchmarks/test_hostile.py",
     "compatibility/test_failed_resumes.py",
     "test_packaging.py",
-    "strategies/test_resume.py",
+    "addons/resume/test_resume.py",
     "strategies/test_saved_models.py",
     "strategies/test_over_grpc.py",
     "tools/rehearsal/test_rehearsal.py",

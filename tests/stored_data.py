@@ -218,7 +218,7 @@ def insisting_sites(folder):
 @contextmanager
 def submitted(home):
     """Yield the record of a call of ``flwr-gossip run``, and work on its training."""
-    from flwr_gossip.strategies.supervised.training import working_on
+    from flwr_gossip.addons.resume.supervised.training import working_on
     from flwr_gossip.tools.supervisor.submission import TrainingKey, open_submission
 
     key = TrainingKey("/home/example/app", "hospitals", "files", "options")
@@ -336,14 +336,21 @@ def write_samples():
     Path("expected.json").write_text(json.dumps(expected))
 
 
+def all_formats():
+    """Return the formats of all stored data."""
+    from flwr_gossip.addons.resume.migrations import CHECKPOINT
+    from flwr_gossip.server_free.migrations import formats
+
+    return [CHECKPOINT, *(one for one in vars(formats).values() if isinstance(one, formats.Format))]
+
+
 def numbers():
     """Return the numbers of all formats and protocols, with their fields or a digest of them."""
+    from flwr_gossip.addons.resume.server.journal import RunHead, SavedSegment
     from flwr_gossip.server_free import messages, plans, reachability
     from flwr_gossip.server_free.arrays import roles
-    from flwr_gossip.server_free.migrations import formats
     from flwr_gossip.server_free.peers import peer_pb2, types
     from flwr_gossip.server_free.runs.rows import Row
-    from flwr_gossip.strategies.records.journal import RunHead, SavedSegment
 
     def digest(content):
         return hashlib.sha256(content).hexdigest()[:16]
@@ -367,7 +374,7 @@ def numbers():
 
     fields = [*declared(messages), *declared(reachability), *declared(plans.PlanContent)]
     fields += declared(roles.Roles)
-    known = [one for one in vars(formats).values() if isinstance(one, formats.Format)]
+    known = all_formats()
     return {
         "formats": {one.name: one.number for one in known},
         # The samples lack the fields of the options that they do not use.

@@ -23,7 +23,7 @@ from flwr_gossip.server_free.peers.orders.desk import Desk
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies.live import contact, keeper, lease, roll_call, terms
+from flwr_gossip.strategies.control import contact, keeper, lease, roll_call, terms
 
 OFFLINE_S = 1.6
 """The time after which the SuperLink misses a node that is cut off."""

@@ -31,7 +31,7 @@ def test_an_excerpt_is_in_its_file(block):
 
 @pytest.mark.parametrize("page", [PAGE, ROOT / "CONTRIBUTING.md"], ids=lambda p: p.name)
 def test_the_files_that_a_page_names_exist(page):
-    tops = "strategies|clients|server_free|src|tests|tools"
+    tops = "strategies|clients|server_free|src|tests|tools|addons"
     named = re.findall(rf"`((?:{tops})/[\w/.]*)`", page.read_text())
     assert named
     places = (ROOT, ROOT / "src" / "flwr_gossip")

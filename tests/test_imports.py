@@ -136,9 +136,11 @@ def test_no_module_has_an_assert_unpickles_or_shares_random_state() -> None:
 
 def test_no_modules_import_each_other_in_a_cycle() -> None:
     sources = {module_name(path): (ROOT / path).read_text() for path in FILES}
-    # Tools build on both sides, so these two import one only when it is asked for.
-    for name in ("flwr_gossip.strategies.assembly", "flwr_gossip.clients"):
-        sources[name] = re.sub(r"(?m)^    from \.\.tools.*", "    pass", sources[name])
+    # Add-ons, tools and the clock build on the core, so these import one only if it is asked for.
+    lazy = re.compile(r"(?m)^( +)from (\.\.addons|\.\.tools|\.runtimes\.simulated_time).*")
+    for side in ("flwr_gossip.strategies", "flwr_gossip.clients"):
+        for name in (side, f"{side}.assembly"):
+            sources[name] = lazy.sub(r"\1pass", sources[name])
     assert find_cycle(sources) == set()
 
 

@@ -1,4 +1,4 @@
-"""The core stands without the tools. ``.importlinter`` has the rules for single imports."""
+"""The core stands without add-ons and tools. ``.importlinter`` has the rules for single imports."""
 
 import os
 import shutil
@@ -28,14 +28,44 @@ for strategy in (Gossip("ring"), Teleportation(2)):
     expected = dense(result.plan, to_vector(initial("float64")), local_update, 3).mean(axis=0)
     np.testing.assert_allclose(to_vector(result.arrays), expected, atol=1e-12)
     assert result.traffic.bytes_between_clients > 0
+
+from flwr.server.strategy import FedAvg
+from flower_projects import INITIAL, Project
+
+def flat(arrays):
+    return np.concatenate([array.ravel() for array in arrays])
+
+def train(z, node, round):
+    return Project().train([z], node, round, {})[0]
+
+# Under a server_fn: by itself, and around the project's strategy.
+for strategy in (Gossip("ring"), Teleportation(2), Teleportation(2, strategy=FedAvg())):
+    arrays, history = Project(over_peers=True, rounds=3).serve(strategy)
+    result = strategy.gossip_result
+    expected = dense(result.plan, flat(INITIAL), train, 3).mean(axis=0)
+    np.testing.assert_allclose(flat(arrays), expected, atol=1e-12)
+    assert history.losses_distributed and result.traffic.bytes_between_clients > 0
+
+addons = {name.split(".")[2] for name in sys.modules if name.startswith("flwr_gossip.addons.")}
+print(*sorted(addons))
 """
 
 
-@pytest.mark.slow
-def test_gossip_and_teleportation_train_over_real_peers_with_the_tools_deleted(tmp_path):
+def loaded_addons(tmp_path, deleted):
     package = tmp_path / "flwr_gossip"
-    shutil.copytree(ROOT / "src" / "flwr_gossip", package)
-    shutil.rmtree(package / "tools")
-    path = os.pathsep.join(map(str, [tmp_path, ROOT / "benchmarks"]))
+    shutil.copytree(ROOT / "src" / "flwr_gossip", package, ignore=lambda *_: deleted)
+    path = os.pathsep.join(map(str, [tmp_path, ROOT / "benchmarks", ROOT / "tests"]))
     command = [sys.executable, "-c", PROGRAM, str(package)]
-    subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, cwd=tmp_path, check=True)
+    variables = os.environ | {"PYTHONPATH": path}
+    return subprocess.check_output(command, env=variables, cwd=tmp_path, text=True, timeout=600)
+
+
+@pytest.mark.slow
+def test_gossip_and_teleportation_train_over_real_peers_without_add_ons_and_tools(tmp_path):
+    assert loaded_addons(tmp_path, ["addons", "tools"]).split() == []
+
+
+@pytest.mark.slow
+def test_a_plain_run_loads_only_the_count_of_privacy(tmp_path):
+    # It must see each training, and counts the shared noise of secure sums too.
+    assert loaded_addons(tmp_path, []).split() == ["privacy", "secure"]

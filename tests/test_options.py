@@ -306,7 +306,7 @@ def test_a_runtime_does_what_the_table_says(
 
 def test_flowers_simulation_looks_up_its_column() -> None:
     assert (
-        SharedPeer("simulation", True, host=None, policy=None).places
+        SharedPeer("simulation", True, host=None, policy=None, sums_of=None).places
         == RUNTIMES["Flower's simulation"]
     )
 

@@ -12,8 +12,8 @@ from flwr.clientapp.mod import LocalDpMod
 from scipy.optimize import brentq
 from scipy.stats import norm
 
-from flwr_gossip.clients import privacy
-from flwr_gossip.clients.privacy import local_noise, total_epsilon
+from flwr_gossip.addons.privacy.client import budget as privacy
+from flwr_gossip.addons.privacy.client.budget import local_noise, total_epsilon
 from flwr_gossip.server_free.peers import auth as tokens
 from flwr_gossip.server_free.peers import wire
 from flwr_gossip.server_free.peers.orders import stream

@@ -20,12 +20,20 @@ from unittest import mock
 import msgspec
 import numpy as np
 
-from flwr_gossip.server_free.secure import keys as key_derivation
-from flwr_gossip.server_free.secure import masks, protocol
-from flwr_gossip.server_free.secure.masks import SECRET_BYTES, Vector
-from flwr_gossip.server_free.secure.notes import PASS, Ack, Message, Release
-from flwr_gossip.server_free.secure.orders import quorum_of
-from flwr_gossip.server_free.secure.protocol import Group, Member, Next, Opened, Step, Terms, Turn
+from flwr_gossip.addons.secure import keys as key_derivation
+from flwr_gossip.addons.secure import masks, protocol
+from flwr_gossip.addons.secure.masks import SECRET_BYTES, Vector
+from flwr_gossip.addons.secure.notes import PASS, Ack, Message, Release
+from flwr_gossip.addons.secure.protocol import (
+    Group,
+    Member,
+    Next,
+    Opened,
+    Step,
+    Terms,
+    Turn,
+    quorum_of,
+)
 
 Nodes = frozenset[int]
 
@@ -146,7 +154,7 @@ class Members:
     def begin(
         self, client: Client, planned: Nodes, minimum: int, ledger: Nodes | None, hides: bool
     ) -> int:
-        """Return the first state of a client. Its terms are made as in clients/secure/group.py."""
+        """Return the first state of a client. Its terms are made as in ``SecureGroup``."""
         label = hashlib.sha256(bytes(sorted(planned))).digest()
         terms = Terms(label, planned, quorum_of(len(planned)), minimum, ledger)
         member = self._kind(client.node, terms, hides, b"", None, client.secret)

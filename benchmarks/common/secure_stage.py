@@ -20,12 +20,13 @@ from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordD
 from flwr.serverapp.strategy import FedAvg
 
 from common.apps import Crash, CrashingApp, over_grpc, play
+from flwr_gossip.addons.secure.client.transport import Purpose, Transport
+from flwr_gossip.addons.secure.protocol import Step, Turn
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.clients.secure.transport import Purpose, Transport
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.network_service import NetworkService
-from flwr_gossip.server_free.secure.protocol import SMALLEST_GROUP, Step, Turn
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 from flwr_gossip.strategies import serverless
 
 __all__ = ["Death", "LostCalls", "dying", "losing_calls", "members_by_round", "own_peers"]

@@ -22,7 +22,7 @@ from ...server_free.support.logs import RateLimitedLog, brief
 from .averaging import Averaging, Company, HalfStep, Mixed, Published
 from .bases import Bases
 from .fetcher import Fetcher, free_memory, initial_arrays
-from .mean import MeanExchange, OrderedExchange
+from .mean import MeanExchange, OrderedSource
 from .mean_sums import Mean
 from .notes import NO_NOTES, Notes
 from .omissions import OmittingLink
@@ -40,7 +40,7 @@ class Exchange:
 
     Parameters
     ----------
-    ordered : OrderedExchange, optional
+    ordered : OrderedSource, optional
         Gives the model that takes the place of each mixed one.
     complete : callable, optional
         Adds to each average what its models have left out.
@@ -63,7 +63,7 @@ class Exchange:
     fetcher: Fetcher
     averaging: Averaging
     mean: MeanExchange
-    ordered: OrderedExchange | None
+    ordered: OrderedSource | None
     complete: Callable[[Mixed], Mixed] | None
     publish_update: Callable[[int, int, Model, Model, Notes], None] | None
     step: Step | None

@@ -13,7 +13,7 @@ from functools import cached_property
 
 import msgspec
 
-from ...server_free.algorithms.server_optimizers import START
+from ...server_free.algorithms.algorithm import START
 from ...server_free.arrays.layouts import Names, check_names
 from ...server_free.arrays.models import Model, Signature, metadata_of, with_metadata
 from ...server_free.arrays.weighting import EXAMPLES, is_examples

@@ -20,8 +20,8 @@ from ...server_free.compression import (
 )
 from ...server_free.compression.encoding import rounded_names
 from ...server_free.errors import ModelError, WireError
-from ...server_free.ordered_models import ModelAtNodes
 from ...server_free.peers.types import FAILED, Kind, Missing, ModelId
+from ...server_free.sections.ordered_models import ModelAtNodes
 from ...server_free.support.logs import brief
 from ..user.records import split, travels_alone
 from . import ties

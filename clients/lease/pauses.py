@@ -10,7 +10,7 @@ import msgspec
 from flwr.app import ConfigRecord, Metadata, RecordDict
 
 from ...server_free.errors import PeerError
-from ...server_free.leases.lease_messages import Absences
+from ...server_free.lease_messages import Absences
 from ...server_free.messages import RECORD, Report, RunSetup
 from ...server_free.peers.client.connect import Pausing
 from ...server_free.peers.types import LeftBehind

@@ -13,11 +13,11 @@ from flwr.app import Metadata
 from ...server_free.messages import SegmentRequest
 from ..outcomes import RoundOutcome, Usage
 from ..reports import interim_report
+from ..seams import RoundSaver
 from .serving import has_lease, send_interim
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
-    from ..saved import SavedRounds
 
 INTERVAL_S = 0.1
 """Least time between two reports. Quicker rounds are reported together."""
@@ -37,7 +37,7 @@ class InterimReporter:
         request: SegmentRequest,
         metadata: Metadata,
         exchange: Exchange,
-        saved: SavedRounds | None = None,
+        saved: RoundSaver,
     ) -> None:
         self._last = request.last if has_lease(metadata) else 0
         self._metadata = metadata
@@ -56,8 +56,7 @@ class InterimReporter:
         if outcome.round >= self._last:
             return
         usage = Usage(self._exchange.traffic, self._exchange.missing)
-        if self._saved:
-            usage = self._saved.added_to(usage, outcome.round)
+        usage = self._saved.added_to(usage, outcome.round)
         with self._lock:
             self._unsent.append(outcome)
             self._usage = usage

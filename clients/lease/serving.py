@@ -20,7 +20,7 @@ from ...server_free.flower_internals import (
     unpack,
     without_lifespan,
 )
-from ...server_free.leases.lease_messages import Ending, LeaseReply, LeaseRequest
+from ...server_free.lease_messages import Ending, LeaseReply, LeaseRequest
 from ...server_free.messages import INITIAL_RECORD
 from ...server_free.peers.client.connect import describe
 from ...server_free.peers.client.spares import keep_connections

@@ -7,19 +7,26 @@ named ``fitins.*`` and ``fitres.*``.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 
 from ...server_free.arrays.layouts import ArrayLayout, Names
 from ...server_free.arrays.models import Model
 from ...server_free.errors import ModError
-from ...server_free.flower_internals import Placement, from_record, metrics_of, to_record
+from ...server_free.flower_internals import (
+    ClientAppCallable,
+    Placement,
+    from_record,
+    metrics_of,
+    to_record,
+)
 from ...server_free.messages import OLD_METRICS, OLD_RESULT, PlainRecords, RunSetup
-from ..outcomes import Metrics
+from ..outcomes import Metrics, Noise, TrainReply
 from .records import plain_records, record_of, records_of
 from .trained import completed, fits_in_order
 
@@ -215,3 +222,17 @@ def checked_reply(reply: object, kind: str) -> Message:
         f"the {kind} function returned {type(reply).__name__}, allowed is a Message: "
         "return Message(content, reply_to=msg)."
     )
+
+
+def plain_training(train: ClientAppCallable, msg: Message, ctxt: Context) -> TrainReply:
+    """Call the train function without looking at its noise."""
+    began = time.perf_counter()
+    content = trained_content(checked_reply(train(msg, ctxt), "train"))
+    return TrainReply(content, time.perf_counter() - began, Noise())
+
+
+def trained_content(reply: Message) -> RecordDict:
+    """Return the content of the train function's reply; raise ``ModError`` if it is an error."""
+    if reply.has_error():
+        raise ModError(reply.error.reason or f"error code {reply.error.code}")
+    return reply.content

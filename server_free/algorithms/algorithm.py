@@ -51,6 +51,10 @@ class State:
     gap: int = 1
 
 
+START = "server-model"
+"""Name of the model among a server optimizer's ``own`` arrays; the others are its moments."""
+
+
 class Algorithm(ABC):
     """Pure functions over the state of a slot, around the user's local training.
 

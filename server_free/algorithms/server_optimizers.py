@@ -4,6 +4,8 @@ T.-M. H. Hsu, H. Qi, M. Brown, arXiv:1909.06335 (FedAvgM), and S. Reddi et al., 
 Optimization", ICLR 2021, arXiv:2003.00295. The formulas are those of Flower's strategies, with the
 model x from which a round began, and d = mean - x. All slots have the same state.
 
+This file belongs to the add-on ``serverless``, but plans and checkpoints store its path.
+
 ``serverless`` runs ``FedAvgM``, ``FedAdam``, ``FedYogi`` and ``FedAdagrad`` of either API this way.
 The result of the step is the model that is trained next, evaluated and saved. For a subclass that
 overrides a method, Flower's own code takes the step in the ServerApp instead, which costs the
@@ -41,16 +43,13 @@ from typing import Any, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from .algorithm import Algorithm, State, Vector
+from .algorithm import START, Algorithm, State, Vector
 
 Array = NDArray[Any]
 
-START = "server-model"
-"""Name of x in the state; the other arrays are the moments."""
-
 
 class ServerOptimizer(Algorithm):
-    """Carries the state through a training; ``clients/exchange/server_step.py`` calls the step."""
+    """Carries the state through a training for :mod:`.server_step`, which calls the step."""
 
     own: ClassVar[tuple[str, ...]] = (START, "server-momentum")
     steps_after_mixing: ClassVar[bool] = True

@@ -19,7 +19,7 @@ feature looks up what it needs when it runs (:mod:`.lookup`), and fails alone if
   client. Only these warn instead of failing.
 
 Some files also depend on how Flower behaves: ``strategies/nodes/replies.py``,
-``strategies/nodes/client_errors.py`` and ``server_free/flower_strategies.py`` recognise its error
+``strategies/nodes/client_errors.py`` and ``server_free/needs_server.py`` recognise its error
 texts and mods, ``clients/user/adapters.py`` knows the records of ``client_fn``, and
 ``tools/cli/peer.py`` and ``tools/deploy/`` start Flower's programs.
 """
@@ -57,7 +57,14 @@ from .old_server import (
     workflow_tensors,
 )
 from .packed_messages import pack, unpack, unpack_reply
-from .record_contents import content_of, from_record, metrics_of, record_with, to_record
+from .record_contents import (
+    WatchedValues,
+    content_of,
+    from_record,
+    metrics_of,
+    record_with,
+    to_record,
+)
 from .registration import refuses_key
 from .run_config import flatten_dict, parse_config_args
 from .sizes import content_bytes
@@ -70,6 +77,7 @@ __all__ = [
     "OldCaller",
     "Placement",
     "QuietRounds",
+    "WatchedValues",
     "WorkflowCaller",
     "announced_replies",
     "content_bytes",

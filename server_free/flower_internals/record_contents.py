@@ -6,6 +6,7 @@ writing them is the largest cost of a round. So it is done here with fewer copie
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache, lru_cache
 from io import BytesIO
 from typing import Any
@@ -31,6 +32,33 @@ def record_with(content: Any, kind: type[ArrayRecord] = ArrayRecord) -> ArrayRec
     record = kind()
     record.__dict__[_content_attribute()] = content
     return record
+
+
+class WatchedValues(dict[str, Any]):
+    """A record's values, which call ``note`` with each name that is read. Copies are plain."""
+
+    note: Callable[[str], object] = str  # dataclasses.asdict makes copies without one
+
+    def __getitem__(self, name: str) -> Any:
+        value = super().__getitem__(name)
+        self.note(name)
+        return value
+
+    def __iter__(self) -> Iterator[str]:  # without it, dict(values) would bypass __getitem__
+        return super().__iter__()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)
+
+    # Those of dict bypass it too.
+    get: Any = Mapping.get
+    items: Any = Mapping.items
+    values: Any = Mapping.values
+
+    def pop(self, name: str, *default: Any) -> Any:
+        """Read a value, and remove it."""
+        self.get(name)
+        return super().pop(name, *default)
 
 
 def content_of(record: ArrayRecord) -> Any:

@@ -1,6 +1,7 @@
 """The formats of all stored data, and their upgrades from earlier releases.
 
-Only this package knows old formats. A reader passes what it has found to :meth:`Format.upgrade`,
+Only this package knows old formats; those of a checkpoint are in ``addons/resume/migrations.py``.
+A reader passes what it has found to :meth:`Format.upgrade`,
 and gets it back in the current format. That happens in memory, so old data can also be read on a
 full disk, and a crash cannot harm them. Each file has its own number. A run that goes on with
 old data can therefore replace one file after another, each of them atomically.
@@ -18,7 +19,7 @@ from typing import Any, TypeVar
 from ..errors import CheckpointError, GossipError, PeerError, PlanError, RunError
 from ..support.logs import brief
 from ..support.versions import plugin_version
-from . import checkpoints, fields, run_folders, stores
+from . import fields, run_folders, stores
 
 T = TypeVar("T")
 
@@ -95,19 +96,6 @@ RUN_CONFIG = Format("run folder", 2, RunError, {1: run_folders.config_1_to_2})
 RUN_ROWS = Format("run folder", RUN_CONFIG.number, RunError, {1: run_folders.rows_1_to_2}, _first)
 SAVED_MODEL = Format(
     "saved model", 1, RunError, {0: run_folders.model_0_to_1}, run_folders.model_number
-)
-CHECKPOINT = Format(
-    "checkpoint",
-    8,
-    CheckpointError,
-    {
-        1: checkpoints.journal_1_to_3,
-        3: checkpoints.journal_3_to_4,
-        4: checkpoints.journal_4_to_5,
-        5: checkpoints.journal_5_to_6,
-        6: checkpoints.journal_6_to_7,
-        7: checkpoints.journal_7_to_8,
-    },
 )
 MODEL_FILE = Format(
     "model file",

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache
 from importlib.metadata import PackageNotFoundError
 from importlib.metadata import version as _installed_version
+from importlib.util import find_spec
 
 from .logs import brief
 
@@ -45,3 +46,10 @@ def mixed_versions(other: str, version: object, theirs: object, own: str, ours: 
         f"{plugin_version()} (protocol {ours}); install the same version on both: upgrade {older} "
         f"to {wanted}"
     )
+
+
+@cache
+def has_addon(name: str) -> bool:
+    """Return whether this installation has an add-on; the core works without their folder."""
+    addons = __name__.partition(".")[0] + ".addons"
+    return bool(find_spec(addons) and find_spec(f"{addons}.{name}"))

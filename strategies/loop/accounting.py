@@ -3,29 +3,24 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from ...server_free.arrays.layouts import Names
 from ...server_free.messages import MissingModel, Report
-from ...server_free.peers.types import FAILED
 from ...server_free.plans import Plan
 from ...server_free.runs.rows import Metrics
-from ...server_free.secure.orders import SUM_SKIPPED
 from ..nodes.disks import DiskLog
 from ..nodes.large_records import warn_of_large_records
 from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
-from ..planning.budgets import PrivacyLedger
 from ..records.chronicle import absences
-from ..run.order import Order, SegmentOrder
-from ..run.outcome import Outcome
-from ..run.participation import add_sums
-from ..run.spec import RunSpec
-from ..run.state import RunState
 from ..runtimes.runtime import Runtime
-from ..secure.causes import Causes
-from ..secure.sums import SumWatch, sums_in
+from ..seams import AddOn
+from ..values.order import Order, SegmentOrder
+from ..values.outcome import Outcome
+from ..values.spec import RunSpec
+from ..values.state import RunState
 from .observed_arrays import ObservedArrays
 
 
@@ -35,13 +30,11 @@ class Accounting:
 
     roster: Roster
     runtime: Runtime
-    ledger: PrivacyLedger
+    addons: Sequence[AddOn]
     warned: set[str]
     """The warnings about arrays so far, also those of earlier runs of the same ``start``."""
     entered: set[MissingModel]
     """The missing models in the outcomes so far, as :func:`without_reason` returns them."""
-    sums: SumWatch
-    causes: Causes = field(default_factory=Causes)
     _disks: DiskLog = field(default_factory=DiskLog)
 
     def outcome(self, spec: RunSpec, state: RunState, order: Order, answers: Answers) -> Outcome:
@@ -51,37 +44,19 @@ class Accounting:
         events = absences(self.roster, failures, answers.missing, state.last + 1)
         if answers.shapes:  # the segment begins again
             return replace(moved, failures=failures, events=events)
-        num_rounds = order.last - order.first + 1 if isinstance(order, SegmentOrder) else 0
-        trains = num_rounds > 0
+        trains = isinstance(order, SegmentOrder) and order.has_rounds
         reports = {node: one.report for node, one in answers.reports.items()}
         self._disks.read(reports, self.roster.members)
         warn_of_large_records(answers, spec.model_bytes, self.warned)
-        participation = add_sums(
-            state.participation, reports.values(), trains, state.plan.num_nodes
-        )
-        if trains:
-            self.causes.add(reports)
-            summed = self.sums.trainings(state.result, sums_in(reports))
-        else:
-            summed = self.sums.evaluations(sums_in(reports))
-        missing = [self.causes.explained(one) for one in answers.missing]
-        if spec.orders_models:
-            missing += self.causes.unread(state.plan, summed.secure_sums)
-        return replace(
+        outcome = replace(
             moved,
             last=answers.last if trains else None,
             exchanged=state.exchanged(answers.bytes_fetched),
             failures=failures,
-            events=events + summed.events,
-            secure_sums=summed.secure_sums,
-            secure_evaluations=summed.secure_evaluations,
-            privacy=self.ledger.add(
-                set(answers.asked if trains else ()), num_rounds, answers.reports
-            ),
-            participation=None if participation == state.participation else participation,
+            events=events,
             names=self._new_names(spec, state, reports),
             unreachable=self.roster.connections.unreachable(self.roster.live),
-            missing_models=self._new_missing(missing),
+            missing_models=answers.missing,
             stale_models=tuple(one for report in reports.values() for one in report.stale_models),
             clipped=_clipped(state.plan, state.result.clipped, reports),
             mixer_metrics=_mixer_metrics(reports),
@@ -92,17 +67,20 @@ class Accounting:
             ),
             reports=tuple(reports.items()),
         )
+        for addon in self.addons:
+            outcome = addon.read(state, order, answers, outcome)
+        return replace(outcome, missing_models=self._new_missing(outcome.missing_models))
 
     def costs(self, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return all that counts of an order that is repeated: traffic, privacy and lost nodes."""
-        num_rounds = order.last - order.first + 1 if isinstance(order, SegmentOrder) else 0
-        asked = set(answers.asked if num_rounds else ())
         failures = self.roster.take_failures()
-        return replace(
+        outcome = replace(
             self.runtime.add_answers(state, order, answers),
-            privacy=self.ledger.add(asked, num_rounds, answers.reports),
             failures=tuple((node, why) for node, why in failures if node not in self.roster.live),
         )
+        for addon in self.addons:
+            outcome = addon.read_discarded(order, answers, outcome)
+        return outcome
 
     def _new_names(
         self, spec: RunSpec, state: RunState, reports: dict[int, Report]
@@ -123,8 +101,6 @@ class Accounting:
     def _new_missing(self, reported: Iterable[MissingModel]) -> tuple[MissingModel, ...]:
         new = []
         for one in reported:
-            if one.kind == FAILED and SUM_SKIPPED in one.reason:  # no fault of its holder
-                continue
             key = without_reason(one)
             if key not in self.entered:
                 self.entered.add(key)

@@ -31,17 +31,17 @@ from ...server_free.messages import (
     SegmentRequest,
     WorkRequest,
 )
-from ...server_free.ordered_models import ModelOrder
 from ...server_free.peers.late_models import signed_text
 from ...server_free.plans import VACANT, Plan, PlanContent, with_turn
 from ...server_free.schedules import Teleport
+from ...server_free.sections.ordered_models import ModelOrder
 from ..nodes.interims import Interims
 from ..nodes.messenger import Answers, Meanwhile, Messenger
 from ..nodes.retries import Failing
 from ..nodes.roster import Roster
-from ..run.order import EvaluationOrder, Header, Order, SegmentOrder, UserRecords
-from ..run.spec import RunSpec
 from ..runtimes.runtime import Runtime
+from ..values.order import EvaluationOrder, Header, Order, SegmentOrder, UserRecords
+from ..values.spec import RunSpec
 
 _LOOK_BACK = 70
 """Rounds of the plan before a segment that a client gets, to find its own last model."""

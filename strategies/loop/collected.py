@@ -17,9 +17,9 @@ from ...server_free.arrays.sketches import estimate
 from ...server_free.flower_internals import to_record
 from ...server_free.messages import SegmentRequest
 from ..nodes.messenger import Answers
-from ..run.initial import InitialModel
-from ..run.order import Order, SegmentOrder
-from ..run.outcome import ServedModel
+from ..values.initial import InitialModel
+from ..values.order import Order, SegmentOrder
+from ..values.outcome import ServedModel
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from logging import INFO, WARNING
+from typing import cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
@@ -18,16 +19,15 @@ from ...server_free.flower_internals import metrics_of
 from ...server_free.plans import Plan
 from ...server_free.rules import NodeStatus, Round
 from ...server_free.schedules import Schedule
-from ...server_free.secure.orders import OwnAggregation, SharedNoise
+from ...server_free.sections.secure_sums import OwnAggregation, SharedNoise
 from ...server_free.support.logs import log, warn_once
 from ..nodes.replies import ByRound
-from ..run.outcome import Outcome
-from ..secure.pooled_metrics import PooledMetrics, warn_of_pooled
 from ..settings import Settings
+from ..values.outcome import Outcome
 from .steering import ConfigureRound
 from .training_run import TrainingRun
 
-_PACKAGE = __name__.partition(".")[0] + ".strategies."
+_PACKAGE = tuple(f"{__name__.partition('.')[0]}.{part}." for part in ("strategies", "addons"))
 
 HOOKS = ("configure_train", "aggregate_train", "configure_evaluate", "aggregate_evaluate")
 
@@ -189,17 +189,12 @@ class SegmentStrategy(Strategy):
         return OwnAggregation(bool(self.settings.train_metrics_aggr_fn), reads_evaluations(self))
 
     def _train_metrics(self, records: dict[int, RecordDict]) -> MetricRecord:
-        """Return the metrics of a round, and warn if a secure sum may mislead the user's code."""
-        settings, warned = self.settings, self._current.accounting.warned
-        if settings.pools_metrics and reads_trainings(self):
-            for name in mean_metrics(list(records.values()), settings):
-                warn_of_pooled(warned, name)
-        if not (settings.pools_metrics and settings.train_metrics_aggr_fn):
-            return train_metrics(list(records.values()), settings)
-        pooled = PooledMetrics(records, settings.weighted_by_key, warned, totals=True)
-        metrics = train_metrics(list(pooled.contents.values()), settings)
-        pooled.check(metrics)
-        return metrics
+        """Return the metrics of a round."""
+
+        def of(contents: Mapping[int, RecordDict]) -> MetricRecord:
+            return train_metrics(list(contents.values()), self.settings)
+
+        return cast(MetricRecord, self._current.aggregated(of, records, evaluating=False))
 
     def _warn_of_nan(self, records: Iterable[RecordDict], round: int) -> None:
         """Log once for each metric that the means leave out some of its values."""

@@ -15,9 +15,8 @@ from ...server_free.messages import RECORD
 from ...server_free.runs.rows import Metrics
 from ...server_free.support.logs import log
 from ..nodes.replies import ByRound
-from ..run.order import EvaluationOrder, UserRecords
-from ..run.outcome import Outcome
-from ..secure.pooled_metrics import PooledMetrics
+from ..values.order import EvaluationOrder, UserRecords
+from ..values.outcome import Outcome
 from .training_run import TrainingRun
 
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
@@ -97,18 +96,15 @@ def add_evaluation(strategy: Strategy, run: TrainingRun, evaluated: Evaluated) -
 
 
 def _aggregated(strategy: Strategy, run: TrainingRun, evaluated: Evaluated) -> MetricRecord | None:
-    """Return the strategy's metrics; after a secure sum, watch how the user's code gets them."""
-    secure, replies = run.spec.secure(in_turn=False), evaluated.replies
-    if secure is None or secure.site_metrics or not run.spec.wants_evaluate_records:
-        return strategy.aggregate_evaluate(evaluated.round, list(replies.values()))
-    given = {node: replies[node].content for node, one in evaluated.metrics.items() if one}
-    pooled = PooledMetrics(
-        given, secure.count_key, run.accounting.warned, secure.weighs_evaluations, totals=True
-    )
-    watched = {node: _with_content(replies[node], one) for node, one in pooled.contents.items()}
-    metrics = strategy.aggregate_evaluate(evaluated.round, list((replies | watched).values()))
-    pooled.check(metrics)
-    return metrics
+    """Return the strategy's metrics."""
+    replies = evaluated.replies
+
+    def of(contents: Mapping[int, RecordDict]) -> MetricRecord | None:
+        given = {node: _with_content(replies[node], one) for node, one in contents.items()}
+        return strategy.aggregate_evaluate(evaluated.round, list((replies | given).values()))
+
+    contents = {node: replies[node].content for node, one in evaluated.metrics.items() if one}
+    return run.aggregated(of, contents, evaluating=True)
 
 
 def evaluate_at_server(run: TrainingRun, evaluate_fn: EvaluateFn | None, is_due: bool) -> None:

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from ...server_free.arrays.parts import cutting_in
 from ..planning import mean_model
 from ..planning.mean_model import held_slots
-from ..run.order import Task
-from ..run.outcome import Outcome
+from ..values.order import Task
+from ..values.outcome import Outcome
 from .training_run import TrainingRun
 
 _MAX_TRIES = 3

@@ -36,12 +36,11 @@ from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
 
-from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, MessageType, RecordDict
 
 from ...server_free.errors import PlanError
 from ...server_free.support.logs import warn_once
-from ..run.order import EvaluationOrder, SegmentOrder, UserRecords
-from ..secure.conduct import offence_in, unequal
+from ..values.order import EvaluationOrder, SegmentOrder, UserRecords
 from .contract import SegmentStrategy, overrides, reads_trainings
 from .start_arguments import StartArguments
 from .training_run import TrainingRun
@@ -100,8 +99,7 @@ class Hooks:
         elif names:
             self._warn(f"%s overrides {' and '.join(names)}. {_OLD_ARRAYS}")
         hooks = " or ".join(names)
-        own_state = self.arguments.own_state
-        if names and spec.resumed and not (own_state and own_state.is_restored):
+        if names and spec.resumed and not self.arguments.resuming.has_restored_code:
             self._warn(
                 f"%s gets no call of {hooks} for the rounds before the checkpoint. If it changes "
                 "the config step by step, compute the values from server_round instead."
@@ -165,7 +163,9 @@ class Hooks:
         hook = getattr(self.strategy, name)
         with self.strategy._addressing(addressees):
             messages = list(hook(round, ArrayRecord(dict(given)), config, roster.grid))
-        self._check_summable(messages, round, evaluating=name == "configure_evaluate")
+        for addon in self.run.addons:
+            if fault := addon.check_messages(messages, round, name == "configure_evaluate"):
+                raise PlanError(f"{type(self.strategy).__name__} {fault}")
         written = {roster.node_of(one.metadata.dst_node_id): one.content for one in messages}
         kinds = {one.metadata.message_type.removesuffix(".default") for one in messages}
         has_actions = not kinds <= {MessageType.TRAIN, MessageType.EVALUATE}
@@ -180,26 +180,6 @@ class Hooks:
                 "from each other. Change them in the ClientApp."
             )
         return written
-
-    def _check_summable(self, messages: list[Message], round: int, evaluating: bool) -> None:
-        """Raise ``PlanError`` if the nodes could not add up their results in a secure sum."""
-        settings = self.strategy.settings
-        if not (settings.pools_metrics if evaluating else settings.secure):
-            return
-        if evaluating:  # the others only save the model
-            messages = [one for one in messages if one.metadata.message_type != MessageType.TRAIN]
-        key = settings.arrayrecord_key
-        told = [
-            (one.metadata.dst_node_id, {k: v for k, v in one.content.items() if k != key})
-            for one in messages
-        ]
-        offence = offence_in(told, round, evaluating)
-        models = [one.content.get(key) for one in messages]
-        if any(model is not models[0] and model != models[0] for model in models):
-            offence = unequal("models", evaluating)
-        if offence:
-            name = type(self.strategy).__name__
-            raise PlanError(f"{name} {offence.deed} in round {round}. {offence.remedy}")
 
     def _warn(self, text: str) -> None:
         warn_once(self.strategy._warnings, text, text, type(self.strategy).__name__)

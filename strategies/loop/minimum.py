@@ -17,10 +17,10 @@ from logging import INFO, WARNING
 
 from ...server_free.runs.events import Event
 from ...server_free.support.logs import WaitLog, counted, log, node_list, rounds_text, time_text
-from ..live.contact import Stopwatch
+from ..control.contact import Stopwatch
 from ..nodes.messenger import Answers
 from ..records.chronicle import absences
-from ..run.outcome import Outcome
+from ..values.outcome import Outcome
 from .preparation import readmit
 from .training_run import TrainingRun
 

@@ -2,64 +2,23 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterable
-
-from ...server_free.errors import CheckpointError
-from ...server_free.messages import MAX_TEXT, Report
-from ...server_free.support.logs import brief
-from ..planning.unfinished import Survey
 from ..records.chronicle import roster_changes
-from ..run.order import Task
-from ..run.outcome import Members, Outcome
+from ..values.order import Task
+from ..values.outcome import Members, Outcome
 from .training_run import TrainingRun
 
-_NUM_RETRIES = 12
-"""How often an unattended resume asks a site again, whose peer may still be starting."""
 
+def connect(run: TrainingRun) -> None:
+    """Let the nodes of a new run test their connections, if the settings act on the result.
 
-def connect(run: TrainingRun) -> Survey:
-    """Let the nodes register a resumed run with their peers, and test their connections.
-
-    The peers still hold the models of the earlier run, but serve them only to clients that have the
-    key of the run that is registered. In a new run the nodes do both with their first segment,
-    unless the settings say what to do about pairs that cannot connect. Raises ``PeerUnreachable``
-    if there are some and the settings say ``unreachable="refuse"``, and ``CheckpointError`` if a
-    peer refuses the resumed run. Returns how far the nodes of a resumed run have come.
+    Otherwise they do so with their first segment. Raises ``PeerUnreachable`` if some pairs cannot
+    connect and the settings say ``unreachable="refuse"``.
     """
     roster = run.roster
-    is_resumed = run.spec.run_no > 0
-    if not run.runtime.deployed or not (is_resumed or roster.connections.mode != "report"):
-        return {}
-    reports = _registered(run, roster.live, is_resumed)
-    if run.checkpoint and run.checkpoint.is_unattended:
-        # Nobody would resume again. A site that keeps failing then counts as one that is away.
-        for _ in range(_NUM_RETRIES if is_resumed else 0):
-            failed = [node for node, report in reports.items() if report.failure]
-            if not failed:
-                break
-            time.sleep(run.spec.settings.peer_timeout)
-            for node in failed:
-                roster.enter(node, roster.members[node])
-                del reports[node]
-            run.carrier.start_anew(failed)
-            reports |= _registered(run, failed, is_resumed)
-    elif is_resumed:
-        for node, report in sorted(reports.items()):
-            # Going on without it would move the checkpoint past models that it still has.
-            if report.failure:
-                raise CheckpointError(
-                    f"node {node} cannot resume the run: {brief(report.failure, MAX_TEXT)}. "
-                    "Nothing was trained; correct this and resume again."
-                )
-    roster.check_alive()
-    roster.connections.check(roster.live)
-    return {node: report.progress for node, report in reports.items() if report.progress}
-
-
-def _registered(run: TrainingRun, nodes: Iterable[int], is_resumed: bool) -> dict[int, Report]:
-    answers = run.request(dict.fromkeys(nodes, Task(survey=is_resumed)))
-    return {node: one.report for node, one in answers.reports.items()}
+    if run.runtime.deployed and roster.connections.mode != "report":
+        run.request(dict.fromkeys(roster.live, Task()))
+        roster.check_alive()
+        roster.connections.check(roster.live)
 
 
 def readmit(run: TrainingRun) -> None:

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from ...server_free.arrays.sketches import estimate
 from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers
-from ..run.order import SegmentOrder
-from ..run.outcome import Outcome
+from ..values.order import SegmentOrder
+from ..values.outcome import Outcome
 from .contract import SegmentStrategy, reads_trainings
 from .evaluating import Evaluated, add_evaluation, evaluated_within
 from .training_run import TrainingRun

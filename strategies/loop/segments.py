@@ -17,16 +17,13 @@ from ...server_free.runs.verdict import Verdict
 from ...server_free.support.logs import listed, log, warn_once
 from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers
-from ..planning.budgets import ends_run, quorum_of
 from ..planning.cutting import next_cutting
 from ..planning.initial_model import is_needed_after
 from ..planning.mean_model import held_slots, is_shared
 from ..records.provenance import Provenance
 from ..results import METRICS
-from ..run.order import Policy, SegmentOrder, UserRecords
-from ..run.outcome import Outcome, SegmentEnd
-from ..supervised.training import current_training
-from .adoption import Adoption
+from ..values.order import Policy, SegmentOrder, UserRecords
+from ..values.outcome import Outcome, SegmentEnd
 from .contract import SegmentStrategy
 from .evaluating import (
     Evaluated,
@@ -115,20 +112,15 @@ class SegmentLoop:
 
     def __post_init__(self) -> None:
         run, state = self.run, self.run.state
-        self._begin_records()
-        if run.checkpoint and self.arguments.own_state:
-            self.arguments.own_state.check_node_ids(self._node_ids())
-        self._adoption = None
-        if run.checkpoint and run.runtime.deployed and state.plan.num_rounds:
-            self._adoption = Adoption(run, run.checkpoint)
-            self._adoption.connect()
-        elif state.plan.num_rounds:
+        run.checkpointer.begin(run)
+        if state.plan.num_rounds and not run.spec.run_no:
             connect(run)
         self._minimum = Minimum(run)
         configure = self.strategy._own_rounds
         self._steering = Steering(run, configure) if configure else None
         # Only now, since the peer of a node that was absent in a resumed run may have models.
-        absent = set(state.absent).difference(self._unfinished.live if self._unfinished else ())
+        unfinished = run.checkpointer.unfinished
+        absent = set(state.absent).difference(unfinished.live if unfinished else ())
         if run.roster.live - absent:
             run.roster.leave_out(absent)
         self._provenance = Provenance(run.roster, run.runtime)
@@ -137,26 +129,6 @@ class SegmentLoop:
         self._prepared = -1  # the round after which the members were last decided
         self._asked = -1  # the round after which should_stop was last called
         self._warned: set[str] = set()
-
-    def _begin_records(self) -> None:
-        """Tell the privacy ledger about earlier attempts, and leave a record for later ones."""
-        run, saved = self.run, self.arguments.saved
-        ledger, plan = run.accounting.ledger, run.state.plan
-        training = None if ledger.is_alone else current_training()
-        if saved and saved.unfinished:
-            ledger.add_interrupted(saved.unfinished.tasks.keys())
-        if training and training.repeats_training(run.spec.settings, resumes=bool(saved)):
-            ledger.add_restart(plan.num_nodes)
-        if run.checkpoint and not run.checkpoint.saved:
-            run.checkpoint.begin(type(self.strategy).__name__, run.spec, plan, run.roster.members)
-        if training:  # only now, or a death in between would look like a lost checkpoint
-            training.note_training()
-        if run.checkpoint and run.spec.settings.secure and run.runtime.sequential:
-            text = (
-                "secure is True, but this simulation stores each node's model unmasked in the "
-                "checkpoint %s. Protect it like the nodes' data, or simulate without a checkpoint."
-            )
-            log(WARNING, text, run.checkpoint.folder)
 
     @property
     def pauses(self) -> bool:
@@ -169,11 +141,6 @@ class SegmentLoop:
         is_awaited = self.arguments.should_stop or not takes_single_rounds(self.strategy)
         return self.run.runtime.all_live and not is_awaited
 
-    @property
-    def _unfinished(self) -> SegmentOrder | None:
-        """The order of the earlier run whose rounds the next one is to adopt."""
-        return self._adoption.work.order if self._adoption and self._adoption.work else None
-
     def prepare(self) -> bool:
         """Decide, once, which nodes take part in the next segment.
 
@@ -184,7 +151,7 @@ class SegmentLoop:
         if self._prepared == run.state.last:
             return True
         self._prepared = run.state.last
-        if order := self._unfinished:
+        if order := run.checkpointer.unfinished:
             plan = run.state.plan.with_live(order.first, order.live)
         else:
             readmit(run)
@@ -217,8 +184,9 @@ class SegmentLoop:
         self.prepare()  # nodes return, join and leave
         self.policy = policy = replace(policy, stands=self._may_stand)
         order = run.planner.next_order(run.spec, run.state, policy)
-        if self._unfinished and not policy.by_round:  # its length came from a measured time
-            order = self._unfinished.with_all()
+        unfinished = run.checkpointer.unfinished
+        if unfinished and not policy.by_round:  # its length came from a measured time
+            order = unfinished.with_all()
         records = configure(order)  # what the user's code writes for each node
         order = order.only(records.by_node)
         metrics = SegmentMetrics(self.strategy, run, order)
@@ -239,9 +207,8 @@ class SegmentLoop:
         add_rounds: Callable[[EndedRounds], None] = ignore,
     ) -> Answers:
         """Journal an order for rounds, have it carried out, and apply what the answers tell."""
-        run, is_adopted = self.run, False
-        if self._adoption and run.checkpoint:
-            order, is_adopted = self._adoption.identified(order, records)
+        run = self.run
+        order, is_adopted = run.checkpointer.identified(order, records)
         run.apply(Outcome(order=order))
         renewal = run.planner.scheduler.renewal(
             order, run.roster.live, self.policy, run.spec.least_nodes, run.state.plan.has_idle_nodes
@@ -282,25 +249,20 @@ class SegmentLoop:
         self._complete_rounds(state.last, self.arguments.on_round)
         planned = state.plan.live_in(state.last) or range(state.plan.num_nodes)
         planned = () if run.roster.is_complete else planned
-        is_stored = not run.checkpoint or run.runtime.has_stored_models(run.spec.timeout_s)
-        if is_stored and run.checkpoint and self.arguments.own_state:
-            is_stored = self.arguments.own_state.save(state.last, state.is_over, self._node_ids())
         end = SegmentEnd(
             absent=tuple(node for node in planned if node not in run.roster.live),
             num_live=len(run.roster.live),
-            has_stored_models=is_stored,
+            has_stored_models=run.checkpointer.save_beside(run),
         )
         run.apply(Outcome(end=end))
-
-    def _node_ids(self) -> list[int]:
-        return [member.node_id for member in self.run.roster.members]
 
     def _add_rounds(self, metrics: SegmentMetrics, ended: EndedRounds) -> None:
         """Record and show rounds of the segment that is running."""
         self.run.apply(self._provenance.add_rounds(self.run.spec, ended))
         self.run.apply(Outcome(exchanged=self.run.state.exchanged(ended.bytes_fetched)))
-        if ended.sums:
-            self.run.apply(self.run.accounting.sums.trainings(self.run.state.result, ended.sums))
+        for addon in self.run.addons:
+            if news := addon.read_rounds(self.run.state, ended):
+                self.run.apply(news)
         if not takes_single_rounds(self.strategy):
             return
         metrics.add_rounds(ended)
@@ -379,19 +341,19 @@ class SegmentLoop:
             run.roster.leave_out([node for node, one in state.failing.items() if one.since == 1])
         run.roster.check_alive()
         if state.is_over:
-            self._check_summed()
+            self._check_trained()
 
-    def _check_summed(self) -> None:
-        """Raise ``NoNodesLeft`` if all secure sums were skipped, before any site saves a model."""
+    def _check_trained(self) -> None:
+        """Raise ``NoNodesLeft`` if no training has counted, before any site saves a model."""
         run = self.run
-        if reason := run.accounting.sums.why_untrained(run.state.result):
-            run.apply(Outcome(verdict=Verdict(is_untrained=True, is_secure=True)))
-            if run.checkpoint:
-                run.checkpoint.abandon_order()
+        for reason in filter(None, (addon.why_untrained(run.state) for addon in run.addons)):
+            verdict = Verdict(is_untrained=True, is_secure=run.spec.settings.secure)
+            run.apply(Outcome(verdict=verdict))
+            run.checkpointer.abandon_order()
             raise NoNodesLeft(reason)
 
     def _is_stuck(self) -> bool:
-        """Return whether secure sums no longer open, and no absent node returns to change that."""
+        """Return whether further rounds are useless, and no absent node returns to change that."""
         run = self.run
         if run.state.is_over or not run.why_stuck():
             return False
@@ -407,8 +369,7 @@ class SegmentLoop:
         if advice := self._provenance.why_no_exchange(run.spec, state.result):
             if state.is_over:
                 run.apply(Outcome(verdict=Verdict(no_exchange=True)))
-                if run.checkpoint:
-                    run.checkpoint.abandon_order()
+                run.checkpointer.abandon_order()
                 raise PeerUnreachable(f"{state.result.verdict} {advice}")
             text = "No model was exchanged so far; without one the run will fail. %s"
             warn_once(self._warned, "no exchange", text, advice)
@@ -418,18 +379,16 @@ class SegmentLoop:
             warn_of_bias(state.plan.algorithm)
 
     def _must_end(self, is_done: bool) -> bool:
-        """Return whether the user, the clock, privacy budgets or skipped sums end the run here."""
+        """Return whether the user, the clock or an add-on ends the run here."""
         run, state, should_stop = self.run, self.run.state, self.arguments.should_stop
         is_asked = False
         # A stop may complete a segment a second time, and should_stop may count its calls.
         if should_stop is not None and self._asked < state.last:
             self._asked = state.last
-            if run.checkpoint and self.arguments.own_state:
-                self.arguments.own_state.note_before_stop()
+            run.checkpointer.note_before_stop()
             with _recording_added_metrics(run):
                 is_asked = should_stop(state.last, state.result)
-        exhausted = state.result.without_budget
-        is_spent = not state.is_over and ends_run(run.roster.live, exhausted, quorum_of(run.spec))
+        is_spent = not state.is_over and any(addon.ends_run(state) for addon in run.addons)
         if is_done or is_asked or is_spent:
             return True
         return run.runtime.time.is_out_of_time() or self.is_stop_requested() or self._is_stuck()
@@ -437,7 +396,7 @@ class SegmentLoop:
     def _stop_early(self) -> None:
         """End the run with the current round: fetch and evaluate the models as after the last."""
         run, state = self.run, self.run.state
-        self._check_summed()
+        self._check_trained()
         # Without should_stop, a pause is only for the server's evaluation. Idle nodes have not
         # evaluated the models of this round in any case.
         is_evaluated = self.pauses and self.policy.waits_for_metrics and not run.evaluations.idle
@@ -520,8 +479,7 @@ def _check_mixer(run: TrainingRun, answers: Answers, warned: set[str]) -> None:
     failed = {round for round, reason in failures if reason.startswith(MIXER_FAILED)}
     failed.difference_update(*(report.rounds for report in reports))
     if 2 in failed:
-        if run.checkpoint:
-            run.checkpoint.abandon_order()
+        run.checkpointer.abandon_order()
         run.roster.give_up(by_first_failure=True)
     if failed:
         warn_once(warned, _UNMIXED, _UNMIXED, min(failed))

@@ -2,29 +2,102 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
 
 from flwr.app import ConfigRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result
 
-from ...server_free.secure.protocol import SMALLEST_GROUP
+from ...server_free.plans import Plan
+from ...server_free.runs.events import Event
+from ...server_free.schedules import SMALLEST_GROUP
 from ..nodes.connections import Connections
 from ..nodes.joining import assemble
 from ..nodes.roster import Roster
-from ..own_state.snapshots import OwnState
-from ..records.checkpoint import Checkpoint
 from ..records.recording import Recording
 from ..records.run_log import RunLog
-from ..records.saved_run import SavedRun
 from ..results import GossipResult
-from ..run.initial import InitialModel
 from ..settings import Settings
+from ..values.initial import InitialModel
+from ..values.outcome import Outcome
+from ..values.spec import RunSpec
+from ..values.state import RunState
+from .contract import SegmentStrategy
 from .evaluating import EvaluateFn
+from .training_run import Checkpointer
 
 ShouldStop = Callable[[int, Result], bool]
 OnRound = Callable[[int, GossipResult], object]
+
+
+CurrentModel = Callable[[], Any]
+"""Returns the content with which a project's loop goes on, or None if a plan decides on that."""
+
+
+class Resuming:
+    """The earlier run from which a call of ``start`` goes on. This one has none.
+
+    Attributes
+    ----------
+    state : RunState, optional
+        That of the earlier run.
+    outcome : Outcome
+        The sum of its outcomes.
+    store : Path, optional
+        The folder in which the peer of a simulation keeps its models.
+    """
+
+    state: RunState | None = None
+    outcome = Outcome()
+    store: Path | None = None
+
+    @property
+    def has_restored_code(self) -> bool:
+        """True if the user's code has got back what it remembered."""
+        return False
+
+    def watch_code(self, subject: object, given: dict[str, object], model_bytes: int) -> None:
+        """Save the state of the user's strategy and of the ``given`` objects with each segment."""
+
+    def restore_code(self, current: CurrentModel | None = None) -> None:
+        """Give that state back, before any of this code runs again."""
+
+    def restore_history(self, history: Callable[[], Any]) -> None:
+        """Repeat the calls that Flower's old server has made to its ``History``."""
+
+    def finished_result(
+        self,
+        strategy: SegmentStrategy,
+        plan_for: Callable[[int, int], Plan],
+        grid: Grid,
+        arguments: StartArguments,
+        current: CurrentModel | None = None,
+    ) -> GossipResult | None:
+        """Return the result of the earlier run if that run is complete, else None."""
+        return None
+
+    def roster(self, grid: Grid, settings: Settings, timeout_s: float) -> Roster | None:
+        """Wait for the nodes of the earlier run, if there is one."""
+        return None
+
+    def continued(self, spec: RunSpec, num_rounds: int) -> RunSpec:
+        """Return the specification of a new run as that of one that goes on with the training."""
+        return spec
+
+    def waits_for_relays(self) -> bool:
+        """Return whether relays that do not answer may have gone down with the earlier run."""
+        return False
+
+    def opening(self, live: Collection[int]) -> tuple[Event, ...]:
+        """Return the first events of a run with these nodes."""
+        return (Event.now("start", 1),)
+
+    def checkpointer(self, strategy: str) -> Checkpointer:
+        """Return what saves the next run of the strategy with this name."""
+        return Checkpointer()
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,25 +122,17 @@ class StartArguments:
     recording: Recording
     log: RunLog
     check_options: Callable[..., object]
-    checkpoint: Checkpoint | None = None
-    own_state: OwnState | None = None
-    """What the user's code remembers between rounds, if there is a checkpoint."""
+    resuming: Resuming
     warned: set[str] = field(default_factory=set)
     train_by_round: Callable[[int], ConfigRecord] | None = None
     """Returns the config of a round, in place of ``train``."""
     given_timeout_s: float | None = None
     """The user's ``timeout``, for messages, if ``timeout_s`` is another one."""
 
-    @property
-    def saved(self) -> SavedRun | None:
-        """The state of the earlier run to resume, or None for a new run."""
-        return self.checkpoint.saved if self.checkpoint else None
-
     def roster(self, grid: Grid, settings: Settings, least: int = 0) -> Roster:
         """Wait for the nodes, by default for ``least`` of them or more, and return them."""
-        if self.checkpoint and self.saved:
-            is_unattended = self.checkpoint.is_unattended
-            return self.saved.restore_roster(grid, settings, self.timeout_s, is_unattended)
+        if earlier := self.resuming.roster(grid, settings, self.timeout_s):
+            return earlier
         usual = SMALLEST_GROUP if settings.secure else 0
         members = assemble(grid, settings.min_available_nodes, settings.join_timeout, least, usual)
         return Roster(grid, members, Connections(settings.unreachable))

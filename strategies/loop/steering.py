@@ -26,7 +26,7 @@ from ...server_free.topologies.base import Weights
 from ...server_free.topologies.explicit import connected_parts
 from ..nodes.messenger import Answers
 from ..planning.mean_model import is_shared
-from ..run.outcome import Outcome
+from ..values.outcome import Outcome
 from .training_run import TrainingRun
 
 ConfigureRound = Callable[[int, Round, Mapping[int, NodeStatus]], Round]

@@ -20,7 +20,7 @@ from pathlib import Path
 from ...server_free.runs.reader import STOP
 from ...server_free.support.logs import log
 from ..runtimes.runtime import Runtime
-from ..supervised.training import current_training
+from ..seams import supervisions
 from .flower_stop import FlowerStop
 
 
@@ -72,7 +72,7 @@ def _from_outside(runtime: Runtime) -> Iterator[Callable[[], bool]]:
     """Yield a function that is True after ``flwr stop``, or Ctrl-C at ``flwr-gossip run``."""
     handler = signal.getsignal(signal.SIGINT)
     flower = handler if isinstance(handler, FlowerStop) and runtime.deployed else None
-    training = current_training()
+    training = supervisions[-1] if supervisions else None
 
     def is_requested() -> bool:
         if flower and flower.is_requested:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from logging import INFO, WARNING
+from typing import Any, TypeVar
 
-from flwr.app import Message
+from flwr.app import Message, MetricRecord, RecordDict
 from msgspec import structs
 
 from ...server_free.arrays.layouts import DROP, KEEP, ArrayLayout
@@ -26,17 +28,18 @@ from ..planning.cutting import GrowthWatch
 from ..planning.early_end import EarlyEnd
 from ..planning.planner import OrderPlanner
 from ..planning.renewal import Renewal
-from ..records.checkpoint import Checkpoint
-from ..run.initial import InitialModel
-from ..run.order import EvaluationOrder, Order, SegmentOrder, Task, UserRecords
-from ..run.outcome import Outcome, RunObserver, ServedModel
-from ..run.spec import Reshaped, RunSpec, new_key, new_training_id
-from ..run.state import RunState
-from ..supervised.training import current_training
+from ..seams import AddOn, Aggregate
+from ..values.initial import InitialModel
+from ..values.order import EvaluationOrder, Order, SegmentOrder, Task, UserRecords
+from ..values.outcome import HistoryMethod, Outcome, RunObserver, ServedModel
+from ..values.spec import Reshaped, RunSpec, new_key, new_training_id
+from ..values.state import RunState
 from .accounting import Accounting
 from .carrier import Briefing, MessageCarrier
 from .collected import Collected
 from .unreturned import NEEDED, TRAINING, first_calls, has_failed_first_calls, may_be_repeated
+
+T = TypeVar("T", bound=AddOn)
 
 
 def never() -> bool:
@@ -46,6 +49,70 @@ def never() -> bool:
 
 def ignore(ended: EndedRounds) -> None:
     """Leave rounds that have ended to the replies."""
+
+
+class Checkpointer:
+    """Saves one run, and takes over the work of an earlier one. This one saves nothing."""
+
+    @property
+    def round(self) -> int:
+        """The last round from which the run can be resumed; -1 without a checkpoint."""
+        return -1
+
+    @property
+    def is_saving(self) -> bool:
+        """True if the run has a checkpoint."""
+        return self.round >= 0
+
+    @property
+    def unfinished(self) -> SegmentOrder | None:
+        """The order of the earlier run whose rounds the next one is to adopt."""
+        return None
+
+    def add(self, outcome: Outcome) -> None:
+        """Take the outcome of a step."""
+
+    def running(self, run: TrainingRun) -> AbstractContextManager[None]:
+        """Return the block in which the run trains."""
+        return nullcontext()
+
+    def begin(self, run: TrainingRun) -> None:
+        """Describe a new run before its first round, or register a resumed one with the peers."""
+
+    def identified(self, order: SegmentOrder, records: UserRecords) -> tuple[SegmentOrder, bool]:
+        """Return an order with its id, and whether the sites have done some of it already."""
+        return order, False
+
+    def go_back(self, run_no: int) -> int:
+        """Give up the unfinished order; return the run number under which the peers drop it."""
+        return run_no + 1
+
+    def abandon_order(self) -> None:
+        """Let a resumed run train the current segment again, since it has ended in an error."""
+
+    def note_before_stop(self) -> None:
+        """Note the state of the user's code before ``should_stop`` is called."""
+
+    def save_beside(self, run: TrainingRun) -> bool:
+        """Save what a segment needs besides its outcomes, and return whether all is on disk."""
+        return True
+
+    def remember_history(self, round: int, method: HistoryMethod, value: Any) -> None:
+        """Keep a value that Flower's old server is about to add to its history."""
+
+    def gives_up(self, obstacle: str) -> bool:
+        """Do without a checkpoint that the app has not asked for; return whether none is left."""
+        return True
+
+    def way_to_resume(self) -> str:
+        """Return a sentence for the end of an error after which the nodes may come back."""
+        return (
+            "This run has no checkpoint. To be able to resume the next one, start it with "
+            "'flwr-gossip run', or give the strategy checkpoint=DIR."
+        )
+
+    def release(self, run: TrainingRun) -> None:
+        """Tell the peers if a finished run needs nothing of them any more."""
 
 
 @dataclass
@@ -63,7 +130,7 @@ class TrainingRun:
     carrier: MessageCarrier
     accounting: Accounting
     records: Sequence[RunObserver]
-    checkpoint: Checkpoint | None
+    checkpointer: Checkpointer
     answers: Answers = field(default_factory=Answers)
     """Those to the latest order."""
     collected: Collected = field(default_factory=Collected)
@@ -72,12 +139,25 @@ class TrainingRun:
         self.roster = self.planner.roster
         self.runtime = self.planner.runtime
         self.evaluations = self.planner.evaluations
+        self.addons = self.planner.addons
         self.codecs = self._new_codecs()
         self._growth = GrowthWatch()
 
+    def addon(self, kind: type[T]) -> T:
+        """Return the run's add-on of this class, for another add-on or a tool."""
+        return next(one for one in self.addons if isinstance(one, kind))
+
     def why_stuck(self) -> str:
-        """Return why skipped secure sums make further rounds useless, or ""."""
-        return self.accounting.sums.why_stuck(self.state.result, self.spec.resumed)
+        """Return why further rounds are useless, or ""."""
+        return " ".join(filter(None, (addon.why_stuck(self.state) for addon in self.addons)))
+
+    def aggregated(
+        self, aggregate: Aggregate, records: Mapping[int, RecordDict], evaluating: bool
+    ) -> MetricRecord | None:
+        """Return the strategy's metrics for the nodes' ``records``, as add-ons hand them over."""
+        for addon in self.addons:
+            aggregate = addon.around(aggregate, evaluating)
+        return aggregate(records)
 
     def apply(self, outcome: Outcome) -> None:
         """Apply an outcome to the state, and pass it on to the records."""
@@ -88,8 +168,7 @@ class TrainingRun:
     def remember(self, outcome: Outcome) -> None:
         """Apply an outcome and save it in the checkpoint, but not in the log or the run folder."""
         self.state.apply(outcome)
-        if self.checkpoint:
-            self.checkpoint.add(outcome)
+        self.checkpointer.add(outcome)
 
     def train(
         self,
@@ -177,7 +256,7 @@ class TrainingRun:
         """Let the peers drop the work on the latest order, as they do for a run that resumes."""
         last, live = self.state.last, self.roster.live
         self.apply(self.accounting.costs(self.state, order, answers))
-        run_no = self.checkpoint.go_back() if self.checkpoint else self.spec.run_no + 1
+        run_no = self.checkpointer.go_back(self.spec.run_no)
         self.spec = replace(self.spec, repeated=last, adopted=0, run_no=run_no, key=new_key())
         register = SegmentOrder.after(last, dict.fromkeys(sorted(live), Task()))
         self._send(register, UserRecords(self.spec.train_config), layout)
@@ -220,13 +299,12 @@ class TrainingRun:
                 is_outdated = is_outdated and arbiter.is_calm
             return early_end.ask(underway.requests) if is_outdated or is_stop_requested() else None
 
-        saved = self.checkpoint.round if self.checkpoint else -1
         briefing = Briefing(
             self.spec,
             self.state.plan,
             layout,
             self.codecs.current,
-            saved,
+            self.checkpointer.round,
             self.state.cuttings,
             self.state.failing,
             self.state.needs_initial,
@@ -258,14 +336,6 @@ class TrainingRun:
     def go_on_as(self, spec: RunSpec) -> None:
         """Take another number, key or adopted round, before this run has trained."""
         self.spec = spec
-
-    def does_without_checkpoint(self, obstacle: str) -> bool:
-        """Give up a checkpoint that only ``flwr-gossip run`` wants; return whether none is left."""
-        checkpoint, training = self.checkpoint, current_training()
-        if checkpoint and training and training.gives_up(checkpoint, obstacle):
-            self.records = [one for one in self.records if one is not checkpoint]
-            self.checkpoint = None
-        return self.checkpoint is None
 
     def record_outages(self, is_last: bool = False) -> None:
         """Pass on the outages; see :meth:`.OutageHistory.take_events`."""
@@ -321,7 +391,8 @@ class TrainingRun:
         text = "The training returns other shapes than the initial ones: %s of %s from now on."
         log(INFO, text, counted(len(shapes), "array"), size_text(signature_bytes(shapes)))
         if self.spec.run_no:  # the earlier run may have done so too, under an id that is lost
-            self.accounting.ledger.add_restart(self.state.plan.num_nodes)
+            for addon in self.addons:
+                addon.forget_earlier_run(self.state)
         reshaped = Reshaped(new_training_id(), shapes)
         self._restart(reshaped, self.spec.reshaped(reshaped))
 

@@ -23,9 +23,9 @@ from ...server_free.plans import VACANT
 from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
-from ..run.order import EvaluationOrder, Order, SegmentOrder
-from ..run.spec import RunSpec
-from ..run.state import RunState
+from ..values.order import EvaluationOrder, Order, SegmentOrder
+from ..values.spec import RunSpec
+from ..values.state import RunState
 
 TRAINING = "training"
 EVALUATION = "evaluation"

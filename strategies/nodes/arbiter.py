@@ -14,7 +14,7 @@ from logging import INFO, WARNING
 from typing import TYPE_CHECKING
 
 from ...server_free.files import to_json
-from ...server_free.leases.lease_messages import Absences
+from ...server_free.lease_messages import Absences
 from ...server_free.messages import SegmentRequest, WorkRequest
 from ...server_free.quorum import Nodes, PauseState, Standstill, has_majority, side_to_go_on
 from ...server_free.runs.events import Event
@@ -23,7 +23,7 @@ from .messenger import Underway
 from .roster import Roster
 
 if TYPE_CHECKING:
-    from ..live.leases import Leases
+    from ..control.leases import Leases
 
 SETTLE = 3.0
 """The pauses must stay the same for so many ``peer_timeout`` before a side is chosen."""

@@ -63,7 +63,7 @@ from ...server_free.invited import revoked_identities
 from ...server_free.plans import Plan
 from ...server_free.runs.reader import REMOVED
 from ...server_free.support.logs import WaitLog, brief, log, node_list, warn_once
-from ..live.reply_box import reply_box_of
+from ..control.reply_box import reply_box_of
 from .joining import (
     Member,
     check_keys,

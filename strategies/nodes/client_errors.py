@@ -12,7 +12,7 @@ from flwr.app import Error
 
 from ...server_free.errors import ModError
 from ...server_free.flower_internals import ErrorCode
-from ...server_free.flower_strategies import why_unsupported
+from ...server_free.needs_server import why_unsupported
 from ...server_free.support.logs import brief
 
 _MAX_REASON = 400

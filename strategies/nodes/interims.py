@@ -21,7 +21,7 @@ from ...server_free.errors import PlanError
 from ...server_free.messages import Report, WorkRequest
 from ...server_free.plans import Plan
 from ...server_free.quorum import PauseState
-from ...server_free.secure.orders import SumReport
+from ...server_free.sections.secure_sums import SumReport
 from .replies import Asked, ByRound, Reported, asked_in, read_reply, records_by_round
 
 T = TypeVar("T")

@@ -22,7 +22,7 @@ from ...server_free.messages import RECORD, JoinReply, JoinRequest, read
 from ...server_free.peers.addresses import parse_host_port
 from ...server_free.peers.own_keys import name_of
 from ...server_free.support.logs import WaitLog, brief, listed, log, node_list
-from ..live.terms import LEASE_S
+from ..control.terms import LEASE_S
 from .client_errors import NO_MOD, at_first_contact
 from .pending_messages import PendingMessages
 

@@ -7,18 +7,17 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from logging import WARNING
+from typing import Protocol
 
 from flwr.app import Message
 from msgspec.structs import replace
 
 from ...server_free.arrays.models import Signature
-from ...server_free.closing import Closing, StillWorking
 from ...server_free.errors import GossipError, ModError, PlanError
 from ...server_free.flower_internals import content_bytes
-from ...server_free.flower_strategies import why_unsupported
 from ...server_free.messages import (
     EvaluationRequest,
     MissingModel,
@@ -26,14 +25,15 @@ from ...server_free.messages import (
     SegmentRequest,
     WorkRequest,
 )
+from ...server_free.needs_server import why_unsupported
 from ...server_free.quorum import PauseState
+from ...server_free.sections.early_close import Closing, StillWorking
 from ...server_free.support.logs import WaitLog, brief, log, node_list
-from ..live.contact import Stopwatch
+from ..control.contact import Stopwatch
 from .client_errors import lacks_evaluate, reason_of
 from .first_shapes import agreed_shapes, may_change_shapes
 from .interims import EndedRounds, Interims
 from .joining import OFFLINE
-from .late_orders import ClosingWait, LateOrder, has_result, missed_start, without_ended
 from .pending_messages import PendingMessages
 from .replies import ByRound, Reported, read_reply, records_by_round
 from .roster import Roster
@@ -107,6 +107,40 @@ class Answers:
         return min(to_the_end, default=max((one.seconds for one in reports), default=0.0))
 
 
+class EarlyClose(Protocol):
+    """The wait for one order that may end before all its nodes have replied."""
+
+    @property
+    def earlier(self) -> dict[int, WorkRequest]:
+        """Node -> its request, for the earlier trainings that count for this order."""
+
+    @property
+    def is_closed(self) -> bool:
+        """True once the order waits no longer."""
+
+    def begin(self, outgoing: Sequence[tuple[WorkRequest, Message]]) -> None:
+        """Take the messages of this order; :meth:`advance` sends them."""
+
+    def advance(self) -> list[Message]:
+        """Send the messages of the nodes that are free; return an error for each refused one."""
+
+    def add(self, node: int, reported: Reported | None) -> None:
+        """Take note of a reply, with its report if that is valid."""
+
+    def end(self, silent: Collection[int]) -> tuple[StillWorking, set[int]]:
+        """Return the nodes that work on, and those that have failed by staying ``silent``."""
+
+
+class LateWork(Protocol):
+    """The orders of a run that were closed before their nodes had replied."""
+
+    def wait(self, closing: Closing, pending: PendingMessages, timeout_s: float) -> EarlyClose:
+        """Return the wait for the next order that may close early."""
+
+    def check(self) -> None:
+        """Record their failures after the last round, when no order collects them."""
+
+
 @dataclass(slots=True)
 class Messenger:
     """Exchanges the messages of one run with the nodes."""
@@ -118,7 +152,8 @@ class Messenger:
     """The missing models that were reported already, possibly by another node."""
     given_timeout_s: float | None = None
     """The user's ``timeout``, if ``timeout_s`` adds the time in which neighbours wait."""
-    _late: Mapping[int, LateOrder] = field(default_factory=dict)
+    late: LateWork | None = None
+    """Given if orders may close early."""
 
     def exchange(
         self,
@@ -144,7 +179,7 @@ class Messenger:
         named_s = (self.given_timeout_s or timeout_s) if own_timeout_s is None else own_timeout_s
         too_late = f"no reply within timeout={named_s:g} s"
         pending = PendingMessages(roster.grid)
-        early = ClosingWait(closing, roster, pending, self._late, timeout_s) if closing else None
+        early = self.late.wait(closing, pending, timeout_s) if closing and self.late else None
         requests = asked | early.earlier if early else asked
         inbox = _Inbox(roster, requests, last, interims, self.known_missing)
         refused = set()
@@ -157,7 +192,7 @@ class Messenger:
         dead = roster.reported_dead()
         failed, working = requests.keys() - inbox.replies.keys(), StillWorking()
         if early:
-            self._late, working, failed = early.end(failed)
+            working, failed = early.end(failed)
         for node in [*(one for one in requests if one in failed), *sorted(failed - set(requests))]:
             reason = dead.get(node, _REFUSED if node in refused else too_late)
             if own_timeout_s is not None and reason == too_late:
@@ -180,22 +215,6 @@ class Messenger:
             working=working,
         )
 
-    def check_late(self) -> None:
-        """Record the failures of late orders after the last round, when no order collects them.
-
-        It does not wait. A node that is overdue becomes absent, so that no order waits for it.
-        """
-        roster, unread = self.roster, PendingMessages(self.roster.grid)
-        late = {node: one for node, one in self._late.items() if one.is_for_live_node(roster)}
-        for order in late.values():
-            unread.add(order.message)
-        self._late = without_ended(late, unread, roster)
-        for node, order in self._late.items():
-            if order.is_overdue:
-                unread.forget(order.message.metadata.dst_node_id)
-                roster.mark_absent(node, "it is still at its late work, and has missed the timeout")
-        roster.log_exchange()
-
     def _wait(
         self,
         pending: PendingMessages,
@@ -203,7 +222,7 @@ class Messenger:
         timeout_s: float,
         expected_s: float,
         meanwhile: Meanwhile,
-        early: ClosingWait | None,
+        early: EarlyClose | None,
     ) -> None:
         """Pass replies to the ``inbox`` until all are there, or no more can be expected."""
         waiting = WaitLog(expected_s)
@@ -225,7 +244,7 @@ class Messenger:
                 node = inbox.add(reply)
                 waiting.restart()
                 if early:
-                    early.add(node, inbox.is_ready(node))
+                    early.add(node, inbox.reported(node))
             if not silent_nodes() or (early and early.is_closed and inbox.knows_shapes):
                 return
             underway = inbox.underway()
@@ -335,11 +354,10 @@ class _Inbox:
         """False while the segment may have to begin again with other shapes."""
         return not self._holds_back
 
-    def is_ready(self, node: int) -> bool:
-        """Return whether a node has replied with a valid report of work that counts."""
+    def reported(self, node: int) -> Reported | None:
+        """Return a node's report, if it has replied with a valid one."""
         held = (one for one in self._held if one.request.node == node)
-        found = self.reports.get(node) or next(held, None)
-        return found is not None and has_result(found)
+        return self.reports.get(node) or next(held, None)
 
     def add(self, reply: Message) -> int:
         """Validate a reply, pass its report or failure on to the roster, and return its node."""
@@ -360,7 +378,7 @@ class _Inbox:
             self._fail(node, str(error), evaluating=isinstance(request, EvaluationRequest))
             return node
         self.interims.add_reply(node, reported.report)
-        if (round := missed_start(reported, self.last)) is not None:
+        if (round := _missed_start(reported, self.last)) is not None:
             text = "it began so late that the others no longer had its model, and is asked again"
             self._roster.record_failure(node, f"round {round}: {text}")
             return node
@@ -440,3 +458,15 @@ def _describe(request: WorkRequest | None) -> str:
 def _one_line(reason: str) -> str:
     """Return a reason that a node wrote as one printable line."""
     return brief(" ".join(reason.split()), _MAX_REASON)
+
+
+def _missed_start(reported: Reported, last: int) -> int | None:
+    """Return the round of a training before ``last`` that began when its model was gone.
+
+    Peers keep a model for two rounds. The node has then trained a mean of whatever was left.
+    """
+    request = reported.request
+    if not isinstance(request, SegmentRequest) or request.last >= last:
+        return None
+    own = (one for one in reported.missing if one.reader == request.node)
+    return request.last if any(one.kind == "dropped" for one in own) else None

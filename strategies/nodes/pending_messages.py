@@ -10,8 +10,8 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from ...server_free.flower_internals import announced_replies, unavailable
-from ..live.contact import Stopwatch
-from ..live.reply_box import reply_box_of
+from ..control.contact import Stopwatch
+from ..control.reply_box import reply_box_of
 
 _FAST_S, _SLOW_S = 0.02, 0.5
 """Bounds of the polling interval, in seconds. It grows while no replies arrive. A reply that

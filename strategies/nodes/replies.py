@@ -39,7 +39,7 @@ from ...server_free.messages import (
     missing_from_table,
     read,
 )
-from ...server_free.secure.orders import SumReport
+from ...server_free.sections.secure_sums import SumReport
 from ...server_free.support.logs import brief, log
 from ...server_free.support.platforms import machine_bytes
 

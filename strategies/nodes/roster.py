@@ -18,7 +18,7 @@ from ...server_free.errors import NoNodesLeft
 from ...server_free.messages import MissingModel, SegmentRequest
 from ...server_free.peers.types import FAILED
 from ...server_free.reachability import Probed
-from ...server_free.secure.orders import LEFT_OUT
+from ...server_free.sections.secure_sums import LEFT_OUT
 from ...server_free.support.logs import brief, log, node_list
 from .connections import Connections
 from .joining import Member

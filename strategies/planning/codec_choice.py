@@ -35,9 +35,9 @@ from ...server_free.flower_internals import from_record
 from ...server_free.messages import Measured, Report
 from ...server_free.plans import Plan
 from ...server_free.support.logs import log, time_text
-from ..run.initial import InitialModel
-from ..run.spec import RunSpec
 from ..settings import Settings
+from ..values.initial import InitialModel
+from ..values.spec import RunSpec
 
 
 class CodecChoice:

@@ -18,8 +18,8 @@ from ...server_free.arrays.parts import Cutting, Cuttings, cutting_in
 from ...server_free.arrays.trees import MOST_IN_CELL
 from ...server_free.messages import Report
 from ..nodes.interims import EndedRounds
-from ..run.spec import RunSpec
-from ..run.state import RunState
+from ..values.spec import RunSpec
+from ..values.state import RunState
 
 _FEW = 8
 """Each order carries all cuttings, so beyond this many a faster line adds no new one."""

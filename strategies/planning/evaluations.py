@@ -28,17 +28,17 @@ from logging import WARNING
 from flwr.app import MetricRecord, RecordDict
 
 from ...server_free.flower_internals import metrics_of
-from ...server_free.plans import VACANT, Plan
-from ...server_free.schedules import sample
+from ...server_free.plans import VACANT, Plan, batches_of, num_first_nodes
+from ...server_free.schedules import batch_size
 from ...server_free.support.logs import log
+from ...server_free.support.rng import sample
 from ..nodes.client_errors import NO_EVALUATE, lacks_evaluate
 from ..nodes.replies import ByRound
 from ..nodes.roster import Roster
 from ..results import NodeEvaluation, rounds_left
-from ..run.order import Policy, Task
-from ..run.state import RunState
 from ..settings import Settings
-from .batches import batch_size, batches_of, num_first_nodes
+from ..values.order import Policy, Task
+from ..values.state import RunState
 
 Newest = Mapping[int, NodeEvaluation]
 """Node -> the evaluation of the model that it has now."""

@@ -11,7 +11,7 @@ from ...server_free.compression.codec import AUTO, Codec
 from ...server_free.plans import Plan
 from ...server_free.schedules import Teleport
 from ..nodes.messenger import Answers
-from ..run.spec import RunSpec
+from ..values.spec import RunSpec
 
 
 def may_do_without(spec: RunSpec, plan: Plan) -> bool:

@@ -10,9 +10,9 @@ from ...server_free.messages import MeanTeam
 from ...server_free.plans import VACANT, Plan
 from ...server_free.topologies import num_parts
 from ..nodes.roster import Roster
-from ..run.order import Task
-from ..run.spec import RunSpec
 from ..settings import Settings
+from ..values.order import Task
+from ..values.spec import RunSpec
 
 _MAX_COLLECTED = 16
 """Default of ``fetch_models`` with ``robust``, where the single models go to the server."""

@@ -14,19 +14,18 @@ from ...server_free.arrays.models import signature_bytes
 from ...server_free.arrays.parts import Cutting, cutting_in
 from ...server_free.messages import MeanTeam
 from ...server_free.plans import VACANT, Plan
-from ...server_free.schedules import Batches
+from ...server_free.schedules import Batches, warn_of_waiting
 from ...server_free.support.logs import log, node_list
 from ...server_free.topologies import num_parts, resized
 from ..nodes.arrivals import Arrivals
 from ..nodes.retries import Retries
 from ..nodes.roster import Roster
-from ..run.order import EvaluationOrder, EvaluationTask, Policy, SegmentOrder, Task
-from ..run.spec import RunSpec
-from ..run.state import RunState
 from ..runtimes.runtime import Runtime
+from ..seams import AddOn
+from ..values.order import EvaluationOrder, EvaluationTask, Policy, SegmentOrder, Task
+from ..values.spec import RunSpec
+from ..values.state import RunState
 from . import mean_model
-from .batches import warn_of_waiting
-from .budgets import last_affordable, quorum_of
 from .evaluations import Evaluations
 from .scheduler import SegmentScheduler
 
@@ -43,6 +42,7 @@ class OrderPlanner:
     scheduler: SegmentScheduler
     retries: Retries
     evaluations: Evaluations
+    addons: Sequence[AddOn]
 
     def next_plan(self, spec: RunSpec, state: RunState) -> Plan:
         """Return the plan with the nodes that can train from the next round on.
@@ -51,7 +51,7 @@ class OrderPlanner:
         """
         plan, first = state.plan, state.last + 1
         able = self.roster.live
-        if quorum_of(spec) and state.result.without_budget:
+        if spec.has_common_model and state.result.without_budget:
             able = able - state.result.without_budget
         # A node that trains alone keeps its slot, or it would evaluate another node's model.
         if plan.topology.spec != "alone" and not spec.orders_models:
@@ -184,12 +184,8 @@ class OrderPlanner:
         policy = replace(policy, length=self.runtime.segment_length(policy.length))
         last = self.scheduler.last_round(first, policy, is_short=self.retries.wants_short_segment)
         last = self.retries.last_round(plan, state.failing, first, last)
-        if spec.settings.max_epsilon is None:
-            return last
         rounds = range(first, last + 1)
-        return last_affordable(
-            plan, state.result.privacy, self.roster.live, rounds, quorum_of(spec)
-        )
+        return min([last, *(addon.last_round(state, rounds) for addon in self.addons)])
 
 
 def _active(plan: Plan, first: int, last: int) -> set[int]:

@@ -9,7 +9,7 @@ from flwr.app import Message
 
 from ...server_free.messages import RECORD, MissingModel, Report, missing_from_table, read
 from ..nodes.interims import EndedRounds
-from ..run.order import SegmentOrder
+from ..values.order import SegmentOrder
 
 _ROUNDS_TO_END = 2
 """A segment that is ended early still has the round in progress, and the next one."""

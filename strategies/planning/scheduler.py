@@ -41,7 +41,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 
 from ...server_free.plans import Plan
-from ..run.order import Policy, SegmentOrder
+from ..values.order import Policy, SegmentOrder
 from .renewal import Renewal
 
 _FIRST_ROUNDS = 2

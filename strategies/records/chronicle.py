@@ -2,27 +2,14 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
 from ...server_free.messages import NO_ANSWER, MissingModel
-from ...server_free.runs.events import Event, Kind, still_absent
+from ...server_free.runs.events import Event, Kind
 from ..nodes.arrivals import RosterChange
 from ..nodes.roster import Roster
-from .saved_run import SavedRun
-
-
-def opening(saved: SavedRun | None, live: Collection[int]) -> tuple[Event, ...]:
-    """Return the first events of a run, which resumes ``saved`` with the ``live`` nodes."""
-    if saved is None:
-        return (Event.now("start", 1),)
-    round = saved.state.last + 1
-    resume = Event.now("resume", round, since_s=max(0.0, time.time() - saved.written)).over()
-    # The nodes that were lost in the last segment return later, as in an unbroken run.
-    back = still_absent(saved.outcome.events).intersection(live).difference(saved.state.absent)
-    return (resume, Event.now("return", round, back)) if back else (resume,)
 
 
 def absences(

@@ -20,10 +20,10 @@ from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
 from ..results import GossipResult, SearchResult
-from ..run.outcome import Contributions, Outcome
-from ..run.spec import RunSpec
-from ..run.state import RunState
 from ..runtimes.runtime import Runtime
+from ..values.outcome import Contributions, Outcome
+from ..values.spec import RunSpec
+from ..values.state import RunState
 from .cuts import CutCheck
 from .shares import History, Shares, absent_in, shares_of
 from .sides import rounds_apart

@@ -36,9 +36,9 @@ from ...server_free.runs.rows import (
 from ...server_free.runs.writer import RunWriter
 from ..nodes.joining import Member
 from ..results import GossipResult, epsilon_by_mechanism, lateness, mostly_clipped, storable
-from ..run.order import SegmentOrder
-from ..run.outcome import Members, Outcome, SegmentEnd, ServedModel, SimulatedRound, merged
-from ..run.state import RunState
+from ..values.order import SegmentOrder
+from ..values.outcome import Members, Outcome, SegmentEnd, ServedModel, SimulatedRound, merged
+from ..values.state import RunState
 
 MAX_MISSING_ROWS = 10_000
 """Limit of the rows about missing models; the last row has the number of the others."""

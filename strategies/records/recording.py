@@ -12,7 +12,7 @@ from logging import INFO, WARNING
 from pathlib import Path
 from typing import Any
 
-from ...server_free.arrays.models import Signature, signature, signature_bytes
+from ...server_free.arrays.models import Signature, signature_bytes
 from ...server_free.plans import Plan
 from ...server_free.runs.display import Show, run_display
 from ...server_free.runs.life_cycle import Ending, recorded_run
@@ -24,12 +24,11 @@ from ...server_free.support.repeats import without_repeats
 from ...server_free.support.versions import plugin_version
 from ..nodes.joining import Member
 from ..nodes.roster import Roster
-from ..run.outcome import Outcome, ServedModel
-from ..run.spec import RunSpec
 from ..runtimes.runtime import Runtime
 from ..settings import Settings
+from ..values.outcome import Outcome, ServedModel
+from ..values.spec import RunSpec
 from .recorder import RunRecorder, num_parameters
-from .saved_run import SavedRun
 
 
 class Recording:
@@ -110,15 +109,15 @@ class Recording:
             recorder = RunRecorder(plan, earlier, initial, writer, [*sinks, show], metrics_at_end)
             yield recorder, folder.path if folder else None
 
-    def record_finished(self, strategy: dict[str, Any], saved: SavedRun, flower_run: int) -> None:
+    def record_finished(self, config: RunConfig, plan: Plan, outcome: Outcome) -> None:
         """Write a folder with the model of a run that has no rounds left to train."""
-        folder, config = self._take_folder(), _saved_config(strategy, saved, flower_run)
+        folder = self._take_folder()
 
         def ending(error: BaseException | None) -> Ending:
             return recorder.ending(error)
 
         with recorded_run(folder, config, ending, on_unsaved=self._note_unsaved) as writer:
-            recorder = RunRecorder(saved.state.plan, saved.outcome, None, writer, (), False)
+            recorder = RunRecorder(plan, outcome, None, writer, (), False)
 
     def _take_folder(self) -> RunFolder | None:
         """Return the folder of the next run, and name it in the log."""
@@ -133,22 +132,6 @@ class Recording:
         self.lacks_model = self.has_folders
 
 
-def _saved_config(strategy: dict[str, Any], saved: SavedRun, flower_run: int) -> RunConfig:
-    """Return the description of a run as far as its checkpoint has it."""
-    state = saved.state
-    replies = saved.head.roster + state.members.newcomers
-    return _config(
-        strategy,
-        state.plan,
-        [Member(-1, reply) for reply in replies],
-        state.reshaped.shapes if state.reshaped else signature(saved.initial),
-        training=state.reshaped.training if state.reshaped else saved.head.training,
-        flower_run=flower_run,
-        runtime="deployment" if replies[0].peer else "simulation",
-        resumed_after=state.last,
-    )
-
-
 def run_config(
     strategy: dict[str, Any], spec: RunSpec, plan: Plan, roster: Roster, runtime: Runtime
 ) -> RunConfig:
@@ -156,7 +139,7 @@ def run_config(
     run = getattr(roster.grid, "run", None)  # a wrapped grid may not know its run
     run_id = getattr(run, "run_id", None) if runtime.by_flower else None
     overrides = getattr(run, "override_config", {})
-    return _config(
+    return config_of(
         strategy,
         plan,
         roster.members,
@@ -170,9 +153,10 @@ def run_config(
     )
 
 
-def _config(
+def config_of(
     strategy: dict[str, Any], plan: Plan, members: Sequence[Member], shapes: Signature, **more: Any
 ) -> RunConfig:
+    """Return the description of a run, with ``more`` of its fields."""
     return RunConfig(
         version=plugin_version(),
         strategy=strategy,

@@ -39,8 +39,8 @@ from ...server_free.runs.log_table import (
 )
 from ...server_free.support.logs import counted, log, size_text
 from ..results import GossipResult, SearchResult, lateness, storable
-from ..run.outcome import Outcome
-from ..run.state import RunState
+from ..values.outcome import Outcome
+from ..values.state import RunState
 from .stalled_loss import CHECKED_AFTER, warn_if_stalled
 
 SILENCE_S = 60.0

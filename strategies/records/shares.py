@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 from ...server_free.messages import FOR_ALL_NODES, SITS_OUT, MissingModel
 from ...server_free.plans import VACANT, Plan
 from ..results import GossipResult
-from ..run.outcome import Contributions
+from ..values.outcome import Contributions
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]

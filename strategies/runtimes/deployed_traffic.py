@@ -26,14 +26,14 @@ from dataclasses import dataclass, field
 from ...server_free.arrays import parts
 from ...server_free.arrays.mean_trees import num_parts
 from ...server_free.arrays.sketches import NUM_BUCKETS
-from ...server_free.ordered_models import COPIES, ModelAtNodes
 from ...server_free.plans import has_repeats, holders
+from ...server_free.sections.ordered_models import COPIES, ModelAtNodes
 from ..nodes.messenger import Answers
 from ..planning.mean_model import is_common
 from ..planning.scheduler import SegmentScheduler
-from ..run.order import EvaluationOrder, Order, Policy, SegmentOrder
-from ..run.spec import RunSpec
-from ..run.state import RunState
+from ..values.order import EvaluationOrder, Order, Policy, SegmentOrder
+from ..values.spec import RunSpec
+from ..values.state import RunState
 from .runtime import Moved
 
 

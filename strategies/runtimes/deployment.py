@@ -15,9 +15,9 @@ from ...server_free.peers.types import MAX_HOLD_S
 from ...server_free.plans import Plan
 from ...server_free.reachability import targets
 from ...server_free.schedules import Chosen
-from ..live.grid import open_leases
-from ..live.lease import LeaseSite
-from ..live.terms import Terms
+from ..control.grid import open_leases
+from ..control.lease import LeaseSite
+from ..control.terms import Terms
 from ..nodes.connections import Pair
 from ..nodes.joining import Member
 from ..nodes.line_speeds import LineSpeeds
@@ -25,10 +25,10 @@ from ..nodes.messenger import Answers
 from ..nodes.relays import Relays, open_relays
 from ..nodes.roster import Roster
 from ..planning.initial_model import may_do_without
-from ..run.order import Order, SegmentOrder
-from ..run.outcome import Outcome
-from ..run.spec import RunSpec
-from ..run.state import RunState
+from ..values.order import Order, SegmentOrder
+from ..values.outcome import Outcome
+from ..values.spec import RunSpec
+from ..values.state import RunState
 from .runtime import START_S, PeerSetup, Runtime
 
 _LOOK_AHEAD = 1000

@@ -14,14 +14,14 @@ from ...server_free.plans import Plan
 from ..nodes.joining import Member
 from ..nodes.messenger import Answers
 from ..results import TrafficTotal
-from ..run.order import Order, SegmentOrder, UserRecords
-from ..run.outcome import Outcome
-from ..run.spec import RunSpec
-from ..run.state import RunState
+from ..values.order import Order, SegmentOrder, UserRecords
+from ..values.outcome import Outcome
+from ..values.spec import RunSpec
+from ..values.state import RunState
 from .timekeeper import Timekeeper
 
 if TYPE_CHECKING:
-    from ..live.leases import Leases
+    from ..control.leases import Leases
 
 START_S = 120.0
 """Seconds that a client may take to start: it must receive the message and start a process."""

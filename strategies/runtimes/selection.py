@@ -17,10 +17,10 @@ from ...server_free.support.logs import size_text
 from ...server_free.support.platforms import check_peers_can_run, machine_bytes
 from ..nodes.joining import check_keys
 from ..nodes.roster import Roster
-from ..run.order import Policy
+from ..values.order import Policy
 from .deployment import Deployment
 from .runtime import Runtime
-from .shared_peer import SharedPeer
+from .shared_peer import SharedPeer, SumsOf
 
 
 @contextmanager
@@ -32,6 +32,7 @@ def open_runtime(
     policy: Policy,
     may_wait: Callable[[], bool],
     on_network: Callable[[str, Any], Runtime] | None,
+    sums_of: SumsOf,
 ) -> Iterator[Runtime]:
     """Open the runtime in which the nodes run; a shared peer also keeps its models in ``store``.
 
@@ -54,7 +55,7 @@ def open_runtime(
             yield on_network(kind, host)
         else:
             concurrent = kind == "in-process" and getattr(grid, "max_workers", 1) >= plan.num_nodes
-            yield SharedPeer(kind, not concurrent, host, policy)
+            yield SharedPeer(kind, not concurrent, host, policy, sums_of)
 
 
 def _kind_of(roster: Roster) -> str:

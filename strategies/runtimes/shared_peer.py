@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from logging import INFO
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ...server_free.flower_internals import from_record
+from ...server_free.messages import Arrived
 from ...server_free.peers.client.connect import describe
 from ...server_free.plans import Plan
 from ...server_free.support.logs import log
 from ..nodes.messenger import Answers
 from ..planning.scheduler import SegmentScheduler
-from ..run.order import Order, Policy, SegmentOrder, UserRecords
-from ..run.outcome import Outcome
-from ..run.spec import RunSpec
-from ..run.state import RunState
+from ..values.order import Order, Policy, SegmentOrder, UserRecords
+from ..values.outcome import Outcome
+from ..values.spec import RunSpec
+from ..values.state import RunState
 from .deployed_traffic import DeployedTraffic
 from .runtime import START_S, Moved, PeerSetup, Runtime, Send
-from .unmasked_sums import UnmaskedSums
 
 if TYPE_CHECKING:
     from ...server_free.peers.in_process_peer import InProcessPeer
@@ -33,18 +33,41 @@ _WITHOUT_MASKS = (
 )
 
 
+class SumsInTurn(Protocol):
+    """Computes the secure sums of clients that cannot wait for each other."""
+
+    @property
+    def arrived(self) -> Arrived | None:
+        """The models that the latest sum has left out."""
+
+    def pooled(self, answers: Answers, absent: Collection[int] = ()) -> Answers:
+        """Return the answers with the group's metrics."""
+
+    def delivered(self, own: Arrived | None) -> Arrived | None:
+        """Return ``arrived`` for a reader, given what a simulated network delivers to it."""
+
+
+SumsOf = Callable[[RunSpec], SumsInTurn | None]
+
+
 class SharedPeer(Runtime):
     """A simulation in real time, with the traffic of a deployment."""
 
     def __init__(
-        self, kind: str, sequential: bool, host: InProcessPeer | PeerProcess, policy: Policy
+        self,
+        kind: str,
+        sequential: bool,
+        host: InProcessPeer | PeerProcess,
+        policy: Policy,
+        sums_of: SumsOf,
     ) -> None:
         self.kind = kind
         self.sequential = sequential
         self._host = host
         self._policy = policy
         self._failed_writes = 0
-        self._sums: UnmaskedSums | None = None
+        self._sums_of = sums_of
+        self._sums: SumsInTurn | None = None
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
         """Register the run with the peer, and give it the initial model."""
@@ -101,8 +124,8 @@ class SharedPeer(Runtime):
     def _open(self, spec: RunSpec) -> None:
         self._host.open(spec.training, spec.key, spec.resumed, spec.run_no)
         self._host.put_initial(spec.training, from_record(spec.initial.shared))
-        if spec.sum_sizes and self.sequential:
-            self._sums = UnmaskedSums(spec.sum_sizes)
+        if spec.settings.secure and self.sequential:
+            self._sums = self._sums_of(spec)
 
     def _start_s(self, spec: RunSpec) -> float:
         return max(_SEQUENTIAL_START_S if self.sequential else START_S, spec.settings.peer_timeout)

@@ -11,8 +11,8 @@ from ...server_free.plans import Plan
 from ...server_free.uplinks import with_speeds
 from ..nodes.messenger import Answers
 from ..planning.codec_choice import CodecChoice
-from ..run.outcome import Outcome
-from ..run.state import RunState
+from ..values.outcome import Outcome
+from ..values.state import RunState
 
 
 class Timekeeper:

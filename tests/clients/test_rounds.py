@@ -8,9 +8,9 @@ import pytest
 from flwr.app import ArrayRecord
 
 from common.apps import play, quadratic_app
+from flwr_gossip.addons.privacy.client.budget import PrivacyBudget
 from flwr_gossip.clients import reports, segment
 from flwr_gossip.clients.outcomes import Usage, Work
-from flwr_gossip.clients.privacy import PrivacyBudget
 from flwr_gossip.server_free.errors import MailboxFull
 from flwr_gossip.server_free.messages import RECORD, Report, read
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeerClient

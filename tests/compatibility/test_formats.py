@@ -28,12 +28,11 @@ from flwr_gossip.server_free.errors import (
     RosterError,
     RunError,
 )
-from flwr_gossip.server_free.migrations import formats
 from flwr_gossip.server_free.peers.late_models import AwaitedModel
 from flwr_gossip.server_free.peers.server import host
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.saved_models import FORMAT_KEY, list_models
-from stored_data import numbers, recorded, train, unpack, write_samples
+from stored_data import all_formats, numbers, recorded, train, unpack, write_samples
 
 VERSION = flwr_gossip.__version__
 WHAT_TO_DO = 'See "Change a format or a protocol" in CONTRIBUTING.md.'
@@ -126,8 +125,8 @@ def test_each_change_has_a_new_number_and_a_migration(earlier, later, tmp_path):
     for found, about in ((before, old), (after, new)):
         for name, fields in about.get("fields", {}).items():
             found[name].update(fields.split())
-    for one in vars(formats).values():
-        if isinstance(one, formats.Format) and one.name in old["formats"]:
+    for one in all_formats():
+        if one.name in old["formats"]:
             number = old["formats"][one.name]
             if number == new["formats"][one.name]:  # readers ignore fields that they do not know
                 assert before[one.name] <= after[one.name], WHAT_TO_DO

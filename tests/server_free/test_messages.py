@@ -43,8 +43,8 @@ from flwr_gossip.server_free.plans import Plan, PlanContent
 from flwr_gossip.server_free.quorum import PauseState
 from flwr_gossip.server_free.reachability import Probed, RelayAccess, Relayed, Unreachable
 from flwr_gossip.server_free.schedules import Teleport
-from flwr_gossip.server_free.secure.orders import SumReport
-from flwr_gossip.server_free.site_progress import SiteProgress
+from flwr_gossip.server_free.sections.secure_sums import SumReport
+from flwr_gossip.server_free.sections.site_progress import SiteProgress
 from flwr_gossip.server_free.support.versions import plugin_version
 from flwr_gossip.server_free.topologies import ring
 

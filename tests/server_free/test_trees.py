@@ -4,10 +4,10 @@ from collections import Counter
 
 import pytest
 
+from flwr_gossip.addons.serverless.holders import Holders
 from flwr_gossip.server_free.arrays import parts, speeds
 from flwr_gossip.server_free.arrays.models import TensorSpec
 from flwr_gossip.server_free.arrays.trees import NOBODY, tree
-from flwr_gossip.server_free.ordered_models import Holders
 
 
 def transfers(top):

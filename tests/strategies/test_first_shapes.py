@@ -15,7 +15,9 @@ from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
 from common.apps import over_grpc
-from flwr_gossip.clients import gossip_mod, noise, privacy
+from flwr_gossip.addons.privacy.client import budget as privacy
+from flwr_gossip.addons.privacy.client import noise
+from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays.layouts import check_shapes
 from flwr_gossip.server_free.arrays.models import TensorSpec
 from flwr_gossip.server_free.errors import ModelError, NoNodesLeft

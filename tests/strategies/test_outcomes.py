@@ -9,22 +9,22 @@ import pytest
 from flwr.app import MetricRecord
 
 from common.apps import Crash, initial, play, quadratic_app
+from flwr_gossip.addons.resume.server.journal import SavedOrder
 from flwr_gossip.server_free.messages import EvaluationRequest, SegmentRequest
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.nodes import messenger
-from flwr_gossip.strategies.records.journal import SavedOrder
 from flwr_gossip.strategies.results import NodeEvaluation, TrafficTotal
-from flwr_gossip.strategies.run.order import (
+from flwr_gossip.strategies.values.order import (
     EvaluationOrder,
     EvaluationTask,
     Order,
     SegmentOrder,
     Task,
 )
-from flwr_gossip.strategies.run.outcome import Outcome, merged
-from flwr_gossip.strategies.run.state import RunState
+from flwr_gossip.strategies.values.outcome import Outcome, merged
+from flwr_gossip.strategies.values.state import RunState
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 

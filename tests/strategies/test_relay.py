@@ -33,6 +33,7 @@ from common.apps import (
 )
 from common.offices import Office
 from common.reference import dense
+from flwr_gossip.addons.resume.supervised.training import working_on
 from flwr_gossip.server_free import outages
 from flwr_gossip.server_free.errors import PeerError, PeerUnreachable, PlanError, RosterError
 from flwr_gossip.server_free.peers import late_models
@@ -45,18 +46,17 @@ from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE, Ticket
 from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
-from flwr_gossip.strategies.live.leases import Leases
+from flwr_gossip.strategies.control.leases import Leases
 from flwr_gossip.strategies.nodes.joining import Member, assemble
 from flwr_gossip.strategies.nodes.relays import Relays, open_relays
 from flwr_gossip.strategies.nodes.roster import Roster
-from flwr_gossip.strategies.supervised.training import working_on
 from flwr_gossip.tools.report import page, read_all
 from proxies import Nat, free_port
 from running_clock import RunningClock
 from superlink import hurry, superlink, wait_until
 from tapped_relay import TappedRelay, running
 
-from .test_wait_for import LARGE, Sites, Slow, every_third, uses
+from ..addons.late_sites.test_wait_for import LARGE, Sites, Slow, every_third, uses
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "idle_clock")
 Start = Callable[..., PeerHost]
@@ -90,7 +90,7 @@ def before_connecting(monkeypatch: pytest.MonkeyPatch, call: Callable[[RunContex
         call(context)
         return connect(local, context, **options)
 
-    monkeypatch.setattr("flwr_gossip.clients.session.connect", connect_later)
+    monkeypatch.setattr("flwr_gossip.clients.assembly.connect", connect_later)
 
 
 def assert_is_reference(result: GossipResult, rounds: int = ROUNDS) -> None:

@@ -334,7 +334,7 @@ def test_a_peer_does_not_replace_the_file_that_has_the_private_layers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a client has saved the model without the ServerApp, its peer still awaits it."""
-    monkeypatch.setattr("flwr_gossip.clients.evaluation.awaited_path", lambda *_: tmp_path / "none")
+    monkeypatch.setattr("flwr_gossip.clients.last_model.awaited_path", lambda *_: tmp_path / "none")
     with ExitStack() as stack:
         hosts = [stack.enter_context(PeerHost(save_models=str(tmp_path / one))) for one in "01"]
         play(Gossip("complete", private=["b"]), quadratic_app(), 2, 2, grid=over_grpc(hosts))

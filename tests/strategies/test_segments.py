@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from common.apps import Crash, play, quadratic_app
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
-from flwr_gossip.strategies.run.order import Policy, SegmentOrder
+from flwr_gossip.strategies.values.order import Policy, SegmentOrder
 
 FREE, STANDING = Policy(), Policy(stands=True, evaluate_every=10)
 

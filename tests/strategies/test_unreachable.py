@@ -28,9 +28,9 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.nodes.joining import assemble
 from flwr_gossip.strategies.nodes.roster import Roster
-from flwr_gossip.strategies.run.order import SegmentOrder, Task
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from flwr_gossip.strategies.strategy import Decentralized
+from flwr_gossip.strategies.values.order import SegmentOrder, Task
 from proxies import free_port
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")

@@ -33,8 +33,8 @@ from flwr_gossip.strategies import (
     serverless,
 )
 from flwr_gossip.strategies.records.provenance import Provenance
-from flwr_gossip.strategies.run.outcome import Outcome
 from flwr_gossip.strategies.strategy import Decentralized
+from flwr_gossip.strategies.values.outcome import Outcome
 from flwr_gossip.tools.report import page, read_all
 from flwr_gossip.tools.report.verdicts import headline, odd_nodes_text, problems
 from proxies import free_port

@@ -14,11 +14,11 @@ from ....server_free.arrays.mixing import mix
 from ....server_free.arrays.models import LazyModel, Model
 from ....server_free.compression import Base, Compressor
 from ....server_free.messages import ExchangeOptions, replaced_by
-from ....server_free.ordered_models import MOST_HOLDERS
 from ....server_free.peers.client.connect import PeerClient
 from ....server_free.peers.client.interface import Publication
 from ....server_free.peers.types import FAILED, Kind, Missing, ModelId, Traffic
 from ....server_free.plans import Plan, Source
+from ....server_free.sections.ordered_models import MOST_HOLDERS
 from .. import ties
 from ..averaging import Company, Mixed, SentModel
 from ..fallback import NotArrived, missing_models

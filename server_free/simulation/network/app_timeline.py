@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ....addons.secure.sizes import SumSizes
 from ...arrays import mean_trees, speeds
 from ...errors import NoNodesLeft
 from ...plans import VACANT, Plan
 from ...runs.devices import DeviceStates
-from ...secure.sizes import SumSizes
 from ...uplinks import with_speeds
 from .clock import Clock
 from .distributions import Bools, Floats

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 
-from ...closing import Closing, ReadyCount, StillWorking
+from ....addons.late_sites.closing import ReadyCount
+from ...sections.early_close import Closing, StillWorking
 from .order_clock import TrainingEnd, TrainingOrder
 
 

@@ -16,9 +16,10 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ....addons.serverless.holders import KEEPERS, Holders, passing_tree
 from ...arrays import parts
 from ...errors import NoNodesLeft
-from ...ordered_models import COPIES, KEEPERS, Holders, passing_tree
+from ...sections.ordered_models import COPIES
 from .jobs import Job, Node, Round, Transfer
 from .networks import Network
 from .presence import Presence

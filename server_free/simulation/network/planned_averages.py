@@ -8,9 +8,9 @@ from math import ceil, isnan
 from statistics import fmean
 from typing import NamedTuple
 
+from ....addons.secure.sizes import SumSizes
 from ...arrays import parts
 from ...plans import Plan
-from ...secure.sizes import SumSizes
 from .clock import Clock
 from .jobs import Job, Round
 from .networks import Network, cutting_on

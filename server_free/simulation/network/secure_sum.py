@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ...secure.orders import quorum_of
-from ...secure.protocol import ATTEMPTS, SMALLEST_GROUP, Step
-from ...secure.sizes import StepBytes, SumSizes, pair_bytes
+from ....addons.secure.protocol import ATTEMPTS, Step, quorum_of
+from ....addons.secure.sizes import StepBytes, SumSizes, pair_bytes
+from ...schedules import SMALLEST_GROUP
 from .clock import Clock
 from .jobs import Job, Node, Round, Transfer
 from .networks import Network

@@ -18,7 +18,7 @@ from ....server_free.messages import (
 from ....server_free.peers.types import Kind, ModelId
 from ....server_free.plans import VACANT, Plan, Source
 from ....server_free.simulation.network.timeline import Step
-from ...run.outcome import Outcome
+from ...values.outcome import Outcome
 
 
 @dataclass(slots=True)

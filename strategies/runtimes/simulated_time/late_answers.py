@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from ....server_free.closing import Closing, StillWorking
+from ....addons.late_sites.server.late_orders import has_result
+from ....server_free.sections.early_close import Closing, StillWorking
 from ....server_free.simulation.network.late_turns import LateTurns
 from ....server_free.simulation.network.order_clock import TrainingEnd, TrainingOrder
-from ...nodes.late_orders import has_result
 from ...nodes.messenger import Answers
 
 

@@ -46,14 +46,15 @@ import numpy as np
 from flwr.app import Message, MetricRecord, RecordDict
 from msgspec import structs
 
+from ....addons.secure.server.unmasked_sums import sum_sizes
 from ....server_free.arrays import parts
 from ....server_free.compression.codec import NONE
 from ....server_free.errors import NoNodesLeft, NoRoundFits
 from ....server_free.flower_internals import content_bytes, unavailable
 from ....server_free.messages import OTHER_MODELS, Measured, MissingModel
-from ....server_free.ordered_models import INITIAL_NUMBER, MOST_HOLDERS, ModelAtNodes
 from ....server_free.plans import Plan, has_repeats
 from ....server_free.runs.devices import DeviceStates
+from ....server_free.sections.ordered_models import INITIAL_NUMBER, MOST_HOLDERS, ModelAtNodes
 from ....server_free.simulation.network import order_clock
 from ....server_free.simulation.network.description import add_work
 from ....server_free.simulation.network.jobs import Job, Transfer
@@ -79,10 +80,10 @@ from ...nodes.messenger import Answers
 from ...nodes.roster import Roster
 from ...planning.codec_choice import CodecChoice
 from ...results import TrafficTotal
-from ...run.order import Order, SegmentOrder, UserRecords
-from ...run.outcome import Outcome, SimulatedRound
-from ...run.spec import RunSpec
-from ...run.state import RunState
+from ...values.order import Order, SegmentOrder, UserRecords
+from ...values.outcome import Outcome, SimulatedRound
+from ...values.spec import RunSpec
+from ...values.state import RunState
 from ..runtime import Send
 from ..timekeeper import Timekeeper
 from .late_answers import LateAnswers
@@ -331,7 +332,7 @@ class OrderClock(Timekeeper):
 
     def sum_securely(self, plan: Plan, answers: Answers) -> Collection[int]:
         """Play the secure sums of a round, and return the nodes that have missed them."""
-        sizes, round = self.spec.sum_sizes, self._round
+        sizes, round = sum_sizes(self.spec), self._round
         if sizes is None or round.number != answers.last:
             return ()
         slots = {node: slot for slot, node in enumerate(plan.active(round.number))}
@@ -345,8 +346,8 @@ class OrderClock(Timekeeper):
 
     def sum_evaluation(self, nodes: Sequence[int], round: int) -> None:
         """Charge the secure sum of an evaluation at these nodes."""
-        if self.spec.sum_sizes:
-            seconds, between = evaluation_cost(self._network, self.spec.sum_sizes, nodes, round)
+        if sizes := sum_sizes(self.spec):
+            seconds, between = evaluation_cost(self._network, sizes, nodes, round)
             self.clock.run_until(self.clock.now + seconds)
             self._traffic.add_small(between)
 

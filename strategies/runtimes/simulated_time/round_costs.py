@@ -7,20 +7,21 @@ from math import nan
 import numpy as np
 from flwr.app import Message, MetricRecord
 
+from ....addons.secure.server.unmasked_sums import sum_sizes
+from ....addons.secure.sizes import SumSizes
 from ....server_free.arrays.models import num_bytes
 from ....server_free.compression import Codec, coded_bytes
 from ....server_free.compression.choco import WHOLE_EVERY
 from ....server_free.compression.codec import AUTO, NONE
 from ....server_free.flower_internals import from_record
 from ....server_free.messages import Report
-from ....server_free.secure.sizes import SumSizes
 from ....server_free.simulation.network.app_timeline import Cost
 from ....server_free.simulation.network.networks import Network
 from ....server_free.simulation.network.secure_sum import ONLY_ZEROS
 from ....server_free.simulation.warm_up import WarmUp, call_of
 from ...nodes.messenger import Answers
 from ...nodes.replies import Reported
-from ...run.spec import RunSpec
+from ...values.spec import RunSpec
 
 
 class RoundCosts:
@@ -58,8 +59,8 @@ class RoundCosts:
             report = reported.report
             amount = self._amount(round, node, report, answers.replies[node], seconds.get(node, 0))
             model_bytes, slot_bytes = report.published
-            if self._spec.sum_sizes and model_bytes:
-                model_bytes = _update_bytes(self._spec.sum_sizes, reported)
+            if model_bytes and (sizes := sum_sizes(self._spec)):
+                model_bytes = _update_bytes(sizes, reported)
                 slot_bytes = len(reported.request.run.plan.algorithm.own) * mean_bytes
             elif differs:
                 model_bytes = self._as_difference(model_bytes, set(report.omitted))

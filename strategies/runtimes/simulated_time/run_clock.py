@@ -88,6 +88,7 @@ from math import ceil, inf
 
 import numpy as np
 
+from ....addons.secure.server.unmasked_sums import sum_sizes
 from ....server_free import overlap_advice
 from ....server_free.arrays import parts
 from ....server_free.arrays.serialization import CHUNK_BYTES
@@ -113,17 +114,17 @@ from ....server_free.simulation.network.secure_sum import evaluation_cost
 from ....server_free.simulation.network.server_clock import warn_of_absent_model, warn_of_waiting
 from ....server_free.simulation.network.timeline import Step
 from ....server_free.support.logs import log, warn_once
-from ...live.terms import LEASE_S
+from ...control.terms import LEASE_S
 from ...nodes.messenger import Answers
 from ...planning.codec_choice import CodecChoice
 from ...planning.initial_model import is_needed_after
 from ...planning.mean_model import held_slots, is_common, spread
 from ...planning.scheduler import SegmentScheduler
 from ...results import TrafficTotal
-from ...run.order import Policy
-from ...run.outcome import Outcome, SimulatedRound, merged
-from ...run.spec import RunSpec
-from ...run.state import RunState
+from ...values.order import Policy
+from ...values.outcome import Outcome, SimulatedRound, merged
+from ...values.spec import RunSpec
+from ...values.state import RunState
 from ..timekeeper import Timekeeper
 from .deliveries import Deliveries, is_online
 from .round_costs import RoundCosts
@@ -406,8 +407,8 @@ class RunClock(Timekeeper):
 
     def sum_evaluation(self, nodes: Sequence[int], round: int) -> None:
         """Charge the secure sum of an evaluation at these nodes."""
-        if self.spec.sum_sizes:
-            seconds, between = evaluation_cost(self.network, self.spec.sum_sizes, nodes, round)
+        if sizes := sum_sizes(self.spec):
+            seconds, between = evaluation_cost(self.network, sizes, nodes, round)
             self.totals.add_delay(seconds)
             self.totals.add_traffic(between, 0)
 
@@ -658,7 +659,7 @@ def _timeline_maker(spec: RunSpec) -> Callable[..., AppTimeline]:
         initial_bytes=spec.model_bytes,
         mean_bytes=0 if spec.whole_models else spec.model_bytes,
         whole_bytes=spec.bytes_in_parts,
-        secure=spec.sum_sizes,
+        secure=sum_sizes(spec),
         timeout_s=spec.settings.peer_timeout,
         max_staleness=spec.settings.max_staleness,
     )

@@ -6,16 +6,17 @@ from collections.abc import Sequence
 from logging import WARNING
 from typing import Any
 
+from ....addons.secure.server.unmasked_sums import unmasked_sums
 from ....server_free.plans import Plan
 from ....server_free.simulation.network.description import described
 from ....server_free.simulation.network.networks import Network
 from ....server_free.support.logs import brief, listed, log
 from ...nodes.messenger import Answers
 from ...nodes.roster import Roster
-from ...run.order import EvaluationOrder, Order, SegmentOrder, UserRecords
-from ...run.outcome import Outcome
-from ...run.spec import RunSpec
-from ...run.state import RunState
+from ...values.order import EvaluationOrder, Order, SegmentOrder, UserRecords
+from ...values.outcome import Outcome
+from ...values.spec import RunSpec
+from ...values.state import RunState
 from ..runtime import Runtime, Send
 from ..shared_peer import SharedPeer
 from .order_clock import OrderClock
@@ -58,7 +59,7 @@ class SimulatedNetwork(SharedPeer):
     time: RunClock
 
     def __init__(self, kind: str, host: Any, network: Network, options: ClockOptions) -> None:
-        super().__init__(kind, True, host, options.policy)
+        super().__init__(kind, True, host, options.policy, unmasked_sums)
         self.network = described(network)
         self._network = network
         self._options = options
@@ -115,7 +116,7 @@ class OrderedNetwork(SharedPeer):
     def __init__(
         self, kind: str, host: Any, network: Network, options: ClockOptions, roster: Roster
     ) -> None:
-        super().__init__(kind, True, host, options.policy)
+        super().__init__(kind, True, host, options.policy, unmasked_sums)
         self.network = described(network)
         self._network = network
         self._options = options

@@ -34,7 +34,7 @@ from flwr_gossip.strategies import (
     TeleportationSearch,
     serverless,
 )
-from flwr_gossip.strategies.live.leases import Leases
+from flwr_gossip.strategies.control.leases import Leases
 from flwr_gossip.strategies.records import run_log
 from flwr_gossip.strategies.runtimes import deployment
 from flwr_gossip.strategies.strategy import Decentralized

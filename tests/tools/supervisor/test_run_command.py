@@ -18,10 +18,7 @@ import pytest
 from msgspec.structs import replace
 from typer.testing import CliRunner
 
-from flwr_gossip.server_free import outages
-from flwr_gossip.server_free.files import FolderLock
-from flwr_gossip.server_free.flower_internals.bundles import app_files, build_bundle, files_in
-from flwr_gossip.server_free.runs.supervised import (
+from flwr_gossip.addons.resume.supervised.notes import (
     FIRST_ATTEMPT,
     LOST_SUPERLINK,
     NOTE,
@@ -30,6 +27,9 @@ from flwr_gossip.server_free.runs.supervised import (
     trainings_folder,
     write_stored,
 )
+from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.files import FolderLock
+from flwr_gossip.server_free.flower_internals.bundles import app_files, build_bundle, files_in
 from flwr_gossip.tools.cli.app import app as cli
 from flwr_gossip.tools.supervisor import flwr_cli, supervisor
 from flwr_gossip.tools.supervisor.app_copy import App

@@ -6,6 +6,7 @@ from contextlib import closing
 from dataclasses import replace
 from logging import INFO, WARNING
 
+from ...addons.privacy.server.ledger import PrivacyLedger
 from ...server_free.errors import GossipError
 from ...server_free.plans import VACANT, Plan
 from ...server_free.runs.reader import ALONE
@@ -17,15 +18,15 @@ from ...strategies.assembly import RunKind, default_policy, open_run
 from ...strategies.loop.contract import SegmentStrategy
 from ...strategies.loop.evaluating import evaluate_at_nodes
 from ...strategies.loop.segments import run_segments
-from ...strategies.loop.start_arguments import StartArguments
+from ...strategies.loop.start_arguments import Resuming, StartArguments
 from ...strategies.loop.stop_requests import stop_requests
 from ...strategies.loop.training_run import TrainingRun
 from ...strategies.records.recording import Recording
 from ...strategies.records.run_log import RunLog
 from ...strategies.results import GossipResult
-from ...strategies.run.order import EvaluationOrder, UserRecords
-from ...strategies.run.outcome import Outcome
 from ...strategies.settings import without_exchange
+from ...strategies.values.order import EvaluationOrder, UserRecords
+from ...strategies.values.outcome import Outcome
 
 
 class Alone(SegmentStrategy):
@@ -56,7 +57,7 @@ def compare(together: TrainingRun, arguments: StartArguments) -> Outcome:
         return Outcome(failures=_later_failures(together))
     return Outcome(
         alone=alone,
-        privacy=together.accounting.ledger.add_comparison(alone),
+        privacy=together.addon(PrivacyLedger).add_comparison(alone),
         failures=_later_failures(together),
     )
 
@@ -91,7 +92,7 @@ def _train_alone(together: TrainingRun, arguments: StartArguments) -> GossipResu
         on_round=None,
         recording=Recording(Alone.__name__, strategy.settings),
         log=RunLog(plan.num_rounds),
-        checkpoint=None,
+        resuming=Resuming(),
     )
     policy = default_policy(strategy, own)
     kind = RunKind(

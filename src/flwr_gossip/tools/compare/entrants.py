@@ -11,7 +11,7 @@ from ...server_free.algorithms.for_devices import PEER_TIMEOUT_S as DEVICE_TIMEO
 from ...server_free.algorithms.for_devices import TOPOLOGY, ForDevices, num_slots
 from ...server_free.errors import PlanError
 from ...server_free.options import refuse
-from ...server_free.secure.protocol import SMALLEST_GROUP
+from ...server_free.schedules import SMALLEST_GROUP
 from .forecast import Predictor
 from .values import COMPLETE, CONVERTED, OWN, Entrant, Mixing
 

@@ -22,7 +22,7 @@ from statistics import fmean, median
 from msgspec import structs
 
 from ...server_free.errors import RunError
-from ...server_free.secure.protocol import SMALLEST_GROUP
+from ...server_free.schedules import SMALLEST_GROUP
 from ...server_free.simulation.network.networks import Network
 from ..report.race_rules import default_target, parse_target, wrong_direction
 from ..report.reading import is_loss, metric_kind

@@ -43,7 +43,7 @@ _FORKS = hasattr(os, "fork") and sys.platform != "darwin"
 """On macOS, a forked child can abort in system libraries, or hang in MPS."""
 
 _POLL_S = 0.05
-_ALWAYS = ("flwr.server", "flwr_gossip.strategies.adapted.old_api")
+_ALWAYS = ("flwr.server", "flwr_gossip.strategies.bridge.old_api")
 
 
 class TrialJob(msgspec.Struct, frozen=True):

@@ -32,7 +32,7 @@ import tomlkit
 
 from ...server_free.errors import PlanError
 from ...server_free.files import read_text
-from ...server_free.secure.protocol import SMALLEST_GROUP
+from ...server_free.schedules import SMALLEST_GROUP
 from .choice import choose
 from .components import component_files, defined_apps, is_stale, settle_components, why_stale
 from .conversion import Conversion

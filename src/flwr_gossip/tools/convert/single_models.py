@@ -10,7 +10,7 @@ import ast
 import re
 from collections.abc import Iterable
 
-from ...server_free.flower_strategies import INSTEAD
+from ...server_free.needs_server import INSTEAD
 from .source.project_code import Code
 
 ADVICE = (

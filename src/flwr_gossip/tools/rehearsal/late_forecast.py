@@ -7,7 +7,7 @@ from dataclasses import replace
 from math import ceil
 from statistics import median
 
-from ...server_free.closing import GRACE, STABLE_DELAY, num_needed
+from ...addons.late_sites.closing import GRACE, STABLE_DELAY, num_needed
 from ...server_free.errors import PlanError
 from ...server_free.forecast import MeasuredSpeed
 from ...server_free.options import Chosen, Place, refuse

@@ -50,6 +50,9 @@ from typing import NamedTuple
 
 from msgspec import structs
 
+from ...addons.secure.server.admission import check_rehearsal
+from ...addons.secure.server.unmasked_sums import sum_sizes
+from ...addons.secure.sizes import SumSizes
 from ...server_free import overlap_advice
 from ...server_free.arrays import parts
 from ...server_free.arrays.weighting import EXAMPLES
@@ -60,8 +63,7 @@ from ...server_free.messages import Measured
 from ...server_free.options import refuse
 from ...server_free.plans import Plan
 from ...server_free.run_forecast import WORTHWHILE, Forecast, Pair, SiteForecast
-from ...server_free.secure.orders import UPDATE_BITS
-from ...server_free.secure.sizes import SumSizes
+from ...server_free.sections.secure_sums import UPDATE_BITS
 from ...server_free.topologies import from_spec
 from ...strategies.assembly import RunKind, default_policy, open_run
 from ...strategies.loop.contract import SegmentStrategy
@@ -73,10 +75,9 @@ from ...strategies.nodes.roster import Roster
 from ...strategies.planning.scheduler import SegmentScheduler
 from ...strategies.planning.site_names import by_name
 from ...strategies.results import GossipResult
-from ...strategies.run.order import Policy, Task
-from ...strategies.run.outcome import Outcome
 from ...strategies.runtimes.simulated_time.run_clock import lease_times
-from ...strategies.secure.admission import check_rehearsal
+from ...strategies.values.order import Policy, Task
+from ...strategies.values.outcome import Outcome
 from ..compare.alone import Alone
 from . import late_forecast
 from .traffic_forecast import TrafficForecast
@@ -277,7 +278,7 @@ class Rehearsal:
         else:
             received, sent = traffic.of_plan(half_step=self._fetched_bytes())
         roster, reports = run.roster, self.measured
-        own_s = self._of_all(self.measurements.call_s) if run.spec.sum_sizes else measured.round_s
+        own_s = self._of_all(self.measurements.call_s) if sum_sizes(run.spec) else measured.round_s
         sites = tuple(
             SiteForecast(
                 name=member.identity,
@@ -502,8 +503,8 @@ class Rehearsal:
             factor = late_forecast.more_rounds(course.speed, share, self.run.roster.examples)
             longer = replace(plan, num_rounds=ceil(factor * plan.num_rounds))
             found[f"wait_for={share}"] = self._waiting_for(share, course._replace(plan=longer))
-        if spec.sum_sizes:
-            found |= self._secure_codecs(course, spec.sum_sizes)
+        if sizes := sum_sizes(spec):
+            found |= self._secure_codecs(course, sizes)
         elif compression.current == NONE and settings.wait_for == 1:
             for codec in ("bf16", *(one for one in compression.safe[-1:] if one in UPDATES)):
                 size = compression.sizes[codec] / max(1, compression.sizes[NONE])

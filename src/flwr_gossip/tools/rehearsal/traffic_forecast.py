@@ -8,14 +8,15 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import permutations
 
+from ...addons.secure.server.unmasked_sums import sum_sizes
+from ...addons.secure.sizes import StepBytes, SumSizes, pair_bytes
+from ...addons.serverless.holders import passing_tree
 from ...server_free.arrays import mean_trees, parts, trees
 from ...server_free.arrays.serialization import encoded_bytes
 from ...server_free.arrays.trees import edges
 from ...server_free.forecast import fetches
-from ...server_free.ordered_models import passing_tree
 from ...server_free.plans import VACANT, Plan, holders
 from ...server_free.run_forecast import Pair
-from ...server_free.secure.sizes import StepBytes, SumSizes, pair_bytes
 from ...strategies.loop.start_arguments import StartArguments
 from ...strategies.loop.training_run import TrainingRun
 from ...strategies.planning.mean_model import is_common, is_shared
@@ -62,8 +63,8 @@ class TrafficForecast:
 
         If they average in parts, that is the size of some parts, so the codec's size counts.
         """
-        if self.run.spec.sum_sizes:
-            return _by_node(self._secure(self.run.spec.sum_sizes))
+        if sizes := sum_sizes(self.run.spec):
+            return _by_node(self._secure(sizes))
         rehearsed = self.run.state.plan
         if parts.group(rehearsed, 0, 1, self.run.spec.bytes_in_parts) or self._group(
             rehearsed, 0, 1
@@ -220,7 +221,7 @@ class TrafficForecast:
         is_evaluated = run.evaluations.enabled and (is_last or (every and round % every == 0))
         evaluators = set(range(plan.num_nodes)) if is_evaluated else set()
         followers = set(run.roster.saving if is_last else holders(plan, round + 1))
-        size, secure = self._coded_bytes, run.spec.sum_sizes
+        size, secure = self._coded_bytes, sum_sizes(run.spec)
         if secure:
             yield self._summed(secure, round)
             yield _all_to_all(evaluators, secure.of_evaluation)

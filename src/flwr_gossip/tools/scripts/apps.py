@@ -20,7 +20,7 @@ from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
-from ...clients.noise import as_script
+from ...addons.privacy.client.noise import as_script
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import ClientAppCallable, Mod, is_simulation, old, start_grid
 from ...server_free.runs.writer import RUNS_VARIABLE

@@ -45,7 +45,7 @@ from typing import Any
 
 import numpy as np
 
-from ...clients.noise import cuda_seeds
+from ...addons.privacy.client.noise import cuda_seeds
 from ...server_free.support.generators import (
     bits_of,
     fill_torch_state,

@@ -23,7 +23,7 @@ _WRITTEN = ("metrics.jsonl", "run.jsonl")
 _WRAPPER = '''"""Added by flwr-gossip run: it gives the runs of the ServerApp a checkpoint."""
 
 try:
-    from flwr_gossip.strategies.supervised.server_app import supervised
+    from flwr_gossip.addons.resume.supervised.server_app import supervised
 except ModuleNotFoundError as error:
     raise ImportError(
         f"flwr-gossip run needs flwr-gossip 0.9 or newer where the ServerApp runs: {{error}}. "

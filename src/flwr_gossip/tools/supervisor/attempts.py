@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from ...addons.resume.supervised.notes import LOST_SUPERLINK, NOTE, Note, State, read_stored
 from ...server_free.files import FolderLock
-from ...server_free.runs.supervised import LOST_SUPERLINK, NOTE, Note, State, read_stored
 from .flwr_cli import FlowerRun
 
 _EXCEPTION = "failed with exception"

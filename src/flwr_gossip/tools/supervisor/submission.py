@@ -10,10 +10,10 @@ from pathlib import Path
 
 import msgspec
 
+from ...addons.resume.supervised.notes import read_stored, write_stored
 from ...server_free.errors import RunError
 from ...server_free.files import FolderInUse, FolderLock, delete_folder, flower_home, private_folder
 from ...server_free.migrations.formats import SUPERVISION
-from ...server_free.runs.supervised import read_stored, write_stored
 from ...server_free.runs.writer import now
 
 _FILE = "submission.json"

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from ...addons.resume.supervised.notes import FIRST_ATTEMPT, PROGRESS, trainings_folder
 from ...server_free import outages
 from ...server_free.files import delete_folder
 from ...server_free.runs.reader import STOP
-from ...server_free.runs.supervised import FIRST_ATTEMPT, PROGRESS, trainings_folder
 from ...server_free.support.logs import time_text
 from .attempts import RunEnd, ending_of, look
 from .flwr_cli import FlowerRun, Flwr, FlwrError, LogStream, Unavailable

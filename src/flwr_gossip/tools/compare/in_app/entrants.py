@@ -8,12 +8,12 @@ from typing import Any
 
 from flwr.serverapp.strategy import FedAvg, FedAvgM
 
+from ....addons.serverless.function import serverless
+from ....addons.serverless.server.server_steps import server_optimizer
 from ....server_free.errors import PlanError
 from ....server_free.flower_internals import old
-from ....strategies.adapted.central_dp import is_central_dp, unwrapped
-from ....strategies.adapted.function import adapt, serverless
-from ....strategies.adapted.server_steps import server_optimizer
-from ....strategies.adapted.traits import Setting, Traits
+from ....strategies.bridge.choice import adapt
+from ....strategies.bridge.traits import Setting, Traits, is_central_dp, unwrapped
 from ....strategies.gossip import Gossip
 from ....strategies.strategy import Decentralized
 from ....strategies.teleportation import Teleportation

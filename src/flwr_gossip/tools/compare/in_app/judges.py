@@ -26,8 +26,8 @@ from ....server_free.flower_internals import (
     old_metrics_of,
     to_record,
 )
-from ....strategies.adapted.central_dp import unwrapped
-from ....strategies.adapted.message_api import takes_flowers_arguments
+from ....strategies.bridge.message_api import takes_flowers_arguments
+from ....strategies.bridge.traits import unwrapped
 
 PANEL_SIZE = 24
 

@@ -15,9 +15,9 @@ from flwr.serverapp.strategy import FedAvg, Strategy
 from ....server_free.errors import FlowerVersionError, PlanError
 from ....server_free.flower_internals import old
 from ....server_free.support.patching import wrapped
-from ....strategies.adapted.central_dp import unwrapped
-from ....strategies.adapted.facade import Facade
-from ....strategies.adapted.message_api import MessageApiStrategy, start_arguments
+from ....strategies.bridge.facade import Facade
+from ....strategies.bridge.message_api import MessageApiStrategy, start_arguments
+from ....strategies.bridge.traits import unwrapped
 from ....strategies.strategy import Decentralized
 
 _FLOWERS = [*signature(Strategy.start).parameters][1:]

@@ -27,7 +27,7 @@ from ....server_free.simulation.baselines.timing import timing_of
 from ....server_free.simulation.in_process import FIRST_NODE_ID, InProcessGrid
 from ....server_free.simulation.network.networks import Network
 from ....server_free.support.generators import global_generators
-from ....strategies.adapted.central_dp import unwrapped
+from ....strategies.bridge.traits import unwrapped
 from ....strategies.strategy import Decentralized
 from ...report import read_all
 from ...report.contestants import how_isolated

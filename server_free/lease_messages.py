@@ -1,0 +1,88 @@
+"""The Flower message that begins a lease, and the reply that ends it.
+
+A Flower message takes seconds to start a ClientApp. So in a deployment, one message begins a
+*lease*: until the lease ends, the ServerApp sends all further messages for that node through the
+node's peer. ``strategies/control/`` has the ServerApp's side, and ``clients/lease/`` the client's.
+"""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar, Literal
+
+import msgspec
+
+from .messages import Count, Payload, Seconds
+
+Ending = Literal["told", "uncalled", "silent", "cut"]
+"""The ServerApp has ended a lease, has never reached the client, or has fallen silent later; or the
+client has had an error."""
+
+
+class Absences(msgspec.Struct, frozen=True):
+    """The ServerApp's note to a client at work. It replaces the earlier ones on the same order."""
+
+    given_up: frozenset[int] = frozenset()
+    """The nodes without which a client that pauses is to go on."""
+    unheard: frozenset[int] = frozenset()
+    """Those of which the ServerApp hears nothing now, although it hears most others."""
+
+
+class _Encoded(Payload, frozen=True, kw_only=True):
+    def _fields(self) -> dict[str, Any]:
+        return {"fields": msgspec.msgpack.encode(self)}
+
+
+class LeaseRequest(_Encoded, frozen=True, kw_only=True):
+    """Asks a client to take its further messages from its peer.
+
+    Its message may also have ``INITIAL_RECORD``. A peer takes large messages slowly on far links,
+    so the one that needs these arrays then has an empty ``ConfigRecord`` in their place.
+
+    Attributes
+    ----------
+    invitation : bytes
+        The keys with which the client and the ServerApp find and trust each other.
+    address, certificate : str
+        Those of the peer that the ServerApp calls.
+    call_s : float
+        Seconds for which the client waits for the ServerApp's first call.
+    silence_s : float
+        Seconds without a word from the ServerApp after which an idle client ends the lease.
+    hung_up_s : float
+        The same if the ServerApp's connection was closed.
+    return_s : float
+        Seconds for which the client's own peer may be away.
+    """
+
+    KIND: ClassVar[str] = "lease request"
+
+    invitation: bytes
+    address: str
+    certificate: str
+    call_s: Seconds
+    silence_s: Seconds
+    hung_up_s: Seconds
+    return_s: Seconds
+
+
+class LeaseReply(_Encoded, frozen=True, kw_only=True):
+    """Ends a lease.
+
+    Attributes
+    ----------
+    ending : Ending
+        The way in which it has ended.
+    reason : str
+        The client's error, if it had one.
+    taken : int
+        The number of messages that the client has taken. Later ones can be sent again.
+    reply : bytes
+        The packed reply to the last of them, if the ServerApp may not have it.
+    """
+
+    KIND: ClassVar[str] = "lease reply"
+
+    ending: Ending
+    reason: str = ""
+    taken: Count = 0
+    reply: bytes = b""

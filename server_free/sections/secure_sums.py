@@ -1,0 +1,115 @@
+"""The parts of the ServerApp's requests and of the nodes' reports that concern secure sums."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from ..arrays.weighting import MAX_EXAMPLES
+
+MOST_MEMBERS = 1 << 12
+
+Node = Annotated[int, msgspec.Meta(ge=0, lt=1 << 20)]
+
+UPDATE_BITS: dict[str, Literal[0, 4, 8]] = {"none": 0, "update:int4": 4, "update:int8": 8}
+"""The codecs of a secure run -> ``Secure.update_bits``."""
+
+MIN_GROUP_KEY = "gossip-min-group"
+"""The key in a site's node-config with which it insists on secure sums."""
+
+
+MOST_WITHHELD = 20
+"""The largest number of names in a list of a ``SumReport``."""
+
+LEFT_OUT = "did not take part in the secure sum"
+"""Follows a node in the reason why its model is missing; also its value in ``Arrived.missing``."""
+
+NOT_TRAINED = "has not trained"
+"""Follows a node in that reason if it took part, but without a model."""
+
+SUM_SKIPPED = "its secure sum was skipped"
+"""The start of the reason why a healthy node has no model or no metrics.
+
+The ServerApp looks for these words, so that it does not blame that node for a missing model.
+"""
+
+
+class SharedNoise(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The clipping and the noise inside the sums of a training; see :mod:`.noise`."""
+
+    multiplier: Annotated[float, msgspec.Meta(ge=0, le=1e6)]
+    clipping_norm: Annotated[float, msgspec.Meta(ge=1e-30, le=1e30)]
+    tells_norm: bool = False
+    """True if the train function's config has the clipping norm, for ``fixedclipping_mod``."""
+    sums_metrics: bool = False
+    """True if the user wants the means of the train metrics, which get no noise."""
+    unchanged: tuple[str, ...] = ()
+    """The arrays that keep their initial values, so that nothing of them leaves a node."""
+    variances: tuple[str, ...] = ()
+    """The arrays in which a number keeps its value if the noise would leave it at zero or below."""
+
+
+class OwnAggregation(msgspec.Struct, frozen=True, array_like=True):
+    """The steps whose metrics the project aggregates itself. Their integers keep their totals."""
+
+    training: bool = False
+    evaluation: bool = False
+
+
+class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The options of a run with secure sums."""
+
+    count_key: str
+    """The metric with a node's number of examples."""
+    site_metrics: bool = False
+    """True if each node reports its own metrics."""
+    update_bits: Literal[0, 4, 8] = 0
+    """The precision of a node's update, if it is compressed."""
+    in_turn: bool = False
+    """True in a simulation whose clients cannot wait for each other, and so use no masks."""
+    noise: SharedNoise | None = None
+    weighs_trainings: bool = False
+    """True if train metrics are weighted by examples, whichever weights the models have."""
+    weighs_evaluations: bool = False
+    totals: OwnAggregation = OwnAggregation()
+    compares_sizes: bool = False
+    """True if the members find out whether their numbers of examples differ much."""
+
+
+class Unsummed(msgspec.Struct, frozen=True):
+    """A node's data for a sum that the ServerApp has yet to compute; see ``Secure.in_turn``."""
+
+    model: str
+    """The digest of the model that it received."""
+    config: str
+    """The digest of the other records. Only nodes that agree in both sum together."""
+    weight: Annotated[float, msgspec.Meta(ge=0, le=MAX_EXAMPLES)] | None = None
+    """None if it has no model."""
+    binds: bool = False
+    """False if it has changed nothing, so that other nodes may sum from that model again."""
+    is_unchanged: bool = False
+    """See :class:`.Input`."""
+    bounds: dict[str, float] = {}
+    limits: dict[str, float] = {}
+    """See :class:`.StartModel` for both."""
+
+
+class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A node's report on the secure sum of one training or evaluation."""
+
+    members: Annotated[tuple[Node, ...], msgspec.Meta(max_length=MOST_MEMBERS)] = ()
+    """The nodes whose inputs are in it."""
+    retries: Annotated[int, msgspec.Meta(ge=0, le=16)] = 0
+    skipped: Annotated[str, msgspec.Meta(max_length=1000)] = ""
+    """The reason why this node has no result, or ""."""
+    is_refusal: bool = False
+    """True if that reason is an earlier sum from the same model, on other terms."""
+    withheld: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
+    """Names of values that stay at the node: they are not numbers, or some members lack them."""
+    swallowed: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
+    """Names of arrays whose step was too coarse for some of this node's numbers."""
+    is_uneven: bool = False
+    """True if members with very different numbers of examples have counted alike."""
+    unsummed: Unsummed | None = None
+    """Set only in a simulation without masks, whose ServerApp then fills in the other fields."""

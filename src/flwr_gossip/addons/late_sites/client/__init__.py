@@ -1,0 +1,1 @@
+"""Stores a node's update, and lets it stand in for a late one."""

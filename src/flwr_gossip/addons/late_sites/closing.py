@@ -1,0 +1,59 @@
+"""The rules by which ``wait_for`` closes an order early, and keeps the mean stable."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from math import floor, inf
+
+GRACE = 0.25
+"""The share of an order's time so far that its other nodes get once enough are ready."""
+
+STABLE_DELAY = 0.5
+"""The mean delay of the models, in rounds, up to which old updates can be added in full."""
+
+
+def catch_up(delay: float) -> float:
+    """Return the factor c of :mod:`.stand_in_link` for models with this weighted mean delay."""
+    return STABLE_DELAY / max(STABLE_DELAY, delay)
+
+
+def num_needed(share: float, num_nodes: int) -> int:
+    """Return for how many of its nodes an order waits."""
+    return max(1, floor(share * num_nodes + 1e-9))  # in floats, 0.57 * 100 is below 57
+
+
+class ReadyCount:
+    """Counts the replies to an order that ``began`` at some time, on any clock.
+
+    The ``fresh`` nodes have got this order, and the ``earlier`` ones are still at an older one.
+    A node that fails counts neither as ready nor as awaited.
+    """
+
+    def __init__(
+        self, share: float, fresh: Collection[int], earlier: Collection[int], began: float
+    ) -> None:
+        self._share = share
+        self._fresh = set(fresh)
+        self._earlier = set(earlier)
+        self._began = began
+        self._num_ready = 0
+        self._has_fresh = False
+        self.closes_at = inf if fresh or earlier else began
+        """The time at which the order ends; infinite until enough nodes are ready."""
+
+    def add(self, node: int, is_ready: bool, now: float) -> None:
+        """Take note of a node's reply, or of its failure."""
+        if node not in self._fresh and node not in self._earlier:
+            return
+        self._has_fresh |= is_ready and node in self._fresh
+        self._num_ready += is_ready
+        self._fresh.discard(node)
+        self._earlier.discard(node)
+        awaited = len(self._fresh) + len(self._earlier)
+        needed = num_needed(self._share, self._num_ready + awaited)
+        # A round needs one training of its own model: only that has its statistics.
+        is_enough = self._num_ready >= needed and (self._has_fresh or not self._fresh)
+        if is_enough or not awaited:
+            # The grace is for nodes that may be about as fast as the others.
+            grace = GRACE * (now - self._began) if self._fresh else 0.0
+            self.closes_at = min(self.closes_at, now + grace)

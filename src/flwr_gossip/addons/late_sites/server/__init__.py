@@ -1,0 +1,1 @@
+"""Closes orders early, and keeps track of the nodes that are late."""

@@ -1,0 +1,94 @@
+"""The loop of Gossip with ``wait_for``, in which no plan can say who is on time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ....server_free.sections.ordered_models import INITIAL_NUMBER, ModelAtNodes
+from ....strategies.loop.contract import SegmentStrategy
+from ....strategies.loop.evaluating import add_evaluation, evaluate_at_server
+from ....strategies.loop.hooks import Hooks
+from ....strategies.loop.segment_metrics import add_training
+from ....strategies.loop.segments import SegmentLoop
+from ....strategies.loop.start_arguments import StartArguments
+from ....strategies.loop.training_run import TrainingRun
+from ....strategies.values.order import EvaluationOrder, Policy, SegmentOrder, Task
+from ....strategies.values.outcome import Outcome
+from ...serverless.server.ending import served_model
+from ...serverless.server.ordered_steps import OrderedSteps, Wave
+
+
+class ExactGossip:
+    """Trains one run, with the messages and the aggregation of ``strategy``."""
+
+    def __init__(
+        self,
+        strategy: SegmentStrategy,
+        run: TrainingRun,
+        arguments: StartArguments,
+        policy: Policy,
+        is_stop_requested: Callable[[], bool],
+    ) -> None:
+        self._strategy = strategy
+        self._run = run
+        self._hooks = Hooks(strategy, run, arguments)
+        self._loop = SegmentLoop(
+            strategy, run, arguments, policy, lambda _: self._evaluate(), is_stop_requested
+        )
+        self._steps = OrderedSteps(self._loop, type(strategy).__name__, reuses=True)
+        current, initial = run.state.current or ModelAtNodes(), run.spec.initial.whole
+        is_initial = current.number == INITIAL_NUMBER
+        self._model = self._steps.store.add(current, initial if is_initial else None)
+        self._evaluated = run.state.last
+
+    def run(self) -> None:
+        """Train to the end of the run."""
+        run, loop = self._run, self._loop
+        while not run.state.is_over:
+            loop.prepare()
+            self._train(run.state.last + 1)
+            if loop.policy.evaluates(run.state.last, run.state.plan.num_rounds):
+                self._evaluate()
+            self._steps.end_round()
+            if run.checkpointer.is_saving:
+                self._steps.secure(self._model)
+            loop.complete()
+        self._hooks.close()
+
+    def _train(self, round: int) -> None:
+        """Let all nodes that can do so train, and order the mean of their models."""
+        run, steps, roster = self._run, self._steps, self._run.roster
+        planned = roster.live.intersection(run.state.plan.live_in(round) or roster.live)
+        online = run.runtime.time.offered([roster.members[one].node_id for one in sorted(planned)])
+        tasks = dict.fromkeys(sorted(map(roster.node_of, online)), Task())
+        records = self._hooks.train_records(SegmentOrder(first=round, last=round, tasks=tasks))
+        nodes = [node for node in tasks if records.by_node is None or node in records.by_node]
+        slots = {node: slot for slot, node in enumerate(nodes)}
+        trained = steps.train(round, nodes, [Wave(self._model, slots, records)] if nodes else [])
+        reports = run.answers.reports
+        add_training(self._strategy, run, round, run.answers)
+        steps.end_training()
+
+        sizes = {slot: reports[nodes[slot]].examples for slot in trained.by_slot}
+        weights = {slot: size for slot, size in sizes.items() if size}
+        if weights and (mean := steps.mean(round, weights, run.state.names)):
+            self._model = steps.store.add_mean(mean)
+
+    def _evaluate(self) -> None:
+        """Evaluate at the nodes and at the server; at the end, let the nodes save the model."""
+        run, steps, state = self._run, self._steps, self._run.state
+        if run.evaluations.enabled and self._evaluated < state.last:
+            self._evaluated = state.last
+            slots = run.evaluations.evaluators.sample(state.plan, state.last)
+            records = self._hooks.evaluate_records(EvaluationOrder.of_slots(state.last, slots))
+            slots = {n: 0 for n in slots if records.by_node is None or n in records.by_node}
+            evaluated = steps.evaluate(Wave(self._model, slots, records))[0] if slots else None
+            if evaluated and evaluated.replies:
+                add_evaluation(self._strategy, run, evaluated)
+            run.roster.check_alive()
+        evaluate_fn = self._loop.arguments.evaluate_fn
+        if state.is_over:
+            steps.finish(self._model, type(self._strategy).__name__)
+        elif evaluate_fn:
+            run.apply(Outcome(served=served_model(steps.store, self._model)))
+        evaluate_at_server(run, evaluate_fn, is_due=False)

@@ -1,0 +1,214 @@
+"""The orders that ``wait_for`` has closed before their nodes had replied.
+
+A late training is collected by the order of a later round, or given up. A late evaluation is given
+up at once, but its node gets the next order only when it is free: that order's model might be gone
+by then. The reply to an order that was given up is read only for a failure and a size.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from flwr.app import Message
+
+from ....server_free.errors import GossipError
+from ....server_free.flower_internals import unavailable
+from ....server_free.messages import MAX_TEXT, SegmentRequest, WorkRequest
+from ....server_free.sections.early_close import Closing, StillWorking
+from ....server_free.support.logs import brief
+from ....strategies.control.contact import Stopwatch
+from ....strategies.nodes.client_errors import lacks_evaluate, reason_of
+from ....strategies.nodes.pending_messages import PendingMessages
+from ....strategies.nodes.replies import Reported, read_reply
+from ....strategies.nodes.roster import Roster
+from ..closing import ReadyCount
+
+
+def has_result(reported: Reported) -> bool:
+    """Return whether a node counts as ready. One without examples is fast, but adds nothing."""
+    request, report = reported.request, reported.report
+    if report.failure or report.failed_rounds:
+        return False
+    if not isinstance(request, SegmentRequest):
+        return True
+    return bool(report.rounds) and reported.examples > 0
+
+
+@dataclass(frozen=True, slots=True)
+class LateOrder:
+    """An order at which a node still works; it is overdue at the ``deadline`` of its stopwatch."""
+
+    request: WorkRequest
+    message: Message
+    stopwatch: Stopwatch
+    deadline: float
+    is_wanted: bool
+
+    @property
+    def is_training(self) -> bool:
+        """False for an evaluation."""
+        return isinstance(self.request, SegmentRequest)
+
+    @property
+    def is_overdue(self) -> bool:
+        """True once its node has missed the timeout."""
+        return self.stopwatch.now() >= self.deadline
+
+    def is_for_live_node(self, roster: Roster) -> bool:
+        """Return False if its node is absent, or has returned under another Flower node id."""
+        node = self.request.node
+        is_same_node = roster.members[node].node_id == self.message.metadata.dst_node_id
+        return is_same_node and node in roster.live
+
+    def failure_in(self, reply: Message, roster: Roster) -> str:
+        """Return why its ClientApp has died or its training has failed; "" if neither has.
+
+        A node that could not get a model is not at fault, since the others have not waited for it.
+        The ``roster`` learns the node's size.
+        """
+        if reply.has_error():
+            reason = reason_of(reply.error)
+            return "" if lacks_evaluate(reason) else reason
+        try:
+            reported = read_reply(self.request, reply.content)
+            roster.record_examples(reported)
+            failed = reported.report.failed_rounds
+            reason = "; ".join(f"round {round}: {text}" for round, text in failed.items())
+        except GossipError as error:
+            reason = str(error)
+        return brief(" ".join(reason.split()), MAX_TEXT) if reason else ""
+
+
+def without_ended(
+    late: Mapping[int, LateOrder], unread: PendingMessages, roster: Roster
+) -> dict[int, LateOrder]:
+    """Return the orders that go on, and record the failures in the replies to ``unread`` ones."""
+    orders = dict(late)
+    for reply in unread.pull():
+        node = roster.node_of(reply.metadata.src_node_id)
+        if node in orders and (reason := orders.pop(node).failure_in(reply, roster)):
+            roster.record_failure(node, reason)
+    return orders
+
+
+@dataclass(slots=True)
+class LateOrders:
+    """The late ``orders`` of one run, by node."""
+
+    roster: Roster
+    orders: Mapping[int, LateOrder] = field(default_factory=dict)
+
+    def wait(self, closing: Closing, pending: PendingMessages, timeout_s: float) -> ClosingWait:
+        """Return the wait for the next order that may close early."""
+        return ClosingWait(closing, self.roster, pending, self.orders, timeout_s, self._keep)
+
+    def check(self) -> None:
+        """Record the failures of late orders after the last round, when no order collects them.
+
+        It does not wait. A node that is overdue becomes absent, so that no order waits for it.
+        """
+        roster, unread = self.roster, PendingMessages(self.roster.grid)
+        late = {node: one for node, one in self.orders.items() if one.is_for_live_node(roster)}
+        for order in late.values():
+            unread.add(order.message)
+        self.orders = without_ended(late, unread, roster)
+        for node, order in self.orders.items():
+            if order.is_overdue:
+                unread.forget(order.message.metadata.dst_node_id)
+                roster.mark_absent(node, "it is still at its late work, and has missed the timeout")
+        roster.log_exchange()
+
+    def _keep(self, orders: Mapping[int, LateOrder]) -> None:
+        self.orders = orders
+
+
+@dataclass(slots=True)
+class ClosingWait:
+    """The wait for one order that may close early, given the ``late`` orders before it."""
+
+    closing: Closing
+    roster: Roster
+    pending: PendingMessages
+    """The messages whose replies are read."""
+    late: Mapping[int, LateOrder]
+    timeout_s: float
+    on_end: Callable[[Mapping[int, LateOrder]], None]
+    """Gets the late orders from then on."""
+    _orders: dict[int, LateOrder] = field(default_factory=dict)  # those whose nodes still work
+    _held: dict[int, tuple[WorkRequest, Message]] = field(default_factory=dict)
+    _unread: PendingMessages = field(init=False)
+    _count: ReadyCount = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._unread = PendingMessages(self.roster.grid)
+        for node, order in self.late.items():
+            self._take_over(node, order)
+
+    @property
+    def earlier(self) -> dict[int, WorkRequest]:
+        """Node -> its request, for the earlier trainings that count for this order."""
+        wanted = self.closing.earlier or ()
+        return {n: one.request for n, one in self._orders.items() if one.is_wanted and n in wanted}
+
+    @property
+    def is_closed(self) -> bool:
+        """True if enough nodes are ready, and the grace for the others is over."""
+        return time.monotonic() >= self._count.closes_at
+
+    def begin(self, outgoing: Sequence[tuple[WorkRequest, Message]]) -> None:
+        """Take the messages of this order; :meth:`advance` sends them."""
+        self._held = {request.node: (request, message) for request, message in outgoing}
+        self._count = ReadyCount(self.closing.share, self._held, self.earlier, time.monotonic())
+
+    def advance(self) -> list[Message]:
+        """Send the messages of the nodes that are free; return an error for each refused one."""
+        self._orders = without_ended(self._orders, self._unread, self.roster)
+        free = [self._held.pop(node) for node in list(self._held) if node not in self._orders]
+        refused = self.pending.push([message for _, message in free])
+        stopwatch, is_wanted = Stopwatch(self.roster.grid), self.closing.earlier is not None
+        deadline = time.monotonic() + self.timeout_s
+        for request, message in free:
+            self._orders[request.node] = LateOrder(request, message, stopwatch, deadline, is_wanted)
+        return [unavailable(message) for message in refused]
+
+    def add(self, node: int, reported: Reported | None) -> None:
+        """Take note of a reply that was read."""
+        self._orders.pop(node, None)
+        self._count.add(node, reported is not None and has_result(reported), time.monotonic())
+
+    def end(self, silent: Collection[int]) -> tuple[StillWorking, set[int]]:
+        """Return the nodes that work on, and those that are overdue.
+
+        The ``silent`` nodes have not replied to this order. They are late only if it has closed.
+        """
+        # An evaluation does not read the replies to trainings, which may have come in time.
+        trains = self.closing.earlier is not None
+        polled = {n: one for n, one in self._orders.items() if trains or not one.is_wanted}
+        overdue = {n for n, one in polled.items() if one.is_overdue}
+        overdue.update(() if self.is_closed else silent)
+        orders = {node: one for node, one in self._orders.items() if node not in overdue}
+        self._forget(self._orders[node] for node in overdue & self._orders.keys())
+        training = frozenset(node for node, one in orders.items() if one.is_training)
+        working = StillWorking(frozenset(silent) - overdue, training, frozenset(orders) - training)
+        self.on_end(orders)
+        return working, overdue
+
+    def _take_over(self, node: int, order: LateOrder) -> None:
+        """Go on waiting for a late order, unless its node has left."""
+        message, earlier = order.message, self.closing.earlier
+        if not order.is_for_live_node(self.roster):
+            self._forget([order])
+            return
+        is_wanted = order.is_wanted and (earlier is None or node in earlier)
+        self._orders[node] = replace(order, is_wanted=is_wanted)
+        if not is_wanted:
+            self._unread.add(message)
+        elif earlier is not None:
+            self.pending.add(message)
+
+    def _forget(self, orders: Iterable[LateOrder]) -> None:
+        for order in orders:
+            self._unread.add(order.message)
+            self._unread.forget(order.message.metadata.dst_node_id)

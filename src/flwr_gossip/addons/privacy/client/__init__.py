@@ -1,0 +1,1 @@
+"""Observes the noise of each training, and counts it."""

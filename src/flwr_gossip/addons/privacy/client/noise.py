@@ -1,0 +1,337 @@
+"""Makes sure that a trained model gets the noise that its epsilon assumes.
+
+Flower's ``LocalDpMod`` draws from numpy's global generator, which train functions often seed. It
+also changes arrays in place, which misses scalars, integers and imaginary parts. So its result is
+computed again here, for the whole model, with the same parameters and a generator that nobody else
+can seed.
+
+- The noise comes from a generator of its own. ``np.random.seed(...)`` does not affect it, and it is
+  never reproducible.
+- Scalars of shape ``()`` are clipped and get noise like other floats.
+- Integers, such as BatchNorm's counter, and masks with ``-inf`` cannot take noise. They leave the
+  node as they came, and the log names those that training has changed. Flower's mod itself fails on
+  bool arrays, and on integer arrays with dimensions once it clips.
+- A record in ``travelling`` is refused, because the mod takes only the model.
+
+Opacus samples at ``1 / len(loader)``. With ``drop_last=True`` that is more than batch size /
+examples. So any other rate gets a warning, and is rounded up to one over a whole number: 64 / 250
+counts as 1 / 3.
+
+On the CPU, PyTorch uses only 32 bits of any seed, also of ``torch.seed()``, and all of these can be
+tried. So from a process's first training on, a generator on the CPU gets 128 secret bits whenever
+Opacus draws noise or a batch from it. One on a GPU keeps its seed, of up to 64 bits.
+
+A seed that is evidently fixed stays, so that an experiment can be repeated. These make epsilon
+infinite:
+
+- A seed below 2^32, for the CPU or for CUDA, in the train function, or anywhere in a deployed
+  ClientApp or a client's script. In a simulation of a ClientApp, a seed that was set before the run
+  is replaced after the first training.
+- A ``noise_generator`` with such a seed or with PyTorch's default one, or one that begins as in
+  an earlier training in the same process.
+
+With ``max_epsilon``, the node publishes no such model and fails with the reason. If all nodes do,
+the run raises ``NoNodesLeft``.
+
+Other large seeds cannot be told from random ones: on the CPU they do not repeat the noise, and on a
+GPU they do so unnoticed. Nor is ``torch.mps.manual_seed`` detected, a seeded ``generator`` of the
+data loader, or a seeded ``noise_generator`` in a thread of your own.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import cache
+from inspect import getclosurevars
+from typing import Any, NamedTuple
+
+import numpy as np
+from flwr.app import ArrayRecord, Context, Message
+
+from ....clients.outcomes import Noise, TrainReply
+from ....clients.user.adapters import checked_reply, trained_content
+from ....clients.user.records import records_of
+from ....server_free.arrays.models import Model
+from ....server_free.errors import ModError
+from ....server_free.flower_internals import (
+    LOCAL_DP_MODS,
+    ClientAppCallable,
+    from_record,
+    mods_in,
+    to_record,
+    with_mods,
+)
+from ....server_free.messages import RunSetup
+from ....server_free.support.generators import fill_torch_state
+from ....server_free.support.import_hooks import ImportHook
+
+_SEEDS_BY_HAND = 2**32
+"""Seeds that people choose are below this number, and PyTorch's random ones almost never."""
+
+_WAITING = "cuda"
+"""The device of a seed that CUDA's generators will get when CUDA is initialized."""
+
+_OBSERVED: ContextVar[_Observed | None] = ContextVar("observed", default=None)
+"""The observations of the current training."""
+
+_SEEN: set[int] = set()
+"""The hashes of all ``first_steps`` in this process. If one occurs again, so has the noise."""
+
+
+@dataclass(slots=True)
+class _Observed:
+    """Signs of a seed that show only during a training.
+
+    Attributes
+    ----------
+    first_steps : dict
+        The app's own noise generators -> their states before the first step.
+    script_seeds : list of int, optional
+        The seeds of the global generators, if the training was that of a script.
+    """
+
+    first_steps: dict[Any, _Generator] = field(default_factory=dict)
+    script_seeds: list[int] | None = None
+
+
+class NoisyTraining:
+    """Calls the user's ``train`` function with its mods, and observes the noise.
+
+    ``mod`` is the first ``LocalDpMod`` among them, which adds its noise last, or None.
+    """
+
+    def __init__(self, train: ClientAppCallable, run: RunSetup) -> None:
+        mods = mods_in(train)
+        self.mod: Any = next((mod for mod in mods if isinstance(mod, LOCAL_DP_MODS)), None)
+        if self.mod is not None:
+            mods[mods.index(self.mod)] = self._local_dp
+            train = with_mods(train, mods)
+        self._train = train
+        self._run = run
+        self._added = Noise()  # by the mod in the current call, which can only return a message
+
+    def __call__(self, msg: Message, ctxt: Context) -> TrainReply:
+        """Return the reply of the train function; raise ``ModError`` if it is an error."""
+        began = time.perf_counter()
+        self._added = Noise()
+        before = _global_generators()
+        observed = _Observed()
+        with _observing(observed):
+            reply = checked_reply(self._train(msg, ctxt), "train")
+        drew_seeded, is_predictable = _seeds(before, observed, bool(self._run.local))
+        content = trained_content(reply)
+        # An outer mod may have added a record.
+        is_perturbed = self._added.is_perturbed and len(records_of(content, ArrayRecord)) == 1
+        noise = Noise(is_perturbed, self._added.withheld, drew_seeded, is_predictable)
+        return TrainReply(content, time.perf_counter() - began, noise)
+
+    def _local_dp(self, msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Message:
+        """Run the mod, and replace its noisy model by one that has the noise that is counted."""
+        # Views of the arrays as they came, in case the train function changes its record.
+        inputs = {key: from_record(r) for key, r in records_of(msg.content, ArrayRecord).items()}
+        returned: list[ArrayRecord] = []
+
+        def train(msg: Message, ctxt: Context) -> Message:
+            reply = checked_reply(call_next(msg, ctxt), "train")
+            records = records_of(reply.content, ArrayRecord) if reply.has_content() else {}
+            if names := sorted(records.keys() & self._run.options.travelling):
+                raise ModError(
+                    f"travelling has {names[0]!r}, but LocalDpMod adds noise to the model only. "
+                    "Leave travelling out, and keep that record in context.state."
+                )
+            returned[:] = records.values()
+            return reply
+
+        reply = checked_reply(self.mod(msg, ctxt, train), "train")
+        outputs = records_of(reply.content, ArrayRecord) if reply.has_content() else {}
+        if self.mod.sensitivity and len(inputs) == len(returned) == len(outputs) == 1:
+            ((key, given),), ((place, output),) = inputs.items(), outputs.items()
+            if output is not returned[0]:  # a subclass may leave out a round
+                trained = _like(from_record(returned[0]), given)
+                model = {**given, **{name: trained[name] for name in self._private(key, given)}}
+                noisy = _gaussian_mechanism(self.mod, given, trained)
+                others = (name for name in given if name not in noisy)
+                withheld = [n for n in others if not np.array_equal(trained[n], model[n])]
+                reply.content[place] = to_record(model | noisy)
+                self._added = Noise(is_perturbed=True, withheld=withheld)
+        return reply
+
+    def _private(self, key: str, given: Model) -> set[str]:
+        """Return the names of the arrays that stay at this node: they are empty in the signature.
+
+        ``given`` is the record ``key``. That of a ``client_fn`` names its arrays by their position.
+        """
+        by_name = key == self._run.arrays_key
+        specs = enumerate(self._run.signature)
+        return given.keys() & {s.name if by_name else str(i) for i, s in specs if 0 in s.shape}
+
+
+def _seeds(before: dict[str, _Generator], observed: _Observed, is_local: bool) -> tuple[bool, bool]:
+    """Return ``drew_seeded`` and ``is_predictable`` of a training that has ended just now.
+
+    ``before`` are the global generators at its start. They matter only if Opacus may have drawn.
+    """
+    drew_seeded = is_predictable = False
+    if "opacus" in sys.modules and observed.script_seeds is not None:
+        # A script keeps its generators to itself, so its seed is never replaced.
+        is_predictable = any(seed < _SEEDS_BY_HAND for seed in observed.script_seeds)
+    elif "opacus" in sys.modules:
+        for device, after in _global_generators().items():
+            # The training may have initialized CUDA, which applies the seed that was waiting.
+            earlier = before.get(device) or before.get(_WAITING) or _Generator()
+            if after.seed < _SEEDS_BY_HAND and after != earlier:
+                drew_seeded = True
+                # In a deployment each message has its own process, which sets the seed again.
+                is_predictable |= after.seed != earlier.seed or not is_local
+    for generator, first in observed.first_steps.items():
+        if _is_fixed(first.seed, generator) or hash(first) in _SEEN:
+            is_predictable = True
+        _SEEN.add(hash(first))
+    return drew_seeded, is_predictable
+
+
+def as_script(function: Callable[[], Message]) -> Callable[[], Message]:
+    """Return ``function`` for a call in a script's thread, with the script's own generators.
+
+    A training that is being watched in this thread would see neither of them.
+    """
+    observed = _OBSERVED.get()
+    if observed is None:
+        return function
+
+    def call() -> Message:
+        with _observing(observed):
+            reply = function()
+        observed.script_seeds = [one.seed for one in _global_generators().values()]
+        return reply
+
+    return call
+
+
+@contextmanager
+def _observing(observed: _Observed) -> Iterator[None]:
+    _watch_opacus()
+    token = _OBSERVED.set(observed)
+    try:
+        yield
+    finally:
+        _OBSERVED.reset(token)
+
+
+class _Generator(NamedTuple):
+    seed: int = _SEEDS_BY_HAND
+    state: object = b""
+
+
+def cuda_seeds() -> list[int]:
+    """Return the seeds that CUDA's generators have or will get, without initializing CUDA."""
+    return [one.seed for device, one in _global_generators().items() if device != "cpu"]
+
+
+def _global_generators() -> dict[str, _Generator]:
+    """Return the state of PyTorch's global generator on each device; none without PyTorch."""
+    if sys.modules.get("torch") is None:
+        return {}
+    import torch  # waits if another thread is still importing it
+
+    found = {"cpu": _torch_generator(torch.default_generator)}
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        generators = enumerate(torch.cuda.default_generators)
+        return found | {f"cuda:{index}": _torch_generator(one) for index, one in generators}
+    # Until then, PyTorch keeps the latest seed in a callback. Each call makes a new one.
+    tracker = getattr(torch.cuda, "_lazy_seed_tracker", None)
+    callbacks = [call[0] for call in tracker.get_calls() if call] if tracker else []
+    seed = getclosurevars(callbacks[-1]).nonlocals.get("seed") if callbacks else None
+    if seed is not None:
+        found[_WAITING] = _Generator(seed % 2**64, callbacks[-1])
+    return found
+
+
+def _torch_generator(generator: Any) -> _Generator:
+    return _Generator(generator.initial_seed(), generator.get_state().numpy().tobytes())
+
+
+def _is_fixed(seed: int, generator: Any) -> bool:
+    default = type(generator)(generator.device).initial_seed()  # the same everywhere
+    return seed < _SEEDS_BY_HAND or seed == default
+
+
+@cache
+def _watch_opacus() -> None:
+    """Patch Opacus for good: undoing that would disturb trainings in other threads."""
+    if sys.modules.get("opacus") is None:  # a train function may import it
+        sys.meta_path.insert(0, ImportHook("opacus", _patch_opacus))
+    else:
+        _patch_opacus()
+
+
+def _patch_opacus() -> None:
+    from opacus.optimizers import DPOptimizer
+    from opacus.utils import uniform_sampler
+
+    def store(owner: Any, generator: Any) -> None:
+        vars(owner)["generator"] = generator
+
+    # Opacus has no hook before a draw, but all its subclasses read this attribute for each one.
+    for kind in (
+        DPOptimizer,
+        uniform_sampler.UniformWithReplacementSampler,
+        uniform_sampler.DistributedUniformWithReplacementSampler,
+    ):
+        kind.generator = property(_before_draw, store)
+
+
+def _before_draw(owner: Any) -> Any:
+    """Return the generator of an optimizer or a sampler, after making its next numbers secret."""
+    own = vars(owner).get("generator")
+    generator = own or sys.modules["torch"].default_generator
+    observed = _OBSERVED.get()
+    with suppress(RuntimeError):  # that of secure_mode has neither a seed nor a state
+        if own and observed and hasattr(owner, "secure_mode") and not owner.secure_mode:
+            observed.first_steps.setdefault(own, _torch_generator(own))
+        if not _is_fixed(generator.initial_seed(), generator):
+            fill_torch_state(generator)
+    return own
+
+
+def _like(trained: Model, given: Model) -> Model:
+    """Return ``trained``; raise ``ModError`` unless it has the names and shapes of ``given``."""
+    for name in {**given, **trained}:
+        shapes = [model[name].shape if name in model else None for model in (trained, given)]
+        if shapes[0] != shapes[1]:
+            raise ModError(
+                f"the train function returned the array {name!r} with the shape {shapes[0]}, and "
+                f"got {shapes[1]}. LocalDpMod needs all arrays back, with the same shapes."
+            )
+    return trained
+
+
+def deviation_of(mod: Any) -> float:
+    """Return the standard deviation of the noise of a ``LocalDpMod``."""
+    return float(mod.sensitivity * math.sqrt(2 * math.log(1.25 / mod.delta)) / mod.epsilon)
+
+
+def _gaussian_mechanism(mod: Any, given: Model, trained: Model) -> dict[str, np.ndarray]:
+    """Return the arrays that can take noise, after their update is clipped and has got it."""
+    updates = {  # in double precision, so that the norm does not overflow
+        name: np.subtract(trained[name], array, dtype=np.promote_types(array.dtype, "f8")).ravel()
+        for name, array in given.items()
+        if array.dtype.kind in "fc" and np.isfinite(array).all()
+    }
+    norm = math.hypot(*(np.linalg.norm(update) for update in updates.values()))
+    generator = np.random.default_rng(secrets.randbits(128))
+    noisy = {}
+    for name, update in updates.items():
+        numbers = update.view(update.real.dtype)  # with the imaginary parts, if there are any
+        numbers *= mod.clipping_norm / max(norm, mod.clipping_norm)
+        numbers += generator.normal(0.0, deviation_of(mod), numbers.shape)
+        start = given[name]
+        noisy[name] = np.asarray(start + update.reshape(start.shape), start.dtype)
+    return noisy

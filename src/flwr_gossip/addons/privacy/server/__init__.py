@@ -1,0 +1,1 @@
+"""The ServerApp's ledger, and its part in shared noise."""

@@ -1,0 +1,340 @@
+"""Privacy budgets at the ServerApp: its ledger, and when the budgets end a segment or a run.
+
+Each node counts for itself (:mod:`..client.budget`), and only the rounds with noise. The ServerApp
+knows which rounds a node has trained, so it can tell whether a count covers all of them.
+
+A run ends when fewer than 75 % of the nodes have a budget left; otherwise the last ones would
+overwrite the model. So one small site cannot end the training for all, and no node gets more than
+4/3 of an equal share of the final model. Of four nodes, one or two with larger budgets stop with
+the others. If one stops early, the other three go on; its share fades, and a warning names it.
+Nodes that have a budget but are absent do not count for the rule.
+
+The rule counts nodes, not examples: with ``weighting="examples"``, the others gain more if a large
+site stops. To keep every share, end the run with the first budget: set ``rounds_per_message=1``,
+and pass ``should_stop=lambda round, result: bool(result.without_budget)`` to ``start``.
+
+These situations have no ordinary count:
+
+- The node has published a round without noise, such as a warm-up without the ``dp-*`` metrics.
+  Epsilon: ``inf``; with ``max_epsilon`` the node refuses such a round.
+- The node was asked to train, and has not reported since. Epsilon: ``inf``, or else
+  ``max_epsilon``, until it reports again.
+- With Opacus and without ``max_epsilon``: a report was lost before the node had reported a count
+  since the start or resume. Epsilon: ``inf``, since those rounds may have had no noise.
+- Its peer has lost the count, or the run is resumed from a checkpoint without one. Epsilon:
+  ``inf``.
+- ``flwr-gossip run`` begins a run or a rehearsal again without a checkpoint. Epsilon: ``inf``; with
+  ``max_epsilon`` such a run is refused.
+- The first training changes the model's shapes, and is interrupted and resumed. Epsilon: ``inf``.
+- Opacus draws from a generator with a fixed seed. Epsilon: ``inf``; with ``max_epsilon`` the node
+  refuses such a round.
+- ``compare="cross-site"`` hands out a second model of each node. Epsilon: ``result.epsilon`` and
+  delta are the sums of both trainings; the run folder and the checkpoint have ``inf``.
+- A search trains several times. Epsilon: none in the result, ``inf`` in the run folder.
+
+With ``compare="alone"``, the second model stays at its node, and no sketch of it is sent.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import re
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Set
+from dataclasses import dataclass, field
+from logging import INFO
+
+from msgspec.structs import replace
+
+from ....server_free.messages import MAX_TEXT, MECHANISMS, OPACUS, Mechanism, PrivacySpent
+from ....server_free.plans import VACANT, Plan
+from ....server_free.sections.secure_sums import SharedNoise
+from ....server_free.support.logs import brief, log, node_list, warn_once
+from ....strategies.assembly import RunKind
+from ....strategies.nodes.messenger import Answers
+from ....strategies.nodes.replies import Reported
+from ....strategies.nodes.roster import Roster
+from ....strategies.results import GossipResult, SearchResult, rounds_left, without_budget
+from ....strategies.seams import AddOn
+from ....strategies.settings import Settings
+from ....strategies.values.order import Order, SegmentOrder
+from ....strategies.values.outcome import Outcome
+from ....strategies.values.spec import RunSpec
+from ....strategies.values.state import RunState
+from ...secure.noise import epsilon_of, multipliers
+
+QUORUM = 0.75
+"""The share of the nodes that must have a budget for a run to go on.
+
+A model forgets the data of nodes that no longer train. With this share, no other node gets more
+than 4/3 of an equal weight.
+"""
+
+_NOTHING = PrivacySpent({}, {})
+_LOST_COUNT = "a peer has lost count of its privacy budget. Start it with --store DIR"
+
+
+Bounds = dict[int, PrivacySpent]
+"""Node -> the privacy that it has used up, in which each epsilon is an upper bound."""
+
+
+@dataclass(slots=True)
+class PrivacyLedger(AddOn):
+    """Turns the nodes' own counts into upper bounds."""
+
+    settings: Settings
+    roster: Roster
+    bounds: Bounds
+    """The current ones; a resumed run begins with those of its checkpoint."""
+    is_partial: bool
+    """True while further trainings of the same ``start`` are not counted: the other passes of a
+    search, or that of ``compare="cross-site"``. No epsilon is finite then."""
+    is_alone: bool
+    """True if the nodes train alone, so that there is no common model."""
+    quorum: float
+    """The share of the nodes that need a budget; 0 if their models stay apart."""
+    logged: set[str]
+    """The warnings so far, without their numbers."""
+    noise: SharedNoise | None = None
+    """The shared noise; None in a resumed run, which does not know all earlier orders."""
+    unreported: Counter[int] = field(default_factory=Counter)
+    """Node -> the rounds that it was asked to train since its newest count."""
+    counts: dict[int, PrivacySpent] = field(default_factory=dict)
+    """Node -> its newest count."""
+    gaps: dict[tuple[int, Mechanism], str] = field(default_factory=dict)
+    """Node and mechanism -> why its count leaves something out. This is never undone."""
+    silent: set[int] = field(default_factory=set)
+    """The nodes that were asked to train, and have not reported a count since."""
+    heard: set[int] = field(default_factory=set)
+    """The nodes that have reported a count since the run was started or resumed."""
+    interrupted: Set[int] = frozenset()
+    """The nodes of the earlier run's unfinished order, until this run's first training."""
+
+    def read(self, state: RunState, order: Order, answers: Answers, outcome: Outcome) -> Outcome:
+        """Return the outcome with the new bounds."""
+        return self.read_discarded(order, answers, outcome)
+
+    def read_discarded(self, order: Order, answers: Answers, outcome: Outcome) -> Outcome:
+        """Do the same: models that were published cost privacy even if they are not used."""
+        num_rounds = order.last - order.first + 1 if isinstance(order, SegmentOrder) else 0
+        asked = set(answers.asked if num_rounds > 0 else ())
+        return dataclasses.replace(outcome, privacy=self.add(asked, num_rounds, answers.reports))
+
+    def last_round(self, state: RunState, rounds: range) -> int:
+        """Return the round after which the budgets are expected to end the segment."""
+        if self.settings.max_epsilon is None:
+            return rounds[-1]
+        spent, live = state.result.privacy, self.roster.live
+        return last_affordable(state.plan, spent, live, rounds, self.quorum)
+
+    def ends_run(self, state: RunState) -> bool:
+        """Return whether too few nodes have a budget left, and log that."""
+        live, exhausted = self.roster.live, state.result.without_budget
+        if not lacks_quorum(live, exhausted, self.quorum):
+            return False
+        able = live - exhausted
+        who = f"Only {node_list(able)}" if able else "No node"
+        log(INFO, "%s could train another round within max_epsilon, so the run ends.", who)
+        return True
+
+    def resume(self, num_nodes: int, live: Set[int], resumed: int) -> None:
+        """Enter what is known of the rounds up to ``resumed``, before the first segment."""
+        nodes, settings = range(num_nodes), self.settings
+        self.counts = dict(self.bounds)
+        self.silent = set(nodes) - live
+        if not self.counts and settings.max_epsilon is None:
+            text = "the checkpoint has no privacy count, so epsilon may leave out rounds 1 to"
+            self._add_gap(nodes, f"{text} {resumed}")
+        for node, count in self.counts.items():
+            if count.is_silent:
+                self.silent.add(node)
+            else:
+                unbounded = [name for name, value in count.epsilon.items() if value == math.inf]
+                self._add_gap([node], "the checkpoint has none", unbounded)
+
+    def add_silent(self, nodes: Set[int]) -> None:
+        """Enter nodes that may have trained for the earlier run, and now report nothing on that."""
+        self.silent |= nodes
+
+    def add_interrupted(self, nodes: Set[int]) -> None:
+        """Enter the nodes of an unfinished order, which report on it only if they train again."""
+        self.interrupted = nodes
+
+    def add_mixer(self, num_nodes: int) -> None:
+        """Enter that code of the user, which can read the nodes' data, makes their models."""
+        self._add_gap(range(num_nodes), "the noise covers neither the mixer nor its shared metrics")
+
+    def forget_earlier_run(self, state: RunState) -> None:
+        """Enter that the nodes count from zero, although they may have trained for this run."""
+        nodes = range(state.plan.num_nodes)
+        self._add_gap(nodes, "the trainings of an earlier attempt are not counted")
+
+    def add_uncounted(self, nodes: Iterable[int]) -> None:
+        """Enter nodes whose peers may have lost a count that the checkpoint does not have."""
+        self._add_gap(nodes, _LOST_COUNT)
+
+    def add(self, asked: Set[int], num_rounds: int, replies: Mapping[int, Reported]) -> Bounds:
+        """Return the bounds after an order, in which the nodes ``asked`` were to train."""
+        self.unreported.update(dict.fromkeys(asked, num_rounds))
+        had_none = without_budget(self.bounds)
+        self.silent |= asked - replies.keys()
+        if asked:
+            self.silent |= self.interrupted - asked
+            self.interrupted = frozenset()
+        if self.settings.max_epsilon is None:
+            # Until it has a count, a node does not store that a round lacked the noise of Opacus.
+            reason = "a report was lost before the first count. Set max_epsilon to rule out rounds"
+            self._add_gap(asked - replies.keys() - self.heard, f"{reason} without noise", [OPACUS])
+        for node in sorted(replies):
+            report = replies[node].report
+            count = report.privacy or _NOTHING
+            published = len(report.rounds) - report.unpublished
+            if published > 0:
+                lacking = [m for m in MECHANISMS if count.epsilon.get(m, math.inf) == math.inf]
+                reason = "models were published without fresh noise that could be counted"
+                self._add_gap([node], reason, lacking)
+            if report.privacy is None:
+                continue
+            if count.rounds < self.counts.get(node, _NOTHING).rounds + published:
+                self._add_gap([node], _LOST_COUNT)
+            for warning in count.warnings:
+                self._warn(f"node {node}", brief(warning, MAX_TEXT))
+            self.counts[node] = count
+            del self.unreported[node]
+            self.silent.discard(node)
+            self.heard.add(node)
+        self._enter()
+        if stopped := without_budget(self.bounds) - had_none:
+            text = (
+                "%s: no more training, since another round would exceed max_epsilon=%s. A common "
+                "model is trained only while %.0f %% of the nodes have a budget."
+            )
+            log(INFO, text, node_list(stopped), self.settings.max_epsilon, 100 * QUORUM)
+        self._warn_if_left_behind({node: one.report.rounds for node, one in replies.items()})
+        return dict(self.bounds)
+
+    def _warn_if_left_behind(self, trained: Mapping[int, list[int]]) -> None:
+        """Warn if others have ``trained`` in later rounds than a node without a budget."""
+        newest = max((rounds[-1] for rounds in trained.values() if rounds), default=0)
+        behind = [n for n in without_budget(self.bounds) if newest not in trained.get(n, ())]
+        if newest and behind and not self.is_alone:
+            text = (
+                "no privacy budget left while the others train on, so the common model gradually "
+                "forgets these data. More noise makes a budget last longer"
+            )
+            self._warn(node_list(behind), text)
+
+    def add_comparison(self, alone: GossipResult) -> Bounds:
+        """Return the bounds with the training ``alone``, if its models have left their nodes."""
+        if self.is_partial or alone.traffic.bytes_between_clients:
+            self.is_partial = False
+            self._enter()
+            for node, more in alone.privacy.items():
+                own = self.bounds.get(node, _NOTHING)
+                epsilon, delta = _sum(own.epsilon, more.epsilon), _sum(own.delta, more.delta)
+                self.bounds[node] = replace(own, epsilon=epsilon, delta=delta)
+        return dict(self.bounds)
+
+    def _add_gap(
+        self, nodes: Iterable[int], reason: str, mechanisms: Collection[Mechanism] = MECHANISMS
+    ) -> None:
+        for node in nodes:
+            for mechanism in mechanisms:
+                self.gaps.setdefault((node, mechanism), reason)
+
+    def _enter(self) -> None:
+        """Compute the upper bounds, and warn of those that are infinite."""
+        if not self.counts:
+            return
+        used = [m for m in MECHANISMS if any(m in one.epsilon for one in self.counts.values())]
+        if used and self.settings.rehearsal:
+            self._warn("The rehearsal", "its epsilon is not part of the real run's; add the two")
+        elif used and self.settings.compare == "cross-site":
+            text = "epsilon is infinite until it is over, and then only result.epsilon has it"
+            self._warn("The comparison hands out a second model of each node", text)
+        unbounded: dict[str, set[int]] = {}
+        for node in sorted(self.counts.keys() | self.silent | {node for node, _ in self.gaps}):
+            count = self.counts.get(node, _NOTHING)
+            epsilon = dict(count.epsilon)
+            gaps = {m: self.gaps[node, m] for m in used if (node, m) in self.gaps}
+            if node in self.silent:  # it keeps to the maximum, also if nobody hears of it
+                most = self.settings.max_epsilon or math.inf
+                epsilon = {m: min(most, self._if_all_were_summed(node, m)) for m in used}
+                if math.inf in epsilon.values():
+                    reason = "models may have been published after the last report"
+                    unbounded.setdefault(f"{reason}. A new one may correct this", set()).add(node)
+            for reason in gaps.values():
+                unbounded.setdefault(reason, set()).add(node)
+            epsilon |= dict.fromkeys(used if self.is_partial else gaps, math.inf)
+            is_silent = node in self.silent and not gaps
+            self.bounds[node] = replace(count, epsilon=epsilon, warnings=(), is_silent=is_silent)
+        for reason, nodes in unbounded.items():
+            self._warn(node_list(nodes), f"no finite epsilon, since {reason}")
+
+    def _if_all_were_summed(self, node: int, mechanism: Mechanism) -> float:
+        """Return a silent node's epsilon if it has done all its orders; only for shared noise."""
+        multiplier = multipliers(self.noise).get(mechanism) if self.noise else None
+        if multiplier is None:
+            return math.inf
+        sums = self.counts.get(node, _NOTHING).rounds + self.unreported[node]
+        return epsilon_of({multiplier: sums})
+
+    def _warn(self, who: str, text: str) -> None:
+        """Log a warning, unless there was one that differs only in its numbers."""
+        warn_once(self.logged, re.sub(r"[\d.]+", "", text), "%s: %s.", who, text)
+
+
+def _sum(one: dict[Mechanism, float], other: dict[Mechanism, float]) -> dict[Mechanism, float]:
+    return {name: one.get(name, 0.0) + other.get(name, 0.0) for name in one | other}
+
+
+def lacks_quorum(live: Set[int], exhausted: Set[int], quorum: float = QUORUM) -> bool:
+    """Return whether too few nodes have a privacy budget for the run to go on."""
+    able = len(live) - len(live & exhausted)
+    return bool(exhausted) and (not able or able < quorum * (able + len(exhausted)))
+
+
+def last_affordable(
+    plan: Plan, spent: Mapping[int, PrivacySpent], live: Set[int], rounds: range, quorum: float
+) -> int:
+    """Return the round of ``rounds`` after which the budgets are expected to end the segment.
+
+    That is when the quorum is lost, or when no active node has a budget. Until then, nodes without
+    one pass on the mixed models.
+    """
+    left = rounds_left(spent)
+    if not left:
+        return rounds[:2][-1]  # a short segment shows what a round costs
+    # Until a node has trained, the smallest budget of the others stands for its own.
+    left = dict.fromkeys(live, min(filter(None, left.values()), default=1)) | left
+    exhausted = {node for node in left if not left[node]}
+    for round in rounds:
+        training = [n for n in plan.active(round) if n != VACANT and left.get(n)]
+        if not training:
+            return max(rounds[0], round - 1)
+        left |= {node: left[node] - 1 for node in training}
+        exhausted |= {node for node in training if not left[node]}
+        if lacks_quorum(live, exhausted, quorum):
+            return round
+    return rounds[-1]
+
+
+def open_ledger(
+    spec: RunSpec, state: RunState, roster: Roster, kind: RunKind, warned: set[str]
+) -> PrivacyLedger:
+    """Return the ledger of a run that begins in this ``state``."""
+    settings = spec.settings
+    is_compared = settings.compare == "cross-site" and not settings.rehearsal
+    is_partial = is_compared or kind.follows_search or isinstance(state.result, SearchResult)
+    noise = None if spec.run_no else spec.noise
+    bounds = dict(state.result.privacy)
+    quorum = QUORUM if spec.has_common_model else 0.0
+    ledger = PrivacyLedger(
+        settings, roster, bounds, is_partial, kind.is_alone, quorum, warned, noise
+    )
+    if spec.resumed:
+        ledger.resume(len(roster.members), roster.live | roster.removed, spec.resumed)
+    if settings.mixer:
+        ledger.add_mixer(len(roster.members))
+    return ledger

@@ -1,0 +1,56 @@
+"""Prepares a run with shared noise: finds the arrays that need a rule."""
+
+from __future__ import annotations
+
+from logging import INFO, WARNING
+
+from msgspec.structs import replace
+
+from ....server_free.arrays.roles import Role, chosen_roles, find_roles, in_doubt
+from ....server_free.flower_internals import from_record
+from ....server_free.sections.secure_sums import SharedNoise
+from ....server_free.support.logs import listed, log
+from ....strategies.settings import Settings
+from ....strategies.values.initial import InitialModel
+
+
+def with_arrays(noise: SharedNoise, initial: InitialModel, settings: Settings) -> SharedNoise:
+    """Return the noise with the rules for single arrays, and log them.
+
+    They follow from the initial arrays and the option ``roles`` alone, so they reveal no data.
+
+    - Integers and bools, constants such as masks, and the growing vectors of quantization-aware
+      training cannot take noise. They keep their initial values.
+    - Statistics that begin above zero, such as BatchNorm's variances, stay above zero.
+    """
+    model = from_record(initial.whole)
+    roles = find_roles(model, settings.roles or {})
+    doubted = in_doubt(model, roles, chosen_roles(model, settings.roles or {}))
+    unchanged, variances = [], []
+    for name, array in model.items():
+        role = roles.found[name]
+        if name in initial.private:
+            continue
+        is_fixed = role == Role.CONSTANTS or name in roles.infinities or name in roles.growing
+        if is_fixed or array.dtype.kind not in "fc":
+            unchanged.append(name)
+        elif role == Role.STATISTICS and array.dtype.kind == "f" and array.min(initial=1) > 0:
+            variances.append(name)
+    if unchanged:
+        text = "These arrays get no noise, and so keep their initial values: %s."
+        log(INFO, text, listed(unchanged))
+    guessed = [one for one in unchanged if one in doubted or roles.found[one] == Role.WEIGHTS]
+    if guessed:
+        text = (
+            "With shared noise, %s will never change, unlike with Flower. To train an array, make "
+            "it a float and write roles={%r: 'weights'}; the role 'constants' ends this warning."
+        )
+        log(WARNING, text, listed(guessed), guessed[0])
+    if variances:
+        text = (
+            "These arrays look like variances, so a number keeps its value if the noise would take "
+            "it to zero or below, unlike with Flower: %s. For weights, write roles={%r: 'weights'}."
+        )
+        level = INFO if doubted.isdisjoint(variances) else WARNING
+        log(level, text, listed(variances), variances[0])
+    return replace(noise, unchanged=tuple(unchanged), variances=tuple(variances))

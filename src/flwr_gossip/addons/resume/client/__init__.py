@@ -1,0 +1,17 @@
+"""A client's own part of a checkpoint, which it saves in its peer to go on after any death.
+
+Flower stores ``Context.state`` only when its message ends, and a new run starts with an empty one.
+So the client saves that state itself, and with it the outcomes of the rounds of its order.
+
+- :mod:`.shelf` and :mod:`.snapshot` are the stored form.
+- :mod:`.valid_entries` tells which saved states still count after a crash or a resume.
+- :mod:`.state_keeper` decides which state is given back, and which ones are kept.
+- :mod:`.bookmark` tells whether the state in Flower's context is the saved one.
+- :mod:`.saved_rounds` saves the rounds of a segment, and replays them for a resumed run.
+- :mod:`.outside_rounds` does the same for the state around all other messages.
+- :mod:`.saved_state` joins these two for ``gossip_mod``.
+
+The state includes ``private`` layers. It is saved after each round, and the peer serves it to no
+other site. A query that the resumed run repeats changes the state once. Clients do not get back the
+state of a ``start`` that had already returned.
+"""

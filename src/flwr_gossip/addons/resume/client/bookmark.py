@@ -1,0 +1,68 @@
+"""A note in Flower's context that says from which saved state the present one descends.
+
+After a crash, Flower hands out the context of an earlier message, and after a reboot an empty one.
+The note is then outdated or missing. It is in the context only between two messages, when no code
+of the user runs.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+from functools import cache
+
+import msgspec
+from flwr.app import ConfigRecord, RecordDict
+
+from ....clients.user.records import record_of
+from ....server_free.messages import BOOKMARK_RECORD
+from ....server_free.peers.types import RunContext
+
+
+class Bookmark(msgspec.Struct, frozen=True):
+    """The latest saved state of a context, and what it takes to save the next one."""
+
+    entry: int
+    """The number of that state, or 0 if there is none."""
+    digest: str
+    round: int
+    """The last round of the latest order."""
+    context: RunContext
+    peer: str
+    """The local address of the own peer; "" if nothing more is to be saved."""
+    process: str
+    warning: str = ""
+    """A problem with the saved states that the next report on a segment is to name."""
+
+    def is_of(self, context: RunContext) -> bool:
+        """Return whether it was made in the same run, for the same node."""
+        own = self.context
+        return (own.training, own.run_no, own.node) == (
+            context.training,
+            context.run_no,
+            context.node,
+        )
+
+
+def this_process() -> str:
+    """Return a name that no other process has, not even one with this id after a reboot."""
+    return _name_of(os.getpid())
+
+
+@cache
+def _name_of(process: int) -> str:
+    return f"{process}-{secrets.token_hex(8)}"
+
+
+def take_bookmark(state: RecordDict) -> Bookmark | None:
+    """Remove the bookmark from the node's Flower context, and return it."""
+    if record_of(state, BOOKMARK_RECORD, ConfigRecord) is None:
+        return None
+    fields = state.pop(BOOKMARK_RECORD)["fields"]
+    return msgspec.msgpack.decode(fields, type=Bookmark) if isinstance(fields, bytes) else None
+
+
+def put_bookmark(state: RecordDict, bookmark: Bookmark | None) -> None:
+    """Store a bookmark in the node's Flower context, at the end of a message."""
+    if bookmark is not None:
+        state[BOOKMARK_RECORD] = ConfigRecord({"fields": msgspec.msgpack.encode(bookmark)})

@@ -1,0 +1,238 @@
+"""Saves each round of a segment, and replays them if a resumed run gives the same order again."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from contextlib import suppress
+from dataclasses import replace as with_fields
+from math import inf
+
+import msgspec
+from flwr.app import RecordDict
+from msgspec.structs import replace
+
+from ....clients.exchange.model_parts import ModelParts
+from ....clients.outcomes import RoundOutcome, Usage
+from ....clients.seams import RoundSaver
+from ....clients.session import Session
+from ....server_free.compression import Codec
+from ....server_free.errors import GossipError, MailboxFull
+from ....server_free.messages import PROTOCOL, MissingModel, SegmentRequest
+from ....server_free.peers.types import Kind, ModelId, Traffic
+from ....server_free.sections.site_progress import SiteProgress
+from ....server_free.support.versions import plugin_version
+from .bookmark import Bookmark
+from .shelf import RoundLog, page_slot
+from .snapshot import as_builtin
+from .state_keeper import StateKeeper
+
+PAGE_BYTES = 32 << 10
+"""The index is written in each round, so its rounds move to a page once they are this large."""
+
+_Encoded = tuple[tuple[int, bytes], ...]
+
+
+class _SavedRound(msgspec.Struct, frozen=True):
+    outcome: RoundOutcome
+    missing: list[MissingModel]
+    """Those that were found since the round before."""
+    traffic: Traffic
+    """Of the whole order so far."""
+    is_last: bool
+
+
+class SavedRounds(RoundSaver):
+    """Keeps the work on one request. Making it gives the node the state to go on from.
+
+    A simulation ends together with its ServerApp, so only the state after the order is saved there.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        request: SegmentRequest,
+        state: RecordDict,
+        bookmark: Bookmark | None,
+    ) -> None:
+        self._session = session
+        self._request = request
+        self._keeper = keeper = StateKeeper(session.link, state, bookmark)
+        self._trains = request.first <= request.last
+        self._log = RoundLog(request.order, request.first, _release())
+        self._earlier: list[_SavedRound] = []
+        self._num_missing = 0  # those of this client that earlier rounds have
+        self._unpublished: RoundOutcome | None = None
+        stored = keeper.index.log
+        if request.order and request.order == stored.order:
+            self._earlier = self._read(stored) or []
+        if self._earlier:
+            last = self._earlier[-1].outcome.round
+            self._log = replace(stored, tail=tuple(one for one in stored.tail if one[0] <= last))
+        entry = keeper.newest() if self._trains else keeper.after(request.last)
+        keeper.go_on_from(entry, request.first - 1)
+
+    @property
+    def replayed(self) -> list[RoundOutcome]:
+        """The rounds of this order that the node has finished for an earlier run."""
+        return [one.outcome for one in self._earlier]
+
+    @property
+    def warning(self) -> str:
+        """The reason why a state was not saved or not given back, if there is one."""
+        return self._keeper.warning
+
+    def before_publishing(self, outcome: RoundOutcome, slot: int) -> None:
+        """Save a round, which counts as finished as soon as its model is published."""
+        if self._request.order:
+            self._turn_page()
+            self._unpublished = outcome
+            self._keeper.save_round(
+                outcome.round, self._ids(slot, outcome.round), self._with(outcome)
+            )
+
+    def after_publishing(self, outcome: RoundOutcome) -> None:
+        """Complete the saved round, for instance by an evaluation that was postponed."""
+        before, self._unpublished = self._unpublished, None
+        if before is None:
+            return
+        self._log = self._with(outcome)
+        self._num_missing = len(self._session.exchange.missing)
+        has_evaluated = outcome.evaluation is not before.evaluation
+        self._keeper.confirm(self._log)
+        if has_evaluated:
+            self._keeper.save_round(outcome.round, (), self._log)
+
+    def close(self, has_failed: bool) -> Bookmark | None:
+        """Save what is left, and return the bookmark; a failed session has no link any more."""
+        keeper, request = self._keeper, self._request
+        last = self._session.link.context.last or request.last
+        if self._trains and not (request.order or has_failed):
+            with suppress(GossipError):  # the work is done, and the next order meets this error
+                keeper.save(last, is_trained=True)
+        if not has_failed:
+            with suppress(GossipError):  # likewise
+                keeper.check_held()
+        if self._unpublished is not None:
+            return None  # the next order goes back to the state of the last published model
+        bookmark = keeper.bookmark(self._session.peer, last)
+        if request.run.local and not (bookmark.entry or keeper.has_index):
+            return None  # a simulated node without a state then needs no context
+        return replace(bookmark, warning="")  # the report on this request has it
+
+    def added_to(self, usage: Usage, last: float = inf) -> Usage:
+        """Return the usage of this message, with that of the replayed rounds up to ``last``."""
+        earlier = self._earlier[: bisect_right(self._earlier, last, key=_round_of)]
+        if not earlier:
+            return usage
+        missing = [one for saved in earlier for one in saved.missing]
+        traffic = _with_earlier(usage.traffic, earlier)
+        return with_fields(usage, traffic=traffic, missing=[*missing, *usage.missing])
+
+    def progress(self) -> SiteProgress | None:
+        """Return how far the node has come and which models its peer has, if that is asked."""
+        if not self._request.survey:
+            return None
+        keeper = self._keeper
+        stored, held = keeper.index.log, keeper.shelf.inventory()
+        rounds = self._read(stored)
+        latest = rounds[-1] if rounds else None
+        # The public copies of such a codec are only in the memory of the clients.
+        feeds_back = Codec(self._request.run.options.codec).feeds_back
+        return SiteProgress(
+            has_saved=keeper.has_index,
+            order=stored.order,
+            first=stored.first,
+            last=keeper.newest(is_trained=True).round,
+            can_replay=rounds is not None,
+            needs_all=feeds_back,
+            is_at_end=latest is not None and latest.is_last,
+            has_failed=latest is not None and latest.outcome.training.fault is not None,
+            trained=sorted({id.round for id in held if id.kind in (Kind.HALF_STEP, Kind.PART)}),
+            ordered=sorted((id.round, id.slot) for id in held if id.kind == Kind.ORDERED),
+        )
+
+    def _read(self, stored: RoundLog) -> list[_SavedRound] | None:
+        """Return the rounds of a log up to the node's state; None if they are not all there."""
+        last = self._keeper.newest(is_trained=True).round
+        if last < stored.first or not stored.order:
+            return []
+        if stored.release != _release():
+            return None
+        encoded: list[tuple[int, bytes]] = []
+        try:
+            for page in range(stored.num_pages):
+                data = self._keeper.shelf.read(page_slot(page), stored.order)
+                if data is None:
+                    return None
+                encoded += msgspec.msgpack.decode(data, type=_Encoded)
+            encoded += [one for one in stored.tail if one[0] <= last]
+            rounds = [msgspec.msgpack.decode(data, type=_SavedRound) for _, data in encoded]
+        except (msgspec.MsgspecError, ValueError):
+            return None
+        return rounds if rounds and rounds[-1].outcome.round == last else None
+
+    def _with(self, outcome: RoundOutcome) -> RoundLog:
+        """Return the log with a further round."""
+        exchange, training, evaluation = (
+            self._session.exchange,
+            outcome.training,
+            outcome.evaluation,
+        )
+        if training.shapes or training.awaits_shapes:  # the segment begins again
+            return replace(self._log, release="")
+        plain = with_fields(
+            outcome,
+            training=with_fields(training, reply=None),
+            evaluation=evaluation and with_fields(evaluation, error=None),
+        )
+        saved = _SavedRound(
+            outcome=plain,
+            missing=exchange.missing[self._num_missing :],
+            traffic=_with_earlier(exchange.traffic, self._earlier),
+            is_last=outcome.round == self._session.link.context.last,
+        )
+        try:
+            data = msgspec.msgpack.encode(saved, enc_hook=as_builtin)
+        except (TypeError, OverflowError, UnicodeError):  # rare, in users' metrics and errors
+            return replace(self._log, release="")
+        return replace(self._log, tail=(*self._log.tail, (outcome.round, data)))
+
+    def _turn_page(self) -> None:
+        log = self._log
+        if sum(len(data) for _, data in log.tail) < PAGE_BYTES:
+            return
+        try:
+            page = [msgspec.msgpack.encode(log.tail)]
+            self._keeper.shelf.write(page_slot(log.num_pages), page, log.order)
+            self._log = replace(log, num_pages=log.num_pages + 1, tail=())
+        except MailboxFull:
+            self._log = replace(log, release="", tail=())
+
+    def _ids(self, slot: int, round: int) -> list[ModelId]:
+        """Return the messages in which the node publishes its model of a round."""
+        run = self._request.run
+        own = ModelId(round, slot, self._request.node)
+        ids = ModelParts.of(run.plan, run.signature, run.options).ids(own)
+        return [*ids, with_fields(own, kind=Kind.PRIVATE)] if run.plan.algorithm.own else ids
+
+
+def _round_of(saved: _SavedRound) -> int:
+    return saved.outcome.round
+
+
+def _with_earlier(traffic: Traffic, rounds: list[_SavedRound]) -> Traffic:
+    if not rounds:
+        return traffic
+    earlier = rounds[-1].traffic
+    holders = traffic.relayed.keys() | earlier.relayed.keys()
+    return with_fields(
+        traffic,
+        bytes_fetched=traffic.bytes_fetched + earlier.bytes_fetched,
+        bytes_published=traffic.bytes_published + earlier.bytes_published,
+        bytes_relayed=traffic.bytes_relayed + earlier.bytes_relayed,
+        relayed={n: traffic.relayed.get(n, 0) + earlier.relayed.get(n, 0) for n in holders},
+    )
+
+
+def _release() -> str:
+    return f"{plugin_version()}/{PROTOCOL}"

@@ -1,0 +1,238 @@
+"""Saves a node's ``Context.state`` and gives it back.
+
+A state is saved before the model of its round is published, and counts only if that model is in the
+peer. So both belong to the same round, whenever the process dies. A resumed run either adopts the
+later rounds or goes back to its checkpoint, so the states for both are kept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace as with_fields
+from logging import WARNING
+
+import msgspec
+from flwr.app import RecordDict
+from msgspec.structs import replace
+
+from ....clients.repetitions import replace_state
+from ....server_free.errors import MailboxFull, one_line
+from ....server_free.peers.client.connect import PeerClient
+from ....server_free.peers.types import Kind, ModelId
+from ....server_free.support.logs import log
+from .bookmark import Bookmark, this_process
+from .shelf import INDEX, NOWHERE, Entry, Index, RoundLog, Shelf, free_slot
+from .snapshot import Snapshot, read_records
+from .valid_entries import has_gone_back, valid_entries
+
+_NO_ENTRY = Entry(number=0, round=0, is_trained=False, portions=())
+
+_BEGINS_ANEW = "so Context.state and the private layers do not go on from where they were"
+
+
+class StateKeeper:
+    """The saved states of one node during one message; ``state`` is that of Flower's context.
+
+    Attributes
+    ----------
+    index : Index
+        As the peer has it, without the entries that no longer count.
+    has_index : bool
+        False if the peer had nothing of this node.
+    warning : str
+        The first reason why a state was not saved or not given back.
+    """
+
+    def __init__(self, link: PeerClient, state: RecordDict, bookmark: Bookmark | None) -> None:
+        self.shelf = Shelf(link)
+        self._link = link
+        self._state = state
+        is_own = bookmark is not None and bookmark.context.training == link.context.training
+        self._bookmark = bookmark if is_own else None
+        self.warning = self._bookmark.warning if self._bookmark else ""
+        stored = self._read_index()
+        self.has_index = stored is not None
+        self.index = stored or Index()
+        valid = valid_entries(self.index, link.context, self._bookmark, self.shelf)
+        is_renumbered = has_gone_back(self.index, link.context, self._bookmark)
+        if len(valid) < len(self.index.entries) or is_renumbered:
+            self._write_index(valid, self.index.log)
+        self.index = replace(self.index, entries=valid)
+        self._current = self.newest()  # the entry from which the state descends
+        if self._bookmark:
+            self._current = _newest(one for one in valid if one.number == self._bookmark.entry)
+
+    def newest(self, last: int | None = None, *, is_trained: bool = False) -> Entry:
+        """Return the latest state, or that up to round ``last``, or that after a training."""
+        entries = [one for one in self.index.entries if last is None or one.round <= last]
+        return _newest(one for one in entries if one.is_trained or not is_trained)
+
+    def after(self, round: int) -> Entry:
+        """Return the state for an order after ``round`` that has no rounds of its own.
+
+        Rounds that a resumed run has yet to adopt do not count. Those that a node has trained
+        because it has missed a stop do, as they would without a checkpoint.
+        """
+        context = self._link.context
+        return self.newest(round if round <= context.resumed < context.adopted else None)
+
+    def go_on_from(self, entry: Entry, round: int) -> None:
+        """Give the state of ``entry`` back after ``round``, unless the context has it already."""
+        bookmark = self._bookmark
+        self._current = entry
+        if self._is_ahead():  # of unknown age, so every resumed run may go on from it
+            self._save(round if bookmark else 0, is_trained=False, checkpoint=-1)
+        elif bookmark is None or bookmark.entry != entry.number:
+            self._restore(entry)
+
+    def save(self, round: int, *, is_trained: bool = False) -> None:
+        """Save the state after ``round``, if it has changed."""
+        if is_trained:
+            self._save(round, is_trained, checkpoint=-1)
+        else:  # a message that was sent during a segment is handled after it
+            self._save(max(round, self._current.round), False, self._link.context.checkpoint)
+
+    def save_round(self, round: int, awaited: Sequence[ModelId], rounds: RoundLog) -> None:
+        """Save the state after a training, whose model is about to be published as ``awaited``."""
+        self._add(self._snapshot(), round, True, tuple(awaited), rounds)
+
+    def confirm(self, rounds: RoundLog) -> None:
+        """Take note that the model is published. The next entry writes that, to save time now."""
+        entries = tuple(replace(one, awaited=()) for one in self.index.entries)
+        self.index = replace(self.index, entries=entries, log=rounds)
+
+    def bookmark(self, peer: str, round: int) -> Bookmark:
+        """Return the bookmark after an order up to ``round``, for the own ``peer``."""
+        context = with_fields(self._link.context, segment="", first=0, last=0, readers=frozenset())
+        current = self._current
+        process = this_process()
+        return Bookmark(current.number, current.digest, round, context, peer, process, self.warning)
+
+    def check_held(self) -> None:
+        """Warn if the peer has dropped saved states, and let the next save write them again."""
+        entries = self.index.entries
+        slots = {slot for one in entries for _, slot in one.portions} - {NOWHERE}
+        if not slots:
+            return
+        lost = slots - {id.slot for id in self.shelf.inventory() if id.kind == Kind.STATE}
+        if not lost:
+            return
+        self.warn(
+            "its peer has dropped its saved Context.state, so a resumed run may lack it. If the "
+            "peer has too little memory, its log says how to raise the limit."
+        )
+        self._write_index(tuple(_without(one, lost) for one in entries), self.index.log)
+
+    def warn(self, text: str) -> None:
+        """Log the first problem, and keep it for the ServerApp."""
+        if not self.warning:
+            self.warning = text
+            log(WARNING, "gossip: %s", text)
+
+    def _read_index(self) -> Index | None:
+        data = self.shelf.read(INDEX)
+        try:
+            return None if data is None else msgspec.msgpack.decode(data, type=Index)
+        except (msgspec.MsgspecError, ValueError) as error:
+            self.warn(f"the index of its saved states is damaged ({error}), {_BEGINS_ANEW}.")
+            return None
+
+    def _is_ahead(self) -> bool:
+        """Return whether the context is newer than all in the peer, which may have restarted."""
+        bookmark = self._bookmark
+        if bookmark is None or not bookmark.is_of(self._link.context):
+            return not self.has_index
+        return bookmark.entry > self.index.num_entries
+
+    def _restore(self, entry: Entry) -> None:
+        saved = RecordDict()
+        try:
+            for digest, slot in entry.portions:
+                data = None if slot == NOWHERE else self.shelf.read(slot, digest)
+                if data is None:
+                    raise ValueError("it was not stored, or its peer has dropped it")
+                saved.update(read_records(data))
+        except (msgspec.MsgspecError, ValueError, TypeError) as error:
+            self.warn(f"its state after round {entry.round} is lost ({error}), {_BEGINS_ANEW}.")
+            return
+        replace_state(self._state, saved)
+
+    def _snapshot(self) -> Snapshot | None:
+        try:
+            return Snapshot.of(self._state)
+        except (TypeError, OverflowError, UnicodeError, msgspec.MsgspecError) as error:
+            self.warn(f"its Context.state is not saved, so a resumed run would lack it: {error}.")
+            return None
+
+    def _save(self, round: int, is_trained: bool, checkpoint: int) -> None:
+        snapshot = self._snapshot()
+        if snapshot and snapshot.digest != self._current.digest:
+            self._add(snapshot, round, is_trained, (), self.index.log, checkpoint)
+
+    def _add(
+        self,
+        snapshot: Snapshot | None,
+        round: int,
+        is_trained: bool,
+        awaited: tuple[ModelId, ...],
+        rounds: RoundLog,
+        made_after: int = -1,
+    ) -> None:
+        checkpoint = self._link.context.checkpoint
+        before = _needed(self.index.entries, checkpoint)
+        portions = self._stored(snapshot, before) if snapshot else (("unknown", NOWHERE),)
+        if is_trained:  # a node that has missed a stop has trained rounds that do not count
+            before = tuple(one for one in before if one.round <= round)
+        # The numbers go on even if the peer has lost the index.
+        number = max(self.index.num_entries, self._bookmark.entry if self._bookmark else 0) + 1
+        self._current = Entry(number, round, is_trained, portions, awaited, made_after)
+        self.index = replace(self.index, num_entries=number)
+        self._write_index(_needed([*before, self._current], checkpoint), rounds)
+
+    def _stored(self, snapshot: Snapshot, needed: Sequence[Entry]) -> tuple[tuple[str, int], ...]:
+        """Write the portions that the ``needed`` entries lack; return ``Entry.portions``."""
+        slots = {digest: slot for one in needed for digest, slot in one.portions if slot != NOWHERE}
+        for portion in snapshot.portions:
+            if portion.digest in slots:
+                continue
+            slot = free_slot(slots.values())
+            try:
+                self.shelf.write(slot, portion.pieces, portion.digest)
+            except MailboxFull as error:
+                self._warn_of_room(error)
+                break
+            slots[portion.digest] = slot
+        return tuple((one.digest, slots.get(one.digest, NOWHERE)) for one in snapshot.portions)
+
+    def _write_index(self, entries: tuple[Entry, ...], rounds: RoundLog) -> None:
+        self.index = Index(self._link.context.run_no, self.index.num_entries, entries, rounds)
+        try:
+            self.shelf.write(INDEX, [msgspec.msgpack.encode(self.index)])
+        except MailboxFull as error:
+            self._warn_of_room(error)
+
+    def _warn_of_room(self, error: MailboxFull) -> None:
+        self.warn(
+            f"its Context.state is not saved, so a resumed run would lack it: {one_line(error)}"
+        )
+
+
+def _newest(entries: Iterable[Entry]) -> Entry:
+    return max(entries, key=lambda one: (one.round, one.number), default=_NO_ENTRY)
+
+
+def _without(entry: Entry, slots: set[int]) -> Entry:
+    portions = ((digest, NOWHERE if slot in slots else slot) for digest, slot in entry.portions)
+    return replace(entry, portions=tuple(portions))
+
+
+def _needed(entries: Sequence[Entry], checkpoint: int) -> tuple[Entry, ...]:
+    """Return the entries that a client may still have to go on from."""
+    certain = [one for one in entries if not one.awaited]
+    needed = {
+        _newest(one for one in certain if one.is_before(checkpoint)),
+        _newest(one for one in certain if one.round <= checkpoint),
+        _newest(one for one in certain if one.is_trained),
+        _newest(certain),
+    }
+    return tuple(one for one in entries if one.awaited or one in needed)

@@ -1,0 +1,105 @@
+"""Upgrades of a checkpoint's journal, as a list of its records.
+
+A run that resumes an old checkpoint writes the current formats, one file at a time. If it is killed
+or the checkpoint's disk fills up, resume it again.
+
+A training keeps the defaults of the release that began it, unless you give the option. One of
+version 0.8 goes on handing out the arrays that its clients do not return, draws its nodes by its
+seed, and keeps its dtypes. Corrections of wrong results apply to it too.
+
+Two releases have the number 0.1.0. The first, which has no option ``--version``, wrote checkpoints
+of format 1. If you resume one:
+
+- ``Gossip()`` was a ring then, and such a run resumes on a ring.
+- The run goes on exchanging whole models, even if a new run would exchange them in parts.
+- Its rounds have no privacy count. So the resumed run has no finite epsilon, and the log warns of
+  that.
+"""
+
+from __future__ import annotations
+
+from ...server_free.errors import CheckpointError
+from ...server_free.migrations.fields import Json, missing_models
+from ...server_free.migrations.formats import Format
+
+FIRST_WITH_STATES = 7
+"""From this format on, the sites have saved ``Context.state`` and their private layers."""
+
+_METRICS = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
+_LATER_SETTINGS: Json = {
+    "algorithm": "d-sgd",
+    "options of the algorithm": {},
+    "robust": 0,
+    "max_epsilon": None,
+    "max_staleness": 0,
+    "private": [],
+}
+
+
+def journal_1_to_3(records: list[Json]) -> list[Json]:
+    """Add the settings that did not exist yet, and give each segment a type."""
+    head, *segments = map(dict, records)
+    # Its peers have whole models only, where nodes would now ask for parts.
+    head |= {"format": 3, "run": _LATER_SETTINGS | head["run"], "whole_models": True}
+    for segment in segments:
+        segment["type"] = "segment"
+        segment["missing_models"] = missing_models(segment.pop("losses"))
+        segment["metrics"] = {name: segment.pop(name) for name in _METRICS}
+    return [head, *segments]
+
+
+def journal_3_to_4(records: list[Json]) -> list[Json]:
+    """State that models may be exchanged in parts, unless the step before has ruled it out."""
+    head, *others = records
+    return [{"whole_models": False} | head | {"format": 4}, *others]
+
+
+def journal_4_to_5(records: list[Json]) -> list[Json]:
+    """State that all nodes count alike, as they always did."""
+    head, *others = records
+    return [head | {"format": 5, "run": head["run"] | {"weighting": "equal"}}, *others]
+
+
+def journal_5_to_6(records: list[Json]) -> list[Json]:
+    """Change only the number: no node has joined or was removed."""
+    head, *others = records
+    return [head | {"format": 6}, *others]
+
+
+def journal_6_to_7(records: list[Json]) -> list[Json]:
+    """State that the stored models have the initial dtypes, and states only for guessed weights.
+
+    If they are in parts, there is one for each slot.
+    """
+    head, *others = records
+    return [head | {"format": 7, "as_server": False, "one_part_each": True}, *others]
+
+
+def journal_7_to_8(records: list[Json]) -> list[Json]:
+    """State that a training from before format 7 keeps the arrays that are not returned.
+
+    Only the step before sets ``one_part_each``. If version 0.9 has resumed such a training and has
+    dropped arrays since, its nodes may have trained layers of their own in their place.
+
+    Also state that the sites have got the nodes of a user's graph by position.
+    """
+    head, *others = records
+    keeps = head["one_part_each"] and not any(one.get("names") for one in others)
+    if head["run"]["topology"].startswith(("edges:", "<networkx>")):
+        head = head | {"rows_by_position": head["run"]["rows of the topology"]}
+    return [head | {"format": 8, "unreturned": "keep" if keeps else None}, *others]
+
+
+CHECKPOINT = Format(
+    "checkpoint",
+    8,
+    CheckpointError,
+    {
+        1: journal_1_to_3,
+        3: journal_3_to_4,
+        4: journal_4_to_5,
+        5: journal_5_to_6,
+        6: journal_6_to_7,
+        7: journal_7_to_8,
+    },
+)

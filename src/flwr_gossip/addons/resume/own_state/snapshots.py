@@ -1,0 +1,331 @@
+"""Saves the project's own state with each round of a checkpoint, and restores it in a resume.
+
+Only what has changed since the training began is stored. All else is as the app's code makes it,
+so a resumed run can be given another learning rate; see :mod:`.start_values`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from logging import INFO, WARNING
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from msgspec import UNSET, structs
+
+from ....server_free.errors import CheckpointError, one_line
+from ....server_free.support.generators import global_generators
+from ....server_free.support.logs import listed, log, warn_once
+from ..server.checkpoint import Checkpoint
+from .sharing import FirstReading, Labeller, Originals, SharedObjects
+from .start_values import STATE_DICT, Digests, Merge, StartValues, changes_only, stored_path
+from .state_files import StateFiles, StoredState, StoredValue
+from .values import (
+    Mark,
+    Models,
+    TooLarge,
+    Tree,
+    Unstorable,
+    Untouched,
+    ValueReader,
+    ValueWriter,
+    digest_of,
+    is_plain,
+)
+from .variables import find_variables
+
+MODELS = 4
+FIRST_BYTES = 1 << 20
+FIRST_ITEMS = 5_000
+"""Limits for a variable when the run begins, or as many bytes as ``MODELS`` models. Each variable
+is read in every round, and one that is larger from the start is usually data."""
+GROWTH = 20
+"""A variable may grow to so many times these limits."""
+
+_ENDED: dict[Path, tuple[Digests, Digests]] = {}
+"""Checkpoint -> the digests at the start and at the end of its latest run in this process."""
+
+_ONLY_LISTED = (
+    "Only this state of the ServerApp's code was restored: %s. All else begins anew, such as other "
+    "modules' variables, an unlisted optimizer, and files that the app writes again.%s To keep "
+    "more, give the strategy or a callback an object with state_dict and load_state_dict."
+)
+_NOT_SAVED = (
+    "From round %d on, the checkpoint lacks %s (%s), so a resumed run would begin it anew. Keep "
+    "what a resume needs of it in an object with state_dict and load_state_dict, and write long "
+    "histories to a file."
+)
+_LOST = (
+    "Not in the checkpoint: %s. If these change during the run, they now begin anew. Numbers, "
+    "texts, arrays, records, collections of them and objects with a state_dict are restored."
+)
+_RESET = (
+    "The app now gives other start values to %s. These replace what the earlier run had made of "
+    "them. To continue a value instead, begin it as in that run."
+)
+_OVERRULED = (
+    "The checkpoint overrules the app's values of %s: a new start value has no effect on arrays "
+    "that the run has changed, or on state from version 0.9. If you have changed one on purpose, "
+    "set it in a callback."
+)
+_COPIED = (
+    "The resumed app no longer makes %s as before. The restored variables have copies; any other "
+    "name refers to the app's new object."
+)
+_UNCERTAIN = (
+    "The resumed app cannot tell %s from similar objects, and restores them by position or name. "
+    "That is right only if the app makes them in the same order each time: sort what comes from a "
+    "set or a folder, or use a dict with fixed keys."
+)
+_OLD_IDS = (
+    "The restored state has node ids that no node has now, in %s. A SuperNode without "
+    "authentication gets a new id when it restarts, so its entries begin anew. Authenticate the "
+    "SuperNodes, or keep such state under a name that each site reports."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _First:
+    """A variable when the run began."""
+
+    value: Any
+    digest: str
+    """That of its tree, if it has one."""
+    too_large: str
+
+
+class _Change(NamedTuple):
+    """A variable that has changed."""
+
+    tree: Tree
+    buffers: Mapping[str, bytes | memoryview]
+
+
+class OwnState:
+    """The state of ``strategy``, of the values ``given`` to ``start``, and of global generators."""
+
+    def __init__(
+        self, checkpoint: Checkpoint, strategy: object, given: Mapping[str, Any], model_bytes: int
+    ) -> None:
+        self.is_restored = False
+        self._checkpoint = checkpoint
+        self._files = StateFiles(checkpoint.folder)
+        self._max_bytes = max(FIRST_BYTES, MODELS * model_bytes)
+        self._generators = {f"{name}'s generator": one for name, one in global_generators().items()}
+        self._variables = find_variables(strategy, {**given, **self._generators})
+        self._models: Models | None = None
+        self._changed: set[str] = set()
+        self._before_stop: StoredState | None = None
+        self._warned: set[str] = set()
+        self._has_code = self._variables.has_code
+        self._start, self._first = self._read_first()
+        self._digests = self._start.digests
+        if checkpoint.saved and checkpoint.folder in _ENDED:
+            self._digests = _without_leftovers(self._digests, *_ENDED[checkpoint.folder])
+        self._stored_digests = {stored_path(path): one for path, one in self._digests.items()}
+
+    def close(self) -> None:
+        """Note how the run leaves the variables, in case this process resumes it."""
+        _ENDED[self._checkpoint.folder] = self._digests, self._read_first()[0].digests
+
+    def begin(self, models: Models | None = None) -> None:
+        """Restore the state of the run to resume, if any; raises ``CheckpointError``."""
+        self._models = models
+        saved, state = self._checkpoint.saved, self._read()
+        if state is None:
+            if saved and saved.state.last and self._has_code:
+                text = "The checkpoint lacks the strategy's own state, so that begins anew."
+                log(WARNING, "%s", text)
+            return
+        self.is_restored = True
+        merge, lost = self._restore_all(state.values, state.digests)
+        own = listed(sorted(self._changed - self._generators.keys()), 30) or "random generators"
+        news = merge.new_values()
+        new = f" The app now begins with other values of {listed(news, 10)}." if news else ""
+        if self._has_code:
+            log(WARNING, _ONLY_LISTED, own, new)
+        elif self._changed or new:
+            log(INFO, "Restored from the checkpoint: %s.%s", own, new)
+        warnings = {
+            _LOST: [f"{name} ({why})" for name, why in (state.lost | lost).items()],
+            _RESET: sorted(merge.reset),
+            # Nobody expects a module to go back to its first weights.
+            _OVERRULED: sorted(one for one in merge.overruled if not one.endswith(STATE_DICT)),
+            _COPIED: merge.shared.copied,
+            _UNCERTAIN: merge.shared.uncertain,
+        }
+        for text, names in warnings.items():
+            if names:
+                log(WARNING, text, listed(names, 20))
+
+    def check_node_ids(self, node_ids: Sequence[int]) -> None:
+        """Warn, before the first save, if the state to restore has node ids that are gone."""
+        state = self._read() or StoredState()
+        gone = {id for id in state.node_ids if id > 0}.difference(node_ids)
+        if gone and (names := [name for name, one in state.values.items() if _has_any(one, gone)]):
+            log(WARNING, _OLD_IDS, listed(names))
+
+    def rewind_to_stop(self, models: Models | None = None) -> None:
+        """Restore the state in which the run to resume has last asked ``should_stop``.
+
+        A resumed run asks again about that round, which must not count twice for a patience.
+        :meth:`begin` then restores the state after that.
+        """
+        self._models = models
+        if state := self._read():
+            values = state.values if state.before_stop is UNSET else state.before_stop
+            self._restore_all(values, state.digests)
+
+    def note_before_stop(self) -> None:
+        """Keep the present state for :meth:`rewind_to_stop`, in case the run ends here."""
+        self._before_stop = None
+        with suppress(OSError):  # save meets the same error, and reports it
+            self._before_stop = self._snapshot()
+
+    def save(self, round: int, is_last: bool, node_ids: Sequence[int]) -> bool:
+        """Write the state after a round, and return whether that has worked."""
+        try:
+            state = structs.replace(self._snapshot(), node_ids=tuple(node_ids))
+            if is_last and self._before_stop:
+                state = structs.replace(state, before_stop=self._before_stop.values)
+            self._files.write(round, state, self._checkpoint.round)
+        except OSError as error:
+            text = "could not write the strategy's own state to %s: %s"
+            warn_once(self._warned, "write", text, self._checkpoint.folder, error.strerror)
+            return False
+        for name, value in self._variables.values().items():
+            if name in state.lost and name not in self._warned:
+                self._warned.add(name)
+                first = self._first.get(name)
+                # One that was never readable, and is still the same object, is usually data.
+                is_data = first and first.value is value and not first.digest
+                log(INFO if is_data else WARNING, _NOT_SAVED, round, name, state.lost[name])
+        return True
+
+    def _read(self) -> StoredState | None:
+        saved = self._checkpoint.saved
+        return self._files.read(saved.state.last) if saved else None
+
+    def _restore_all(
+        self, values: Mapping[str, StoredValue], digests: Digests | None
+    ) -> tuple[Merge, dict[str, str]]:
+        """Restore variables; return the merge, and those that have failed with the reasons."""
+        present, lost = self._variables.values(), {}
+        origins = {label: one for value in values.values() for label, one in value.origins.items()}
+        shared = SharedObjects(self._start.originals.match(origins))
+        merge = Merge(self._start, digests, self._digests, origins, shared)
+        for name, stored in values.items():
+            reader = ValueReader(self._models, self._files.buffers_of(stored), merge.restore)
+            try:
+                self._restore(name, merge.variable(name, stored.tree), present.get(name), reader)
+                if name not in merge.reset:
+                    self._changed.add(name)
+            except CheckpointError:
+                raise
+            except Exception as error:  # also of the project's load_state_dict
+                lost[name] = str(error) if isinstance(error, Unstorable) else one_line(error)
+        return merge, lost
+
+    def _snapshot(self) -> StoredState:
+        """Return the variables that have changed; raises ``OSError``."""
+        changes, lost, labeller = {}, {}, Labeller(self._start.originals)
+        if self._variables.left_out:
+            lost[f"{self._variables.left_out} and what follows"] = "too many objects"
+        for name, value in self._variables.values().items():
+            try:
+                change = self._change(name, value, labeller.mark)
+            except Unstorable as reason:
+                lost[name] = str(reason)
+                continue
+            if change:
+                changes[name] = change
+        values = {}
+        for name, change in changes.items():
+            tree = changes_only(name, change.tree, self._digests)
+            origins = self._start.originals.origins_in(tree)
+            values[name] = self._files.store(name, tree, origins, change.buffers)
+        return StoredState(values, lost, digests=self._stored_digests)
+
+    def _read_first(self) -> tuple[StartValues, dict[str, _First]]:
+        """Return the objects and the variables as they are when the run begins."""
+        values = self._variables.values()
+        readings, too_large = {}, {}
+        for name, value in values.items():
+            if self._variables.has_no_state(value):
+                continue
+            try:
+                readings[name] = self._reading(value)
+            except TooLarge as reason:
+                too_large[name] = str(reason)
+            except Unstorable:
+                continue  # each snapshot tries again, and keeps the reason
+        originals = Originals(values, readings)
+        digests = {name: digest_of(one.tree) for name, one in readings.items()}
+        # The attributes of these objects are variables, but the run may replace a whole object.
+        trees = {
+            name: originals.marked(value, ["object", "", []])
+            for name, value in values.items()
+            if is_plain(value) and name not in readings
+        }
+        buffers: dict[str, bytes | memoryview] = {}
+        for name, reading in readings.items():
+            trees[name] = reading.tree
+            buffers |= reading.buffers
+        return StartValues(originals, trees, buffers), {
+            name: _First(value, digests.get(name, ""), too_large.get(name, ""))
+            for name, value in values.items()
+        }
+
+    def _reading(self, value: Any) -> FirstReading:
+        parts: list[tuple[Any, Tree]] = []
+
+        def note(part: Any, tree: Tree) -> Tree:
+            parts.append((part, tree))
+            return tree
+
+        writer = ValueWriter(None, self._max_bytes, FIRST_ITEMS, note)
+        return FirstReading(writer.whole(value), parts, writer.buffers)
+
+    def _change(self, name: str, value: Any, mark: Mark) -> _Change | None:
+        """Return a variable if it has changed; raises ``Unstorable``."""
+        first = self._first.get(name)
+        is_original = first is not None and first.value is value
+        if first and is_original and first.too_large:
+            raise TooLarge(first.too_large)
+        if is_original and self._variables.has_no_state(value):
+            return None
+        writer = ValueWriter(self._models, GROWTH * self._max_bytes, GROWTH * FIRST_ITEMS, mark)
+        try:
+            tree = writer.whole(value)
+        except Untouched:
+            return None
+        if first and name not in self._changed and first.digest == digest_of(tree):
+            return None
+        self._changed.add(name)
+        return _Change(tree, writer.buffers)
+
+    def _restore(self, name: str, tree: Tree, present: Any, reader: ValueReader) -> None:
+        if name.endswith("'s generator") and present is None:
+            raise Unstorable("its library is not imported yet")
+        value = reader.value(tree)
+        if value is None or value is not present:  # a default or an argument cannot be assigned
+            self._variables.write(name, value)
+
+
+def _without_leftovers(present: Digests, first: Digests, last: Digests) -> dict[str, str]:
+    """Return the digests of start values, as if an earlier run in this process had changed none.
+
+    A notebook resumes with the same objects. What the run has left in them is no user's change.
+    """
+    left = {path: one for path, one in first.items() if present.get(path) == last.get(path)}
+    return left | {path: one for path, one in present.items() if one != last.get(path)}
+
+
+def _has_any(value: StoredValue, node_ids: set[int]) -> bool:
+    """Return whether a value has one of these ids: as a number, in a text or in a small array."""
+    numbers = set(re.findall(r"(?<![\d.])\d+", str(value.tree)))
+    arrays = b"".join(value.inline.values())
+    return any(str(id) in numbers or id.to_bytes(8, "little") in arrays for id in node_ids)

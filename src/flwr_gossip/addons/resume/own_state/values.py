@@ -1,0 +1,365 @@
+"""Python values as JSON and bytes. Nothing is pickled, and reading imports and calls no code.
+
+A value becomes a *tree*: a JSON scalar, or a list that begins with the name of a kind. The bytes of
+arrays are kept apart, and the tree has their digests. So equal trees mean equal values.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import sys
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Mapping
+from dataclasses import is_dataclass
+from datetime import date, datetime, timedelta
+from enum import Enum
+from pathlib import Path, PosixPath
+from types import SimpleNamespace
+from typing import Any, Protocol
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
+
+from ....server_free.flower_internals import content_of, is_flowers, record_with
+from ....server_free.flower_internals.record_contents import WatchedValues
+from ....server_free.support.generators import generator_kinds, set_state, state_of
+from ....server_free.support.tracebacks import is_of_project
+
+Tree = Any
+Mark = Callable[[Any, Tree], Tree]
+"""Returns the tree of a mutable object with its label; see :mod:`.sharing`."""
+Restore = Callable[["ValueReader", str, str, Tree], Any]
+"""Returns the object for the three entries of a tree with a label."""
+
+LOADED = ("state_dict", "generator")
+"""The kinds of trees from which no new object can be made."""
+
+_SCALARS = (type(None), bool, int, float, str)
+_SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
+MAPPINGS: dict[str, Any] = {
+    kind.__name__: kind
+    for kind in (dict, OrderedDict, Counter, ConfigRecord, MetricRecord, RecordDict)
+}
+_MUTABLE = (list, set, deque, defaultdict, np.ndarray, ArrayRecord, *MAPPINGS.values())
+_FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, set, dict, int, float)}
+_DATES: dict[str, Any] = {"date": date, "datetime": datetime}
+
+
+class Unstorable(Exception):
+    """A value cannot be stored or restored; the message says what it is."""
+
+
+class TooLarge(Unstorable):
+    """A value is too large to be looked at in each round."""
+
+
+class Untouched(Exception):
+    """A value stands for something that the nodes keep, so the checkpoint has it already."""
+
+
+class Models(Protocol):
+    """The models that a strategy has got without their numbers."""
+
+    def is_current(self, value: object) -> bool:
+        """Return whether this is the model with which the run goes on, which the nodes have."""
+
+    def current(self) -> Any:
+        """Return that model in a resumed run."""
+
+    def loaded(self, value: object) -> object | None:
+        """Return such a model as plain data, or None for any other value."""
+
+
+class ValueWriter:
+    """Makes the tree of one value.
+
+    Attributes
+    ----------
+    buffers : dict of str to bytes-like
+        The contents of its arrays, by digest. They are views, and valid until the value changes.
+    """
+
+    def __init__(
+        self, models: Models | None, max_bytes: int, max_items: int, mark: Mark | None = None
+    ) -> None:
+        self.buffers: dict[str, bytes | memoryview] = {}
+        self._models = models
+        self._bytes_left = max_bytes
+        self._items_left = max_items
+        self._mark = mark
+
+    def whole(self, value: Any) -> Tree:
+        """Return the tree of a variable's value; raises ``Unstorable``."""
+        try:
+            return self._state(value) if is_loaded(value) else self._tree(value)
+        except (Unstorable, Untouched):
+            raise
+        except Exception as error:  # a cycle, or code of the project
+            raise Unstorable(f"reading it raised {type(error).__name__}") from None
+
+    def _state(self, value: Any) -> Tree:
+        mark = self._mark
+        self._mark = None  # load_state_dict must get copies, not the object's own lists
+        if has_state_dict(value):
+            tree = ["state_dict", self._tree(dict(value.state_dict()))]
+        else:
+            tree = ["generator", self._tree(state_of(value))]
+        return mark(value, tree) if mark else tree
+
+    def _tree(self, value: Any) -> Tree:
+        tree = self._content(value)
+        return self._mark(value, tree) if self._mark and is_mutable(value) else tree
+
+    def _content(self, value: Any) -> Tree:
+        self._items_left -= 1
+        if self._items_left < 0:
+            raise TooLarge("too many items")
+        kind, name = type(value), type(value).__name__
+        if kind in _SCALARS:
+            return value
+        if _SEQUENCES.get(name) is kind:
+            return [name, [self._tree(one) for one in value]]
+        if MAPPINGS.get(name) is kind:
+            return [name, self._pairs(value)]
+        if kind is WatchedValues:
+            return ["dict", self._pairs(value)]
+        if kind is defaultdict and value.default_factory in _FACTORIES.values():
+            return [name, self._pairs(value), value.default_factory.__name__]
+        if kind is defaultdict:  # only the existing one has its function
+            return ["dict", self._pairs(value), "in place"]
+        if kind is deque:
+            return [name, [self._tree(one) for one in value], value.maxlen]
+        if _DATES.get(name) is kind:
+            return [name, value.isoformat()]
+        if kind is timedelta:
+            return [name, value.days, value.seconds, value.microseconds]
+        if kind is PosixPath:
+            return ["path", str(value)]
+        return self._numbers(value) or self._instance(value)
+
+    def _numbers(self, value: Any) -> Tree:
+        """Return the tree of an array or a model; None for anything else."""
+        kind = type(value)
+        if kind is bytes:
+            self._reserve(len(value))
+            return ["bytes", self._buffer(value)]
+        if (kind is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind in "biufcUS":
+            self._reserve(value.nbytes)
+            flat = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
+            name = "ndarray" if kind is np.ndarray else "scalar"
+            return [name, value.dtype.str, list(value.shape), self._buffer(flat.data)]
+        if kind is Array:
+            return ["Array", value.dtype, list(value.shape), value.stype, self._tree(value.data)]
+        if kind is ArrayRecord:
+            return ["ArrayRecord", self._tree(content_of(value))]
+        torch = sys.modules.get("torch")
+        if torch is not None and isinstance(value, torch.Tensor):
+            self._reserve(value.numel() * value.element_size())
+            flat = value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
+            dtype = str(value.dtype).removeprefix("torch.")
+            about = [dtype, list(value.shape), str(value.device), value.requires_grad]
+            return ["tensor", *about, self._buffer(flat.data)]
+        if self._models is None:
+            return None
+        if self._models.is_current(value):
+            return ["current"]
+        loaded = self._models.loaded(value)
+        return None if loaded is None else self._tree(loaded)
+
+    def _instance(self, value: Any) -> Tree:
+        kind = type(value)
+        name = f"{kind.__module__}:{kind.__qualname__}"
+        if _class_named(name) is kind:
+            if isinstance(value, Enum):
+                return ["enum", name, value.name]
+            if isinstance(value, tuple) and hasattr(kind, "_fields"):
+                return ["namedtuple", name, [self._tree(one) for one in value]]
+            if is_plain(value):
+                return ["object", name, self._pairs(attributes_of(value))]
+        raise Unstorable(f"has a {kind.__name__}")
+
+    def _pairs(self, mapping: Mapping[Any, Any]) -> Tree:
+        return [[self._tree(key), self._tree(one)] for key, one in mapping.items()]
+
+    def _reserve(self, size: int) -> None:
+        self._bytes_left -= size
+        if self._bytes_left < 0:
+            raise TooLarge("much larger than the model")
+
+    def _buffer(self, data: bytes | memoryview) -> str:
+        digest = hashlib.sha256(data).hexdigest()
+        self.buffers[digest] = data
+        return digest
+
+
+class ValueReader:
+    """Makes values of their trees; ``buffers`` has the bytes of their arrays, by digest."""
+
+    def __init__(
+        self, models: Models | None, buffers: Mapping[str, bytes], restore: Restore | None = None
+    ) -> None:
+        self._models = models
+        self._buffers = buffers
+        self._restore = restore
+
+    def fill(self, target: Any, tree: Tree) -> bool:
+        """Give an existing object the stored value, and return whether that was possible.
+
+        Other names of the object then have the value too.
+        """
+        kind = tree[0] if isinstance(tree, list) else ""
+        if kind == "state_dict" and has_state_dict(target):
+            target.load_state_dict(self.value(tree[1]))
+        elif kind == "generator" and isinstance(target, generator_kinds()):
+            set_state(target, self.value(tree[1]))
+        elif kind in (*MAPPINGS, "defaultdict") and isinstance(target, tuple(MAPPINGS.values())):
+            _refill(target, self._pairs(tree[1]))
+        elif kind == "ArrayRecord" and isinstance(target, ArrayRecord):
+            _refill(target, dict(self.value(tree)))
+        elif kind in ("list", "deque", "set") and type(target).__name__ == kind:
+            items = self.value(tree)
+            target.clear()
+            getattr(target, "update" if kind == "set" else "extend")(items)
+        elif kind in ("ndarray", "tensor"):
+            return _copy_numbers(target, self.value(tree))
+        elif kind == "object" and _class_named(tree[1]) is type(target):
+            _set_attributes(target, self._pairs(tree[2]))
+        else:
+            return False
+        return True
+
+    def value(self, tree: Tree) -> Any:
+        """Return a new object; raises ``Unstorable`` if only an existing one can be filled."""
+        if not isinstance(tree, list):
+            return tree
+        match tree:
+            case ["kept" | "part" | "loaded" | "given" as kind, label, content] if self._restore:
+                return self._restore(self, kind, label, content)
+            case [kind, items] if kind in _SEQUENCES:
+                return _SEQUENCES[kind](map(self.value, items))
+            case [kind, pairs] if kind in MAPPINGS:
+                return MAPPINGS[kind](self._pairs(pairs))
+            case ["defaultdict", pairs, factory]:
+                return defaultdict(_FACTORIES[factory], self._pairs(pairs))
+            case ["deque", items, maxlen]:
+                return deque(map(self.value, items), maxlen)
+            case [kind, text] if kind in _DATES:
+                return _DATES[kind].fromisoformat(text)
+            case ["timedelta", *parts]:
+                return timedelta(*parts)
+            case ["path", text]:
+                return Path(text)
+            case ["enum" | "namedtuple" | "object" as kind, name, content]:
+                return self._instance(kind, name, content)
+        return self._numbers(tree)
+
+    def _numbers(self, tree: Tree) -> Any:
+        match tree:
+            case ["bytes", digest]:
+                return self._buffers[digest]
+            case ["ndarray" | "scalar" as kind, dtype, shape, digest]:
+                array = np.frombuffer(self._buffers[digest], dtype).reshape(shape).copy()
+                return array if kind == "ndarray" else array[()]
+            case ["Array", dtype, shape, stype, data]:
+                return Array(dtype, tuple(shape), stype, self.value(data))
+            case ["ArrayRecord", content]:
+                return record_with(self.value(content))
+            case ["tensor", dtype, shape, device, requires_grad, digest] if "torch" in sys.modules:
+                torch = sys.modules["torch"]
+                flat = torch.from_numpy(np.frombuffer(self._buffers[digest], np.uint8).copy())
+                tensor = flat.view(getattr(torch, dtype)).reshape(shape).to(device)
+                return tensor.requires_grad_(requires_grad)
+            case ["current"] if self._models:
+                return self._models.current()
+        raise Unstorable("an object that the app makes during the run")
+
+    def _instance(self, kind: str, name: str, content: Any) -> Any:
+        found = _class_named(name)
+        if found is None:
+            raise Unstorable(f"its class {name} is not imported")
+        if kind == "enum":
+            return found[content]
+        if kind == "namedtuple":
+            return tuple.__new__(found, map(self.value, content))
+        instance = SimpleNamespace() if found is SimpleNamespace else object.__new__(found)
+        _set_attributes(instance, self._pairs(content))
+        return instance
+
+    def _pairs(self, pairs: Tree) -> dict[Any, Any]:
+        return {self.value(key): self.value(one) for key, one in pairs}
+
+
+def digest_of(tree: Tree) -> str:
+    """Return a text that is the same for equal values."""
+    return hashlib.sha256(json.dumps(tree).encode()).hexdigest()
+
+
+def is_mutable(value: object) -> bool:
+    """Return whether a value that has a tree can change in place."""
+    kind = type(value)
+    if kind in _SCALARS:
+        return False
+    torch = sys.modules.get("torch")
+    is_tensor = torch is not None and issubclass(kind, torch.Tensor)
+    return kind in _MUTABLE or is_tensor or is_plain(value)
+
+
+def has_state_dict(value: object) -> bool:
+    """Return True for a module, an optimizer or a schedule of PyTorch, and for what is like one."""
+    return all(hasattr(type(value), name) for name in ("state_dict", "load_state_dict"))
+
+
+def is_loaded(value: object) -> bool:
+    """Return whether an object gives and takes its state by methods of its own."""
+    return has_state_dict(value) or isinstance(value, generator_kinds())
+
+
+def is_plain(value: object) -> bool:
+    """Return whether an object consists of its attributes, and belongs to the project."""
+    kind = type(value)
+    if kind is SimpleNamespace or (is_dataclass(kind) and is_flowers(value, "Parameters")):
+        return True
+    return is_of_project(kind) and kind.__new__ is object.__new__
+
+
+def attributes_of(value: object) -> dict[str, Any]:
+    """Return an object's own attributes, also those in slots."""
+    state = object.__getstate__(value)
+    parts: Any = state if isinstance(state, tuple) else (state,)
+    return {name: one for part in parts if part for name, one in part.items()}
+
+
+def _class_named(name: str) -> Any:
+    """Return a class that is imported already, if its instances may be stored."""
+    module, _, path = name.partition(":")
+    found: Any = sys.modules.get(module)
+    for part in path.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    if not isinstance(found, type):
+        return None
+    is_known = found is SimpleNamespace or (module.startswith("flwr.") and path == "Parameters")
+    return found if is_known or is_of_project(found) else None
+
+
+def _refill(target: Any, items: dict[Any, Any]) -> None:
+    target.clear()
+    for key, value in items.items():  # the update of a Counter would add
+        target[key] = value
+
+
+def _set_attributes(target: object, attributes: dict[str, Any]) -> None:
+    for name in attributes_of(target).keys() - attributes.keys():
+        object.__delattr__(target, name)
+    for name, value in attributes.items():
+        object.__setattr__(target, name, value)
+
+
+def _copy_numbers(target: Any, source: Any) -> bool:
+    if not isinstance(target, type(source)):
+        return False
+    if (target.shape, target.dtype) != (source.shape, source.dtype):
+        return False
+    view = target if isinstance(target, np.ndarray) else target.detach()
+    view[...] = source
+    return True

@@ -1,0 +1,233 @@
+"""Finds the variables in which the project's code can remember something between two rounds.
+
+These are the attributes of the strategy and of the project's objects in it, and for each function
+of the project its closure, its defaults and the globals that it names. Nothing here decides what
+changes: that is observed in each round.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from enum import Enum
+from functools import partial
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+from flwr.app import Context
+from flwr.serverapp import Grid
+
+from ....server_free.support.tracebacks import is_of_project
+from ....strategies.seams import PLANNER
+from .values import Unstorable, attributes_of, has_state_dict, is_plain
+
+_MAX_SCOPES = 3000
+
+_STATELESS = (type, ModuleType, logging.Logger, re.Pattern, range, property, Enum)
+_LOCKS = (type(threading.Lock()), type(threading.RLock()))
+_STATELESS_NAMES = {"device", "dtype", "ufunc", "builtin_function_or_method", "function", "method"}
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """Variables that belong together, such as the attributes of one object."""
+
+    name: str
+    read: Callable[[], Mapping[str, Any]]
+    write: Callable[[str, Any], None]
+    module: int = 0
+    """The id of a module's globals, of which several functions may name a part."""
+
+
+@dataclass(frozen=True, slots=True)
+class Variables:
+    """The scopes that were found from some roots."""
+
+    scopes: tuple[Scope, ...]
+    owners: dict[int, object]
+    """The objects whose state is in these scopes, by id."""
+    left_out: str
+    """The first scope beyond the limit, if there is one."""
+
+    @property
+    def has_code(self) -> bool:
+        """True if a function or a strategy was found that is neither Flower's nor ours."""
+        found = [*self.owners.values(), *filter(callable, self.values().values())]
+        packages = {str(getattr(one, "__module__", "")).partition(".")[0] for one in found}
+        return not packages <= {"flwr", "flwr_gossip"}
+
+    def values(self) -> dict[str, Any]:
+        """Return what the variables have now, by their full names."""
+        return {
+            f"{scope.name}.{name}" if scope.name else name: value
+            for scope in self.scopes
+            for name, value in scope.read().items()
+            if not _is_of_run(value)
+        }
+
+    def write(self, full_name: str, value: Any) -> None:
+        """Set a variable; raises ``Unstorable`` if there is no such scope any more."""
+        prefix, _, name = full_name.rpartition(".")
+        scope = next((one for one in self.scopes if one.name == prefix), None)
+        if scope is None:
+            raise Unstorable("the app no longer has it")
+        scope.write(name, value)
+
+    def has_no_state(self, value: object) -> bool:
+        """Return whether a value needs no storing while its variable keeps it."""
+        kind = type(value)
+        if id(value) in self.owners or issubclass(kind, _STATELESS + _LOCKS):
+            return True
+        package = kind.__module__.partition(".")[0]
+        is_library = package in ("builtins", "numpy", "torch")
+        return package in ("typing", "dataclasses") or (
+            is_library and kind.__name__ in _STATELESS_NAMES
+        )
+
+
+def find_variables(strategy: object | None, given: Mapping[str, Any]) -> Variables:
+    """Return the variables of a strategy, and of the values that its ``start`` was ``given``."""
+    scopes: dict[str, Scope] = {}
+    owners: dict[int, object] = {}
+    first = [Scope("", lambda: given, _refuse)]
+    for name, root in (("strategy", strategy), (PLANNER, given.get(PLANNER))):
+        if root is not None:
+            owners[id(root)] = root
+            first += _of_instance(name, root)
+    waiting = deque(first)
+    while waiting and len(scopes) < _MAX_SCOPES:
+        scope = waiting.popleft()
+        name = scope.name
+        while name in scopes and not (scope.module and scope.module == scopes[name].module):
+            name += "'"  # as for two closures of one function
+        read = partial(_both, scopes[name].read, scope.read) if name in scopes else scope.read
+        scopes[name] = replace(scope, name=name, read=read)
+        for key, value in scope.read().items():
+            inner = [] if id(value) in owners else _scopes_of(f"{name}.{key}".lstrip("."), value)
+            if inner:
+                owners[id(value)] = value
+                waiting += inner
+    return Variables(tuple(scopes.values()), owners, waiting[0].name if waiting else "")
+
+
+def _both(*reads: Callable[[], Mapping[str, Any]]) -> dict[str, Any]:
+    return {name: value for read in reads for name, value in read().items()}
+
+
+def _is_of_run(value: object) -> bool:
+    """Return True for a grid or an object of this package, which each run has anew."""
+    kind = type(value)
+    is_ours = kind.__module__.startswith("flwr_gossip.") or hasattr(kind, "records_itself")
+    # These stand for the numbers of a model, which the project may keep.
+    is_model = ".bridge.arrays." in kind.__module__
+    return issubclass(kind, Grid) or (is_ours and not is_model)
+
+
+def _scopes_of(name: str, value: Any) -> list[Scope]:
+    """Return the scopes that hold an object's state; none for a value or a library's object."""
+    kind = type(value)
+    if _is_of_run(value):
+        return []
+    if kind is FunctionType:
+        return list(_of_function(value))
+    if kind is MethodType:
+        return [_fixed(name, {"self": value.__self__, "function": value.__func__})]
+    if kind is BuiltinMethodType and not isinstance(value.__self__, ModuleType | None):
+        return [_fixed(name, {"self": value.__self__})]  # as for history.append
+    if kind in (staticmethod, classmethod):
+        return [_fixed(name, {"function": value.__func__})]
+    if kind is partial:
+        arguments = {f"args[{place}]": one for place, one in enumerate(value.args)}
+        return [_fixed(name, {"function": value.func, **arguments, **value.keywords})]
+    if issubclass(kind, type):
+        return [_of_class(value)] if is_of_project(value) and not issubclass(value, Enum) else []
+    if kind is Context:
+        return [_fixed(name, {"state": value.state})]
+    if is_of_project(kind) and is_plain(value) and not has_state_dict(value):
+        return _of_instance(name, value)
+    return []
+
+
+def _of_instance(name: str, value: object) -> list[Scope]:
+    classes = {kind.__name__: kind for kind in type(value).__mro__ if is_of_project(kind)}
+
+    def read() -> dict[str, Any]:
+        found = attributes_of(value)
+        return {key: found[key] for key in found if key not in getattr(type(value), "_of_run", ())}
+
+    own = Scope(name, read, partial(object.__setattr__, value))
+    return [own, _fixed(f"{name}.__class__", classes)]
+
+
+def _of_class(kind: type) -> Scope:
+    def read() -> dict[str, Any]:
+        return {
+            name: value
+            for name, value in vars(kind).items()
+            if (type(value) is FunctionType or not name.startswith(("__", "_abc_")))
+            and not type(value).__name__.endswith(("_descriptor", "_tuplegetter"))
+        }
+
+    return Scope(kind.__qualname__, read, partial(setattr, kind))
+
+
+def _of_function(function: FunctionType) -> Iterator[Scope]:
+    code = function.__code__
+    name = function.__qualname__.replace(".<locals>", "")
+    if not is_of_project(function):  # a library's decorator may have one of the project inside
+        if "__wrapped__" in vars(function):
+            yield _fixed(f"{name}()", {"function": vars(function)["__wrapped__"]})
+        return
+    cells = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))
+
+    def read_cells() -> dict[str, Any]:
+        found = {}
+        for variable, cell in cells.items():
+            with suppress(ValueError):  # it has no value yet
+                found[variable] = cell.cell_contents
+        return found
+
+    def write_cell(variable: str, value: Any) -> None:
+        cells[variable].cell_contents = value
+
+    yield Scope(name, read_cells, write_cell)
+    yield Scope(f"{name}.__dict__", lambda: vars(function), partial(setattr, function))
+    defaults = reversed(function.__defaults__ or ())
+    arguments = reversed(code.co_varnames[: code.co_argcount])
+    given = dict(zip(arguments, defaults, strict=False)) | (function.__kwdefaults__ or {})
+    yield _fixed(f"{name}()", given)
+    names = sorted(set(_names_in(code)))
+    yield _of_module(function.__globals__, names)
+    for used in [*map(function.__globals__.get, names), *read_cells().values()]:
+        if isinstance(used, ModuleType) and is_of_project(used):
+            yield _of_module(vars(used), names)
+
+
+def _of_module(namespace: dict[str, Any], names: Iterable[str]) -> Scope:
+    wanted = [name for name in names if not name.startswith("__")]
+
+    def read() -> dict[str, Any]:
+        return {name: namespace[name] for name in wanted if name in namespace}
+
+    return Scope(str(namespace.get("__name__")), read, namespace.__setitem__, id(namespace))
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names_in(constant)
+
+
+def _fixed(name: str, values: Mapping[str, Any]) -> Scope:
+    """Return variables that always have the same objects, which can only change in place."""
+    return Scope(name, lambda: values, _refuse)
+
+
+def _refuse(name: str, value: object) -> None:
+    raise Unstorable("it cannot be assigned")

@@ -1,0 +1,1 @@
+"""Writes and reads the checkpoint, and adopts the rounds that the sites have finished."""

@@ -1,0 +1,195 @@
+"""Lets a resumed run take over the rounds that the sites have finished for the earlier one.
+
+Orders are idempotent. The journal has each one before it is sent, with an id under which the
+clients save their rounds. A resumed run gives the unfinished order again: each client then reports
+the rounds that it has, and trains the rest. So the sites need not agree on a last common round.
+
+The ServerApp decides for all sites, after it has asked how far they are. If their work cannot be
+adopted, it registers once more as a later run. The peers then drop the later models, and the
+clients go back to their states at the checkpoint. A refusal comes before that, so it loses nothing.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from logging import INFO, WARNING
+
+from msgspec import structs
+
+from ....server_free.errors import CheckpointError
+from ....server_free.messages import MAX_TEXT, Report
+from ....server_free.support.logs import brief, log, node_list, rounds_text
+from ....strategies.loop.training_run import TrainingRun
+from ....strategies.values.order import SegmentOrder, Task, UserRecords
+from ....strategies.values.spec import new_key
+from ...privacy.server.ledger import PrivacyLedger
+from .checkpoint import Checkpoint
+from .saved_run import SavedRun
+from .unfinished import FinishedWork, Survey, contents_of, finished_work, saved_weights
+from .weights import lacks_most, missing_text
+
+_NUM_RETRIES = 12
+"""How often an unattended resume asks a site again, whose peer may still be starting."""
+
+
+@dataclass(slots=True)
+class Adoption:
+    """Gives the orders of a deployment with a checkpoint new ids, or that of the earlier run."""
+
+    run: TrainingRun
+    checkpoint: Checkpoint
+    work: FinishedWork | None = None
+    """That which the next order adopts, if it is the same as the earlier run's."""
+    _survey: Survey | None = None
+
+    def connect(self) -> None:
+        """Register with the peers, and decide from where a resumed run goes on.
+
+        Raises ``CheckpointError`` if most of the weight is missing.
+        """
+        run, saved = self.run, self.checkpoint.saved
+        self.checkpoint.note_caller(run.spec, run.roster.members)
+        if saved is None:
+            return
+        survey = self._survey = self._register()
+        self._count_unreported(saved, survey)
+        order = saved.adoptable if run.spec.adopted else None
+        found: FinishedWork | str = ""
+        if order:
+            plan = run.state.plan.with_live(order.first, order.live)
+            found = finished_work(plan, order, survey, saved.examples, run.spec.settings)
+        if isinstance(found, FinishedWork):
+            self._check_models(saved, found)
+            self.work = found
+            run.go_on_as(replace(run.spec, adopted=found.last))
+        else:
+            self._go_back(saved, found)
+        self._warn_of_lost_states(saved, survey)
+
+    def identified(self, order: SegmentOrder, records: UserRecords) -> tuple[SegmentOrder, bool]:
+        """Return an order with its id, and whether the sites have done some of it already."""
+        run, plan, saved = self.run, self.run.state.plan, self.checkpoint.saved
+        contents = contents_of(plan, order, records, run.spec.settings.arrayrecord_key)
+        live = plan.live_in(order.first) or tuple(range(plan.num_nodes))
+        work, self.work = self.work, None
+        if work and saved and work.order.contents != contents:
+            self._go_back(saved, _difference(work.order, order))
+            work = None
+        if work:
+            self._adopt(work)
+        self.checkpoint.note_caller(run.spec, run.roster.members)
+        id = work.order.id if work else secrets.token_hex(8)
+        sharing = work.order.sharing if work else run.runtime.peer_setup(run.spec).sharing
+        order = structs.replace(order, id=id, contents=contents, live=live, sharing=sharing)
+        return order, work is not None
+
+    def _register(self) -> Survey:
+        """Let the nodes register a resumed run with their peers; return how far they have come.
+
+        The peers still hold the models of the earlier run, but serve them only to clients that have
+        the key of the run that is registered. Raises ``CheckpointError`` if a peer refuses.
+        """
+        run, roster = self.run, self.run.roster
+        reports = _registered(run, roster.live)
+        if self.checkpoint.is_unattended:
+            # Nobody would resume again. A site that keeps failing then counts as one that is away.
+            for _ in range(_NUM_RETRIES):
+                failed = [node for node, report in reports.items() if report.failure]
+                if not failed:
+                    break
+                time.sleep(run.spec.settings.peer_timeout)
+                for node in failed:
+                    roster.enter(node, roster.members[node])
+                    del reports[node]
+                run.carrier.start_anew(failed)
+                reports |= _registered(run, failed)
+        else:
+            for node, report in sorted(reports.items()):
+                # Going on without it would move the checkpoint past models that it still has.
+                if report.failure:
+                    raise CheckpointError(
+                        f"node {node} cannot resume the run: {brief(report.failure, MAX_TEXT)}. "
+                        "Nothing was trained; correct this and resume again."
+                    )
+        roster.check_alive()
+        roster.connections.check(roster.live)
+        return {node: report.progress for node, report in reports.items() if report.progress}
+
+    def _count_unreported(self, saved: SavedRun, survey: Survey) -> None:
+        """Tell the privacy ledger who may have published in the unfinished order, uncounted."""
+        order, ledger = saved.unfinished, self.run.addon(PrivacyLedger)
+        if order is None or not order.id:
+            return
+        ledger.add_silent(order.tasks.keys() - survey.keys())
+        if any(one.last >= order.first for one in survey.values()):
+            asked = order.tasks.keys() & survey.keys()
+            ledger.add_uncounted(node for node in asked if not survey[node].has_saved)
+
+    def _adopt(self, work: FinishedWork) -> None:
+        run, first = self.run, work.order.first
+        log(INFO, "Adopting what the sites have finished of %s.", rounds_text(first, work.last))
+        for node in sorted(work.behind & run.roster.live):
+            run.roster.mark_absent(node, "the others went on without it before the run was resumed")
+        run.addon(PrivacyLedger).add_silent(work.behind)
+
+    def _go_back(self, saved: SavedRun, reason: str) -> None:
+        """Let the sites go on from the checkpoint's round."""
+        run = self.run
+        self._check_models(saved, None)
+        if not run.spec.adopted:
+            return
+        if reason:
+            text = "The rounds after round %d are trained again, since %s."
+            log(INFO, text, run.spec.resumed, reason)
+        run_no = self.checkpoint.go_back()
+        run.go_on_as(replace(run.spec, adopted=0, run_no=run_no, key=new_key()))
+        self._register()
+
+    def _check_models(self, saved: SavedRun, work: FinishedWork | None) -> None:
+        """Raise ``CheckpointError`` if the models to go on from lack most of the weight."""
+        run, survey, round = self.run, self._survey or {}, self.run.spec.resumed
+        state, gone = run.state, {*saved.state.absent, *run.roster.removed}
+        weights, lacking = saved_weights(
+            state.plan, round, state.current, saved.examples, gone, survey
+        )
+        if work and work.last > round + 1:
+            return  # the sites have gone on from these models, and their later ones are there
+        if not lacks_most(weights, lacking):
+            return
+        raise CheckpointError(
+            f"the run in {saved.folder} is not resumed, since most of it is missing: there is no "
+            f"model of round {round} at {missing_text(weights, lacking, run.roster.members)}. The "
+            "checkpoint can still be resumed. Start these sites with the peers that they had: a "
+            "peer keeps its models over a restart only in its --store DIR, and with "
+            'gossip-peer="auto" in FLWR_HOME. If the models are lost, start a new run.'
+        )
+
+    def _warn_of_lost_states(self, saved: SavedRun, survey: Survey) -> None:
+        if saved.caller is None:  # an earlier release saved none
+            return
+        trained = {node for node, round in saved.state.first_trained.items() if round > 0}
+        if lost := [node for node, one in survey.items() if node in trained and not one.has_saved]:
+            text = (
+                "%s: the peer has lost what its client had saved, so Context.state and private "
+                "layers begin anew. A peer keeps them over a restart only with --store DIR."
+            )
+            log(WARNING, text, node_list(lost))
+
+
+def _registered(run: TrainingRun, nodes: Iterable[int]) -> dict[int, Report]:
+    answers = run.request(dict.fromkeys(nodes, Task(survey=True)))
+    return {node: one.report for node, one in answers.reports.items()}
+
+
+def _difference(earlier: SegmentOrder, order: SegmentOrder) -> str:
+    """Return how an order differs from the unfinished one, whose other contents are not stored."""
+    if lacking := earlier.tasks.keys() - order.tasks.keys():
+        return f"they were begun with {node_list(lacking)}, which this run does not ask to train"
+    if added := order.tasks.keys() - earlier.tasks.keys():
+        return f"they were begun without {node_list(added)}, which this run asks to train"
+    if earlier.last != order.last:
+        return f"they were ordered up to round {earlier.last}, and now up to round {order.last}"
+    return "this run orders another config, another model or other evaluations"

@@ -1,0 +1,346 @@
+"""Writes the checkpoint of a run.
+
+A checkpoint folder holds the initial model, the newest mean model, and a journal in JSON lines; see
+:mod:`.journal`. In a simulation it also has the models of the nodes, in ``peer``.
+
+The training itself continues from the nodes' own models. In a deployment their peers keep these.
+
+A resume writes nothing until its settings and nodes are accepted. It then records its number. The
+checkpoint's round and its models stay until the first new segment is saved. The rounds that the
+sites have finished since are adopted; see :mod:`.adoption`.
+
+- They are trained again if the new run orders another config, model or set of nodes, if most of
+  those trainings had failed, if a needed model is gone, or if ClientApps with a ``choco:`` codec
+  died in the middle of a segment. The log gives the reason. A simulation always trains them again.
+- Sites that still train for the earlier run stop within two rounds. ``join_timeout`` counts only
+  from then on.
+- A resume need not wait until Flower has noticed that the old run is dead. Peers refuse its clients
+  once the new run has reached them. ``Gossip()`` without a topology takes that of the checkpoint.
+- While the checkpoint cannot be written, the run goes on with a warning, and the checkpoint stays
+  at its last round. A full disk at a site does not hold it back: that site's models are then only
+  in its peer's memory.
+- Only the newest copy of a checkpoint can be resumed. Peers refuse an older one, unless it lacks
+  just the last segment, which they cannot tell from a crash.
+- Once a finished run is extended, a site that was away no longer gets its former final model. In
+  Teleportation the metrics then differ at first, since idle nodes have that final model.
+- The result, or the old API's ``History``, has the metrics of all rounds. The log's traffic counts
+  from round 1, and its time from the resume.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from logging import WARNING
+from pathlib import Path
+
+import msgspec
+from flwr.app import ArrayRecord
+
+from ....server_free.arrays.model_files import to_parts
+from ....server_free.arrays.serialization import encode
+from ....server_free.errors import CheckpointError, RunError
+from ....server_free.files import (
+    FolderInUse,
+    FolderLock,
+    Journal,
+    Record,
+    delete_unfinished,
+    private_folder,
+    write_whole,
+)
+from ....server_free.flower_internals import from_record
+from ....server_free.messages import MAX_TEXT
+from ....server_free.plans import Plan, turns_of, with_turns
+from ....server_free.runs.events import Event
+from ....server_free.runs.writer import RunFolder
+from ....server_free.support.logs import brief, log, warn_once
+from ....server_free.support.versions import plugin_version
+from ....strategies.nodes.joining import Member
+from ....strategies.settings import Settings
+from ....strategies.values.outcome import Members, Outcome, SegmentEnd, merged
+from ....strategies.values.spec import RunSpec
+from ..migrations import CHECKPOINT, FIRST_WITH_STATES
+from .journal import (
+    Abandoned,
+    Caller,
+    Entry,
+    Resumption,
+    RunHead,
+    SavedEvents,
+    SavedOrder,
+    SavedSegment,
+    run_identity,
+)
+from .saved_run import INITIAL, SavedRun, mean_file, read_run
+
+_JOURNAL = "run.jsonl"
+_WAIT_S = 10.0
+"""Seconds to wait for the lock of the folder, since processes of a killed run may still exit."""
+
+
+class Checkpoint:
+    """A folder that one run writes to; see :func:`open_checkpoint`.
+
+    Attributes
+    ----------
+    saved : SavedRun, optional
+        The earlier run in the folder.
+    round : int
+        The last round from which a run can be resumed.
+    is_unattended : bool
+        True under ``flwr-gossip run``: nobody is there to resume again after a refusal.
+    """
+
+    def __init__(self, folder: Path, is_unattended: bool = False) -> None:
+        self.folder = folder
+        self.is_unattended = is_unattended
+        self.saved: SavedRun | None = None
+        self.round = 0
+        self._journal = Journal(folder / _JOURNAL)
+        self._upgraded: list[Record] = []  # the records, if the journal has an older format
+        self._unsaved: list[Outcome] = []
+        self._events: tuple[Event, ...] = ()  # those that are not written yet
+        self._members = Members()  # as last written
+        self._plan: Plan | None = None  # likewise
+        self._caller: Caller | None = None  # likewise
+        self._run_no = 0  # likewise
+        self._warned: set[str] = set()
+        if self._journal.records:
+            records = self._in_current_format(self._journal.records)
+            self.saved = read_run(folder, records, (folder / _JOURNAL).stat().st_mtime)
+            self.round = self.saved.state.last
+            self._members = self.saved.state.members
+
+    def begin(self, strategy: str, spec: RunSpec, plan: Plan, members: Sequence[Member]) -> None:
+        """Write the description of a new run, before its first round."""
+        head = RunHead(
+            version=plugin_version(),
+            training=spec.training,
+            run=run_identity(strategy, spec.settings, plan, spec.noise),
+            roster=tuple(member.join_reply for member in members),
+            plan=plan.to_json(),
+            whole_models=spec.whole_models,
+            one_part_each=spec.one_part_each,
+            as_server=spec.initial.as_server,
+        )
+        with self._required():
+            self._write_model(INITIAL, spec.initial.whole)
+            self._append(head)
+        self._plan = plan
+
+    def begin_resumed(self, saved: SavedRun) -> int:
+        """Return the number of the run that resumes ``saved``, once it is on disk.
+
+        Peers refuse a run if they know one with a higher number. So no number may be used twice,
+        even if a run dies before its first segment ends.
+        """
+        run_no = saved.run_no + 1
+        lacks_states = int(self._journal.records[0]["format"]) < FIRST_WITH_STATES
+        with self._required():
+            delete_unfinished(self.folder)
+            if self._upgraded:
+                self._journal.replace(self._upgraded)
+            self._append(Resumption(run_no))
+        self._run_no = run_no
+        if lacks_states and saved.head.run.get("private"):
+            text = (
+                "The release that wrote this checkpoint did not save the private layers, so these "
+                "start from their initial values again: allow some rounds to train them."
+            )
+            log(WARNING, text)
+        return run_no
+
+    def go_back(self) -> int:
+        """Give up the unfinished order; return the run number under which the peers drop it."""
+        with self._required():
+            self._append(Abandoned())
+            self._append(Resumption(self._run_no + 1))
+        self._run_no += 1
+        return self._run_no
+
+    def abandon_order(self) -> None:
+        """Let a resumed run train the current segment again, since it has ended in an error."""
+        with suppress(OSError):  # that error is the one to report
+            self._append(Abandoned())
+
+    def note_caller(self, spec: RunSpec, members: Sequence[Member]) -> None:
+        """Write how this run calls the peers, if that has changed."""
+        key, certificate = (one.decode() for one in spec.identity)
+        peers = tuple(member.join_reply for member in members)
+        caller = Caller(spec.training, spec.run_no, key, certificate, peers)
+        if caller != self._caller:
+            with suppress(OSError):  # the segment's outcome meets the same error, and reports it
+                self._append(caller)
+                self._caller = caller
+
+    def add(self, outcome: Outcome) -> None:
+        """Keep an outcome, and write all of a segment in one line when it ends.
+
+        Changes of the members are written at once, before the segment in which the run may die. A
+        removed node would otherwise be back after a resume, and a new one could get another number
+        than that under which its peer counts its privacy budget.
+        """
+        self._unsaved.append(outcome)
+        for node, report in outcome.reports:
+            if report.state_warning:
+                text = brief(report.state_warning, MAX_TEXT)
+                warn_once(self._warned, str(node), "node %d: %s", node, text)
+        self._events += outcome.events
+        if self._events and (self.saved or self._plan):  # the head must be the first line
+            with suppress(OSError):  # the next outcome tries again
+                self._append(SavedEvents(self._events))
+                self._events = ()
+        if outcome.reached:  # its time tells a resumed run how long this one has lived
+            with suppress(OSError):
+                (self.folder / _JOURNAL).touch()
+        if outcome.order:
+            with suppress(OSError):  # the segment's outcome meets the same error, and reports it
+                self._append(SavedOrder.of(outcome.order))
+        if outcome.members:
+            with suppress(OSError):  # the end of the segment tries again, and reports it
+                self._write_members(outcome.members)
+        if outcome.end:
+            self._save(merged(self._unsaved), outcome.end)
+
+    def _save(self, outcome: Outcome, end: SegmentEnd) -> None:
+        """Write a segment; log an error, such as a full disk, and continue."""
+        last = self.round if outcome.last is None else outcome.last
+        plan = outcome.plan or self._plan
+        try:
+            self._write_members(outcome.members or self._members)
+            if not end.has_stored_models:
+                raise OSError(f"the nodes' models could not be saved in {self.folder}")
+            if outcome.served:
+                self._write_model(mean_file(outcome.served.round), outcome.served.arrays)
+            self._append(self._segment(last, outcome, plan))
+        except OSError as error:
+            text = "could not write the checkpoint after round %d, so it stays at round %d: %s"
+            log(WARNING, text, last, self.round, error)
+            self._unsaved = [replace(outcome, reports=())]  # the next segment writes these as well
+            return
+        self._unsaved = []
+        self.round = last
+        self._plan = plan
+        if outcome.served:  # only now that the journal names the new model can the old one go
+            self._delete_means_except(outcome.served.round)
+
+    def _segment(self, last: int, outcome: Outcome, plan: Plan | None) -> SavedSegment:
+        """Return the line of a segment, with only those parts of the plan that are new."""
+        if plan is None or plan is self._plan:
+            return SavedSegment.of(last, outcome, "")
+        turns = tuple(turn for turn in turns_of(plan) if turn[0] > self.round)
+        decided = tuple(one for one in plan.recent(self.round + 1).decided if one.round <= last)
+        rest = _fixed_part(plan)
+        has_news = turns or decided
+        is_known = has_news and self._plan is not None and rest == _fixed_part(self._plan)
+        segment = SavedSegment.of(last, outcome, "" if is_known else rest.to_json(), turns)
+        return msgspec.structs.replace(segment, decided=decided)
+
+    def _delete_means_except(self, kept: int) -> None:
+        for path in self.folder.glob(mean_file("*")):
+            round = path.stem.partition("-")[2]
+            if round.isdecimal() and int(round) != kept:
+                path.unlink(missing_ok=True)
+
+    def _write_members(self, members: Members) -> None:
+        if members != self._members:
+            self._append(members)
+            self._members = members
+
+    def _append(self, line: RunHead | Entry) -> None:
+        self._journal.append(msgspec.to_builtins(line, str_keys=True))
+
+    def _write_model(self, name: str, arrays: ArrayRecord) -> None:
+        write_whole(self.folder / name, to_parts(encode(from_record(arrays)), {}), durable=True)
+
+    @contextmanager
+    def _required(self) -> Iterator[None]:
+        """Raise ``CheckpointError`` if a write fails that the run cannot do without."""
+        try:
+            yield
+        except OSError as error:
+            raise CheckpointError(
+                f"the checkpoint folder {str(self.folder)!r} cannot be written: {error.strerror}. "
+                "Free some space there."
+            ) from None
+
+    def _in_current_format(self, records: Sequence[Record]) -> list[Record]:
+        number, version = records[0].get("format"), records[0].get("version")
+        where = f"the checkpoint in {self.folder}"
+        current: list[Record] = CHECKPOINT.upgrade(list(records), number, where, version)
+        if number != CHECKPOINT.number:
+            current[0]["version"] = plugin_version()
+            self._upgraded = current
+        return current
+
+
+def _fixed_part(plan: Plan) -> Plan:
+    """Return the plan without what each round adds to it."""
+    return replace(with_turns(plan, ()), decided=())
+
+
+@contextmanager
+def open_checkpoint(
+    settings: Settings,
+    run_folder: RunFolder | None,
+    *,
+    is_unattended: bool = False,
+    continues: bool = False,
+) -> Iterator[Checkpoint | None]:
+    """Open the checkpoint folder of a new or a resumed run; yield None if there is none.
+
+    With ``continues``, a run in the folder ``checkpoint`` is resumed.
+
+    Raises
+    ------
+    RunError
+        If the checkpoint belongs into the run folder, and none is written.
+    CheckpointError
+        If the folder cannot be used, another run is writing to it, there is no run to resume, or
+        a new run would overwrite an earlier one.
+    """
+    field = "resume" if settings.resume else "checkpoint"
+    given = settings.resume or settings.checkpoint
+    if not given:
+        yield None
+        return
+    if isinstance(given, bool):
+        if run_folder is None:
+            raise RunError(
+                "checkpoint is True, which needs a run folder, but none is written; name a "
+                "folder for the checkpoint, or for the run."
+            )
+        given = run_folder.path / "checkpoints"
+    folder = Path(given).expanduser().absolute()
+    if settings.resume and not (folder / _JOURNAL).exists():
+        inner = folder / "checkpoints"
+        raise CheckpointError(
+            f"resume is {str(given)!r}, which has no checkpoint: there is no {folder / _JOURNAL}. "
+            "Give the checkpoint folder of the earlier run"
+            + (f", {inner}." if (inner / _JOURNAL).exists() else ".")
+        )
+    with ExitStack() as stack:
+        try:
+            stack.callback(FolderLock(private_folder(folder, field), _WAIT_S).release)
+        except FolderInUse as error:
+            raise CheckpointError(
+                f"{field} is {str(folder)!r}: {error}. Wait for that run to end, or give "
+                "another folder."
+            ) from None
+        except (ValueError, OSError) as error:
+            raise CheckpointError(f"{error}.") from None
+        checkpoint = Checkpoint(folder, is_unattended)
+        saved = checkpoint.saved
+        if settings.resume and saved is None:
+            raise CheckpointError(
+                f"resume is {str(folder)!r}, where a run ended before its first round: start a new "
+                "run."
+            )
+        if saved is not None and not (settings.resume or continues):
+            raise CheckpointError(
+                f"checkpoint is {str(folder)!r}, which has a run up to round {saved.state.last}. "
+                f"Continue it with resume={str(folder)!r}, or give another folder."
+            )
+        yield checkpoint

@@ -1,0 +1,148 @@
+"""Fills the ServerApp's seam for the checkpoint of one run."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from logging import INFO, WARNING
+from math import inf
+from typing import Any
+
+from ....server_free.support.logs import log, warn_once
+from ....strategies.loop.training_run import Checkpointer, TrainingRun
+from ....strategies.values.order import SegmentOrder, UserRecords
+from ....strategies.values.outcome import HistoryMethod, Outcome
+from ...privacy.server.ledger import PrivacyLedger
+from ..own_state.snapshots import OwnState
+from ..own_state.values import Unstorable
+from ..supervised.notes import PROGRESS
+from ..supervised.release import release_sites
+from ..supervised.training import current_training
+from .adoption import Adoption
+from .checkpoint import Checkpoint
+from .history import history_entry
+from .stamps import stamping
+
+
+class RunCheckpointer(Checkpointer):
+    """Saves a run of the ``strategy`` with this name, if it has a ``checkpoint``."""
+
+    def __init__(
+        self, strategy: str, checkpoint: Checkpoint | None, own_state: OwnState | None
+    ) -> None:
+        self._strategy = strategy
+        self._opened = self._checkpoint = checkpoint  # the latter can be given up
+        self._own_state = own_state
+        self._adoption: Adoption | None = None
+        self._warned: set[str] = set()
+        # The log tells flwr-gossip run once that this attempt has got beyond that round.
+        self._to_exceed = checkpoint.round if checkpoint and checkpoint.is_unattended else inf
+
+    @property
+    def round(self) -> int:
+        """The last round from which the run can be resumed; -1 without a checkpoint."""
+        return self._checkpoint.round if self._checkpoint else -1
+
+    @property
+    def unfinished(self) -> SegmentOrder | None:
+        """The order of the earlier run whose rounds the next one is to adopt."""
+        return self._adoption.work.order if self._adoption and self._adoption.work else None
+
+    def add(self, outcome: Outcome) -> None:
+        """Pass an outcome on to the checkpoint."""
+        if self._checkpoint:
+            self._checkpoint.add(outcome)
+        if self.round > self._to_exceed:
+            self._to_exceed = inf
+            log(INFO, "%s", PROGRESS)
+
+    def running(self, run: TrainingRun) -> AbstractContextManager[None]:
+        """Return the block in which the project's own messages get stamps."""
+        return stamping(run)
+
+    def begin(self, run: TrainingRun) -> None:
+        """Tell the privacy ledger about earlier attempts, and leave a record for later ones."""
+        checkpoint, ledger, plan = self._checkpoint, run.addon(PrivacyLedger), run.state.plan
+        saved, training = self._opened.saved if self._opened else None, current_training()
+        if saved and saved.unfinished:
+            ledger.add_interrupted(saved.unfinished.tasks.keys())
+        if training and training.repeats_training(run.spec.settings, resumes=bool(saved)):
+            ledger.forget_earlier_run(run.state)
+        if checkpoint and not saved:
+            checkpoint.begin(self._strategy, run.spec, plan, run.roster.members)
+        if training:  # only now, or a death in between would look like a lost checkpoint
+            training.note_training()
+        if checkpoint and run.spec.settings.secure and run.runtime.sequential:
+            text = (
+                "secure is True, but this simulation stores each node's model unmasked in the "
+                "checkpoint %s. Protect it like the nodes' data, or simulate without a checkpoint."
+            )
+            log(WARNING, text, checkpoint.folder)
+        if checkpoint and self._own_state:
+            self._own_state.check_node_ids(_node_ids(run))
+        if checkpoint and run.runtime.deployed and plan.num_rounds:
+            self._adoption = Adoption(run, checkpoint)
+            self._adoption.connect()
+
+    def identified(self, order: SegmentOrder, records: UserRecords) -> tuple[SegmentOrder, bool]:
+        """Return an order with its id, and whether the sites have done some of it already."""
+        if self._adoption and self._checkpoint:
+            return self._adoption.identified(order, records)
+        return order, False
+
+    def go_back(self, run_no: int) -> int:
+        """Give up the unfinished order; return the run number under which the peers drop it."""
+        return self._checkpoint.go_back() if self._checkpoint else run_no + 1
+
+    def abandon_order(self) -> None:
+        """Let a resumed run train the current segment again."""
+        if self._checkpoint:
+            self._checkpoint.abandon_order()
+
+    def note_before_stop(self) -> None:
+        """Note the state of the user's code before ``should_stop`` is called."""
+        if self._checkpoint and self._own_state:
+            self._own_state.note_before_stop()
+
+    def save_beside(self, run: TrainingRun) -> bool:
+        """Save the state of the user's code, unless the nodes' models are not on disk."""
+        if self._checkpoint is None:
+            return True
+        if not run.runtime.has_stored_models(run.spec.timeout_s):
+            return False
+        own_state, state = self._own_state, run.state
+        return own_state is None or own_state.save(state.last, state.is_over, _node_ids(run))
+
+    def remember_history(self, round: int, method: HistoryMethod, value: Any) -> None:
+        """Keep a value that Flower's old server is about to add to its history."""
+        if self._checkpoint is None or (isinstance(value, dict | None) and not value):
+            return
+        try:
+            self.add(Outcome(history=(history_entry(round, method, value),)))
+        except Unstorable as reason:
+            text = "The History of a resumed run will lack the %s of round %d (%s)."
+            warn_once(self._warned, method, text, method, round, reason)
+
+    def gives_up(self, obstacle: str) -> bool:
+        """Give up a checkpoint that only ``flwr-gossip run`` wants; return whether none is left."""
+        training = current_training()
+        if self._checkpoint and training and training.gives_up(self._checkpoint, obstacle):
+            self._checkpoint = None
+        return self._checkpoint is None
+
+    def way_to_resume(self) -> str:
+        """Return a sentence for the end of an error."""
+        checkpoint = self._opened
+        if checkpoint is None:
+            return super().way_to_resume()
+        how = f"give the strategy resume={str(checkpoint.folder)!r} and start another run"
+        if checkpoint.is_unattended:
+            how = "repeat the same 'flwr-gossip run'"
+        return f"To go on after round {checkpoint.round} when the nodes are back, {how}."
+
+    def release(self, run: TrainingRun) -> None:
+        """Tell the peers if an automatic checkpoint needs nothing of them any more."""
+        release_sites(run, self._opened)
+
+
+def _node_ids(run: TrainingRun) -> list[int]:
+    return [member.node_id for member in run.roster.members]

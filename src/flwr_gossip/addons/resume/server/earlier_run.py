@@ -1,0 +1,192 @@
+"""Fills the ServerApp's seam for resuming, for one call of ``start``."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from logging import INFO, WARNING
+from typing import Any
+
+from flwr.serverapp import Grid
+
+from ....server_free.flower_internals import to_record
+from ....server_free.plans import Plan
+from ....server_free.runs.events import Event, still_absent
+from ....server_free.support.logs import log
+from ....strategies.loop.contract import SegmentStrategy
+from ....strategies.loop.start_arguments import CurrentModel, Resuming, StartArguments
+from ....strategies.loop.training_run import Checkpointer
+from ....strategies.nodes.roster import Roster
+from ....strategies.records.recording import Recording
+from ....strategies.results import GossipResult
+from ....strategies.settings import Settings
+from ....strategies.values.initial import InitialModel
+from ....strategies.values.spec import RunSpec
+from ...privacy.server.ledger import lacks_quorum
+from ..own_state.snapshots import OwnState
+from ..own_state.values import Unstorable
+from ..supervised.training import current_training
+from ..supervised.wrap_up import wrap_up
+from .checkpoint import Checkpoint, open_checkpoint
+from .checkpointer import RunCheckpointer
+from .history import fill_history
+from .kept_models import KeptModels
+
+
+@contextmanager
+def open_earlier_run(
+    grid: Grid, settings: Settings, recording: Recording, why_not_resumable: Callable[[], str]
+) -> Iterator[EarlierRun]:
+    """Open the checkpoint that the options ask for, or that of ``flwr-gossip run``."""
+    training = current_training()
+    if training is None:
+        opened = open_checkpoint(settings, recording.folder)
+    else:
+        obstacle = why_not_resumable()
+        if getattr(grid, "network", None) or getattr(grid, "shared_peer", None):
+            obstacle = "This run has a simulated network or shards"
+        opened = training.checkpoint(settings, recording, obstacle)
+    with opened as checkpoint, closing(EarlierRun(checkpoint)) as earlier:
+        yield earlier
+
+
+class EarlierRun(Resuming):
+    """The run in a ``checkpoint``, if there is a checkpoint and it has one."""
+
+    def __init__(self, checkpoint: Checkpoint | None) -> None:
+        self._checkpoint = checkpoint
+        self._saved = checkpoint.saved if checkpoint else None
+        self._own_state: OwnState | None = None
+        self.store = checkpoint.folder / "peer" if checkpoint else None
+        if self._saved:
+            self.state, self.outcome = self._saved.state, self._saved.outcome
+
+    def close(self) -> None:
+        """Stop watching the user's code."""
+        if self._own_state:
+            self._own_state.close()
+
+    @property
+    def has_restored_code(self) -> bool:
+        """True if the user's code has got back what it remembered."""
+        return self._own_state is not None and self._own_state.is_restored
+
+    def watch_code(self, subject: object, given: dict[str, object], model_bytes: int) -> None:
+        """Save the state of the user's strategy and of the ``given`` objects with each segment."""
+        if self._checkpoint:
+            self._own_state = OwnState(self._checkpoint, subject, given, model_bytes)
+
+    def restore_code(self, current: CurrentModel | None = None) -> None:
+        """Give that state back, before any of this code runs again."""
+        if self._own_state:
+            self._own_state.begin(KeptModels(current) if current else None)
+
+    def restore_history(self, history: Callable[[], Any]) -> None:
+        """Repeat the calls that Flower's old server has made to its ``History``."""
+        found = history() if self._saved else None
+        try:
+            if found is not None:
+                fill_history(found, self.outcome.history)
+        except Unstorable as reason:
+            log(WARNING, "The History lacks rounds before the checkpoint: %s.", reason)
+
+    def finished_result(
+        self,
+        strategy: SegmentStrategy,
+        plan_for: Callable[[int, int], Plan],
+        grid: Grid,
+        arguments: StartArguments,
+        current: CurrentModel | None = None,
+    ) -> GossipResult | None:
+        """Return the result of the run to resume if that run is complete, else None.
+
+        A run is complete after its last round, or when ``should_stop`` or ``max_epsilon`` ended it
+        early. Raises ``CheckpointError`` if its settings differ from those of this run.
+        """
+        saved, rounds = self._saved, arguments.num_rounds
+        if saved is None:
+            return None
+        plan = plan_for(len(saved.head.roster), rounds)
+        name = type(strategy).__name__
+        saved.check(name, strategy.settings, plan, arguments.initial.whole, strategy._noise)
+        state = saved.state
+        # The plan of a run that should_stop ended was cut to the rounds that it completed.
+        live = set(state.plan.live_in(state.last) or range(len(saved.head.roster)))
+        is_cut = state.plan.num_rounds == state.last
+        is_spent = is_cut and lacks_quorum(live, state.result.without_budget)
+        stop = arguments.should_stop if is_cut else None
+        training = current_training()
+        earlier = training.start_of(saved.folder) if training else None
+        has_returned = earlier is not None and earlier.has_returned
+        was_stopped = earlier is not None and earlier.was_stopped
+        is_over = state.last >= rounds or is_spent or has_returned or was_stopped
+        if stop and not is_over:
+            if self._own_state:
+                self._own_state.rewind_to_stop(KeptModels(current) if current else None)
+            is_over = stop(state.last, state.result)
+        if not is_over:
+            return None
+        log(INFO, "The run in %s was completed after round %d.", saved.folder, state.last)
+        if self._checkpoint and self._checkpoint.is_unattended:
+            text = (
+                "The clients do not get back the Context.state with which that run ended. If "
+                "later code of the app needs it, run the app again from its start."
+            )
+            log(WARNING, text)
+        if strategy.settings.compare != "none":
+            text = "To compare it, train with Gossip('alone'), and name both runs for the report."
+            log(WARNING, "%s", text)
+        if training and not has_returned:
+            wrap_up(strategy, grid, arguments, saved, training, EarlierRun)
+        return state.result
+
+    def roster(self, grid: Grid, settings: Settings, timeout_s: float) -> Roster | None:
+        """Wait for the nodes of the earlier run, if there is one."""
+        if not (self._checkpoint and self._saved):
+            return None
+        return self._saved.restore_roster(grid, settings, timeout_s, self._checkpoint.is_unattended)
+
+    def continued(self, spec: RunSpec, num_rounds: int) -> RunSpec:
+        """Return the specification of a new run as that of one that goes on with the training."""
+        checkpoint, saved = self._checkpoint, self._saved
+        if checkpoint is None or saved is None:
+            return spec
+        run_no, order = checkpoint.begin_resumed(saved), saved.adoptable
+        spec = replace(
+            spec,
+            initial=InitialModel.of(to_record(saved.initial), spec.settings, saved.head.as_server),
+            training=saved.head.training,
+            resumed=saved.state.last,
+            adopted=order.last if order and order.last <= num_rounds else 0,
+            run_no=run_no,
+            whole_models=saved.head.whole_models,
+            one_part_each=saved.head.one_part_each,
+        )
+        return spec.reshaped(saved.state.reshaped) if saved.state.reshaped else spec
+
+    def waits_for_relays(self) -> bool:
+        """Return True for an unattended resume that the user has not stopped.
+
+        Its relays have worked before, and may have gone down together with the ServerApp.
+        """
+        training, checkpoint = current_training(), self._checkpoint
+        if not (training and checkpoint and checkpoint.is_unattended and checkpoint.saved):
+            return False
+        return not training.is_stop_requested()
+
+    def opening(self, live: Collection[int]) -> tuple[Event, ...]:
+        """Return the first events of a run with these nodes."""
+        saved = self._saved
+        if saved is None:
+            return super().opening(live)
+        round = saved.state.last + 1
+        resume = Event.now("resume", round, since_s=max(0.0, time.time() - saved.written)).over()
+        # The nodes that were lost in the last segment return later, as in an unbroken run.
+        back = still_absent(saved.outcome.events).intersection(live).difference(saved.state.absent)
+        return (resume, Event.now("return", round, back)) if back else (resume,)
+
+    def checkpointer(self, strategy: str) -> Checkpointer:
+        """Return what saves the next run of the strategy with this name."""
+        return RunCheckpointer(strategy, self._checkpoint, self._own_state)

@@ -1,0 +1,31 @@
+"""The stored form of the calls that Flower's old server makes to its ``History``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from ....strategies.values.outcome import HistoryEntry, HistoryMethod
+from ..own_state.state_files import StoredValue
+from ..own_state.values import ValueReader, ValueWriter
+
+_MAX_BYTES, _MAX_ITEMS = 1 << 16, 10_000
+"""Limits for the metrics of one call, since the journal keeps those of all rounds."""
+
+
+def history_entry(round: int, method: HistoryMethod, value: Any) -> HistoryEntry:
+    """Return the stored form of a call of ``History``; raises ``Unstorable``."""
+    writer = ValueWriter(None, _MAX_BYTES, _MAX_ITEMS)
+    tree = writer.whole(value)
+    stored = StoredValue(tree, inline={key: bytes(one) for key, one in writer.buffers.items()})
+    return HistoryEntry(round, method, msgspec.to_builtins(stored))
+
+
+def fill_history(history: Any, entries: Iterable[HistoryEntry]) -> None:
+    """Repeat the calls that Flower's server has made in earlier runs; raises ``Unstorable``."""
+    for entry in entries:
+        stored = msgspec.convert(entry.value, StoredValue)
+        value = ValueReader(None, stored.inline).value(stored.tree)
+        getattr(history, f"add_{entry.method}")(entry.round, value)

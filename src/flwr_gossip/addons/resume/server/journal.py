@@ -1,0 +1,320 @@
+"""The lines of a checkpoint's journal.
+
+The first line describes the run. Each segment adds its order before the nodes get it, and its
+outcome afterwards. Events and changes of the members have lines too, and so has each run that
+resumes the training. In a deployment, each run also notes how it calls the peers.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+from flwr.app import ArrayRecord, MetricRecord
+from msgspec.structs import replace
+
+from ....server_free.algorithms import name_of, options_of
+from ....server_free.arrays.layouts import Names
+from ....server_free.arrays.parts import Cutting
+from ....server_free.backoff import Backoff
+from ....server_free.decisions import Decision
+from ....server_free.messages import JoinReply, MissingModel, PrivacySpent, StaleModel
+from ....server_free.plans import Plan
+from ....server_free.rules import NodeStatus
+from ....server_free.runs.events import Event
+from ....server_free.runs.verdict import Verdict
+from ....server_free.schedules import Batches, Turns
+from ....server_free.sections.ordered_models import ModelAtNodes, Update
+from ....server_free.sections.secure_sums import SharedNoise
+from ....strategies.results import (
+    METRICS,
+    LateUpdate,
+    NodeEvaluation,
+    SecureSum,
+    TrafficTotal,
+    storable,
+)
+from ....strategies.settings import Settings
+from ....strategies.values.order import SegmentOrder, Task
+from ....strategies.values.outcome import (
+    Contributions,
+    HistoryEntry,
+    Members,
+    Outcome,
+    Participation,
+    SegmentEnd,
+    ServedModel,
+)
+from ....strategies.values.spec import Reshaped
+from ..migrations import CHECKPOINT
+
+
+class RunHead(msgspec.Struct):
+    """The description of a run, which is the first line of a checkpoint.
+
+    Attributes
+    ----------
+    training : str
+        The training id, under which the peers store the models.
+    run : dict of str to JSON
+        The settings that must not change: see :func:`run_identity`.
+    roster : tuple of JoinReply
+        The join replies of the nodes, by node number.
+    whole_models : bool
+        True if the training never exchanges models in parts.
+    one_part_each : bool
+        As in :func:`.parts.count`.
+    as_server : bool
+        As in :class:`.InitialModel`. It decides the dtypes of the stored models.
+    unreturned : str, optional
+        The default of that option in the release that began the training, if it was another one.
+    rows_by_position : str, optional
+        The digest of a user's graph, if that release ignored the names of its nodes.
+    """
+
+    version: str
+    training: str
+    run: dict[str, Any]
+    roster: tuple[JoinReply, ...]
+    plan: str
+    whole_models: bool = False
+    one_part_each: bool = False
+    as_server: bool = False
+    unreturned: str | None = None
+    rows_by_position: str | None = None
+    format: int = CHECKPOINT.number
+
+
+class SavedOrder(msgspec.Struct, tag="order"):
+    """The stored form of a :class:`.SegmentOrder`, which stays short for thousands of nodes."""
+
+    rounds: SegmentOrder
+    """The order without its tasks."""
+    tasks: list[tuple[int, int, Task]]
+    """The first and the last of consecutive nodes, and the task that they all have."""
+
+    @staticmethod
+    def of(order: SegmentOrder) -> SavedOrder:
+        """Return the stored form of an order."""
+        tasks: list[tuple[int, int, Task]] = []
+        for node, task in sorted(order.tasks.items()):
+            if tasks and tasks[-1][1:] == (node - 1, task):
+                tasks[-1] = (tasks[-1][0], node, task)
+            else:
+                tasks.append((node, node, task))
+        return SavedOrder(replace(order, tasks={}), tasks)
+
+    def order(self) -> SegmentOrder:
+        """Return the order."""
+        tasks = {node: task for first, last, task in self.tasks for node in range(first, last + 1)}
+        return replace(self.rounds, tasks=tasks)
+
+
+class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segment"):
+    """The stored form of a segment's :class:`.Outcome`. Its mean model has a file of its own."""
+
+    last: int
+    plan: str = ""
+    """Left out if it has not changed, since it can be large. It has no turns or decisions."""
+    served_slots: tuple[int, ...] = ()
+    served_round: int = 0
+    digest: str = ""
+    traffic: TrafficTotal | None = None
+    missing_models: tuple[MissingModel, ...] = ()
+    failures: dict[int, list[str]] = {}
+    consensus_distance: dict[int, float] = {}
+    metrics: dict[str, dict[int, dict[str, Any]]] = {}
+    """Field of the result -> round -> metrics."""
+    clipped: dict[int, int] = {}
+    relayed: list[tuple[int, int, int]] = []
+    privacy: dict[int, PrivacySpent] = {}
+    stale_models: tuple[StaleModel, ...] = ()
+    codecs: dict[int, str] = {}
+    cuttings: dict[int, Cutting] = {}
+    node_evaluations: dict[int, NodeEvaluation | None] = {}
+    first_trained: list[tuple[int, int]] = []
+    contributions: tuple[Contributions, ...] = ()
+    verdict: Verdict = Verdict()
+    absent: tuple[int, ...] = msgspec.field(default=(), name="lost")
+    failing: dict[int, Backoff] = {}
+    participation: Participation | None = None
+    names: Names | None = None
+    unreturned: str | None = None
+    reshaped: Reshaped | None = None
+    turns: Turns = ()
+    """The active sets that a project's strategy has chosen since the line before."""
+    current: ModelAtNodes | None = None
+    unaggregated: tuple[tuple[str, int], ...] = ()
+    history: tuple[HistoryEntry, ...] = ()
+    late_updates: tuple[LateUpdate, ...] = ()
+    updates: dict[int, Update] = {}
+    secure_sums: dict[int, SecureSum] = {}
+    secure_evaluations: dict[int, SecureSum] = {}
+    decided: tuple[Decision, ...] = ()
+    """Those of the plan since the line before."""
+    statuses: dict[int, NodeStatus] = {}
+    mixer_metrics: dict[int, dict[int, Mapping[str, Any]]] = {}
+
+    @staticmethod
+    def of(last: int, outcome: Outcome, plan: str, turns: Turns = ()) -> SavedSegment:
+        """Return the stored form of all outcomes of the segment that ends with round ``last``."""
+        failures: dict[int, list[str]] = {}
+        for node, reason in outcome.failures:
+            failures.setdefault(node, []).append(reason)
+        by_field = (outcome.train_metrics, outcome.evaluate_metrics, outcome.server_metrics)
+        served = outcome.served
+        return SavedSegment(
+            last=last,
+            plan=plan,
+            served_slots=served.slots if served else (),
+            served_round=served.round if served else 0,
+            digest=served.digest if served else "",
+            traffic=outcome.traffic,
+            missing_models=outcome.missing_models,
+            failures=failures,
+            consensus_distance=outcome.consensus_distance,
+            metrics={
+                name: {round: storable(one) for round, one in by_round.items()}
+                for name, by_round in zip(METRICS, by_field, strict=True)
+            },
+            clipped=outcome.clipped,
+            relayed=outcome.relayed_by_pair(),
+            privacy=outcome.privacy,
+            stale_models=outcome.stale_models,
+            codecs=outcome.codecs,
+            cuttings=outcome.cuttings,
+            node_evaluations=outcome.node_evaluations,
+            first_trained=list(outcome.first_trained.items()),
+            contributions=outcome.contributions,
+            verdict=outcome.verdict or Verdict(),
+            absent=outcome.end.absent if outcome.end else (),
+            failing=dict(outcome.failing or {}),
+            participation=outcome.participation,
+            names=outcome.names,
+            unreturned=outcome.unreturned,
+            reshaped=outcome.reshaped,
+            turns=turns,
+            current=outcome.current,
+            unaggregated=outcome.unaggregated,
+            history=outcome.history,
+            late_updates=outcome.late_updates,
+            updates=dict(outcome.updates or {}),
+            secure_sums=outcome.secure_sums,
+            secure_evaluations=outcome.secure_evaluations,
+            statuses=outcome.statuses,
+            mixer_metrics=outcome.mixer_metrics,
+        )
+
+    def outcome(self) -> Outcome:
+        """Return the outcome, without its plan and the arrays of its mean model."""
+        served = None
+        if self.served_round:
+            served = ServedModel(self.served_round, self.served_slots, self.digest, ArrayRecord())
+        train, evaluate, server = (
+            {round: MetricRecord(one) for round, one in self.metrics.get(name, {}).items()}
+            for name in METRICS
+        )
+        return Outcome(
+            last=self.last,
+            served=served,
+            traffic=self.traffic,
+            missing_models=self.missing_models,
+            failures=tuple((node, one) for node, own in self.failures.items() for one in own),
+            consensus_distance=self.consensus_distance,
+            train_metrics=train,
+            evaluate_metrics=evaluate,
+            server_metrics=server,
+            clipped=self.clipped,
+            relayed=tuple(self.relayed),
+            privacy=self.privacy,
+            stale_models=self.stale_models,
+            codecs=self.codecs,
+            cuttings=self.cuttings,
+            node_evaluations=self.node_evaluations,
+            first_trained=dict(self.first_trained),
+            contributions=self.contributions,
+            verdict=self.verdict,
+            end=SegmentEnd(self.absent),
+            failing=self.failing,
+            participation=self.participation,
+            names=self.names,
+            unreturned=self.unreturned,
+            reshaped=self.reshaped,
+            current=self.current,
+            unaggregated=self.unaggregated,
+            history=self.history,
+            late_updates=self.late_updates,
+            updates=self.updates,
+            secure_sums=self.secure_sums,
+            secure_evaluations=self.secure_evaluations,
+            statuses=self.statuses,
+            mixer_metrics=self.mixer_metrics,
+        )
+
+
+class Resumption(msgspec.Struct, tag="resumption"):
+    """The start of a run that resumes the training; ``run_no`` is the number of runs before it."""
+
+    run_no: int
+
+
+class SavedEvents(msgspec.Struct, tag="events"):
+    """Events, which a resumed run tells again even if their segment has no outcome."""
+
+    events: tuple[Event, ...]
+
+
+class Caller(msgspec.Struct, frozen=True, tag="caller"):
+    """All that a later run needs to end the order of this one at the peers of a deployment.
+
+    The key only signs such orders. It gives no access to a model.
+    """
+
+    training: str
+    run_no: int
+    key: str
+    certificate: str
+    peers: tuple[JoinReply, ...]
+    """By node number."""
+
+
+class Abandoned(msgspec.Struct, tag="abandoned"):
+    """Says that no run adopts the rounds that the sites have trained since the last segment."""
+
+
+Entry = SavedOrder | SavedSegment | SavedEvents | Resumption | Members | Caller | Abandoned
+"""A line after the first one."""
+
+
+LATER_SETTINGS = {"secure": False, "site_metrics": False, "configure_round": False}
+"""The entries of :func:`run_identity` that older checkpoints lack, as their runs had them."""
+
+
+def run_identity(
+    strategy: str, settings: Settings, plan: Plan, noise: SharedNoise | None
+) -> dict[str, Any]:
+    """Return the settings that a resumed run must keep to get the same numbers."""
+    rows, schedule = plan.topology.payload, plan.schedule
+    return {
+        "strategy": strategy,
+        "topology": plan.topology.spec,
+        "rows of the topology": hashlib.sha256(rows).hexdigest() if rows else "",
+        "num_active": schedule.num_active if isinstance(schedule, Batches) else plan.num_slots,
+        "algorithm": name_of(plan.algorithm),
+        "options of the algorithm": options_of(plan.algorithm),
+        "robust": plan.robust,
+        "mixer": plan.mixer and [plan.mixer.name, plan.mixer.options],
+        "configure_round": not plan.is_known_ahead,
+        "weighting": settings.weighting,
+        "seed": settings.seed,
+        "max_epsilon": settings.max_epsilon,
+        "codec": settings.codec,
+        "max_staleness": settings.max_staleness,  # it decides whether models are sent in parts
+        "travelling": list(settings.travelling),
+        "private": list(settings.private),
+        "[noise_multiplier, clipping_norm]": noise and [noise.multiplier, noise.clipping_norm],
+        "secure": settings.secure,
+        "site_metrics": settings.secure and settings.site_metrics,
+    }

@@ -1,0 +1,277 @@
+"""Reads a checkpoint, and finds the nodes of the run in it again."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from logging import INFO, WARNING
+from pathlib import Path
+
+import msgspec
+from flwr.app import ArrayRecord
+from flwr.serverapp import Grid
+
+from ....server_free import outages
+from ....server_free.arrays.model_files import read_model
+from ....server_free.arrays.models import Model, check_signature, signature
+from ....server_free.arrays.serialization import decode
+from ....server_free.decisions import Decision
+from ....server_free.errors import CheckpointError, ModelError, PeerError, WireError
+from ....server_free.files import Record
+from ....server_free.flower_internals import from_record, to_record
+from ....server_free.invited import revoked_identities
+from ....server_free.plans import Plan, with_turns
+from ....server_free.sections.secure_sums import SharedNoise
+from ....server_free.support.logs import log
+from ....strategies.nodes.connections import Connections
+from ....strategies.nodes.joining import Member, reassemble
+from ....strategies.nodes.roster import Roster
+from ....strategies.planning.site_names import by_name
+from ....strategies.results import GossipResult
+from ....strategies.settings import Settings
+from ....strategies.values.order import SegmentOrder
+from ....strategies.values.outcome import Members, Outcome, merged
+from ....strategies.values.state import RunState
+from .earlier_order import ending_order
+from .journal import (
+    LATER_SETTINGS,
+    Abandoned,
+    Caller,
+    Entry,
+    Resumption,
+    RunHead,
+    SavedEvents,
+    SavedOrder,
+    SavedSegment,
+    run_identity,
+)
+from .weights import lacks_most, missing_text, weights_of
+
+INITIAL = "initial.model"
+
+_WHAT_TO_DO = "Resume it with the same settings, or start a new run with another folder."
+
+
+def mean_file(round: int | str) -> str:
+    """Return the name of the file with the mean model of a round."""
+    return f"mean-{round}.model"
+
+
+@dataclass(frozen=True, slots=True)
+class SavedRun:
+    """The contents of the checkpoint in ``folder``."""
+
+    folder: Path
+    head: RunHead
+    initial: Model
+    outcome: Outcome
+    """The sum of all its outcomes."""
+    state: RunState
+    """The state after these, from which the resumed run goes on."""
+    run_no: int
+    """The number of the latest run of this training, counted from 0."""
+    unfinished: SegmentOrder | None
+    """The last order, if it has no outcome."""
+    adoptable: SegmentOrder | None
+    """The same, if it is the only such order and the sites have saved its rounds."""
+    caller: Caller | None
+    """That of the latest run of a deployment."""
+    written: float
+    """The time of the journal's last entry, in seconds since 1970."""
+
+    @property
+    def examples(self) -> dict[int, float]:
+        """Node -> the weight of its latest training; empty unless the run weights by examples."""
+        return {node: size for part in self.outcome.contributions for _, node, size in part.sizes}
+
+    def check(
+        self,
+        strategy: str,
+        settings: Settings,
+        plan: Plan,
+        initial: ArrayRecord,
+        noise: SharedNoise | None,
+    ) -> None:
+        """Raise ``CheckpointError`` for the first field in which the new run differs."""
+        stored, given = (
+            LATER_SETTINGS | self.head.run,
+            run_identity(strategy, settings, plan, noise),
+        )
+        # Before 0.10.0, a run began with its graph as it was given, whatever the sites' names.
+        sites = [member.name for member in self.head.roster]
+        is_unchecked = all(sites) and not (plan.topology._names or plan.has_idle_nodes)
+        if is_unchecked and given["rows of the topology"] == self.head.rows_by_position:
+            text = (
+                "The run to resume gave the sites the nodes of %s by position, so they may have "
+                "wrong neighbours. Give that graph as the topology again to join them by name."
+            )
+            log(WARNING, text, plan.topology.spec)
+        if by_name(plan, sites).topology.payload == self.state.plan.topology.payload:
+            del given["rows of the topology"]
+        for name in [*LATER_SETTINGS, *given]:  # these first, since they change the default plan
+            if stored.get(name) != given[name]:
+                raise self._misfit(name, given[name], f"a run with {stored.get(name)!r}")
+        self._check_schedule(plan)
+        if plan.num_rounds < self.state.last:
+            raise self._misfit(
+                "num_rounds", plan.num_rounds, f"a run that has completed {self.state.last}"
+            )
+        try:
+            check_signature(from_record(initial), signature(self.initial), "initial_arrays")
+        except ModelError as error:
+            raise CheckpointError(
+                f"the checkpoint in {self.folder} is from a run with another model: {error} "
+                f"{_WHAT_TO_DO}"
+            ) from None
+
+    def restore_roster(
+        self, grid: Grid, settings: Settings, timeout_s: float, is_unattended: bool
+    ) -> Roster:
+        """Wait for the nodes that were live when the checkpoint was written, and return the roster.
+
+        Nodes that do not come are marked absent. Raises ``RosterError`` if there is no node, and
+        ``CheckpointError`` if those that are there lack most of the weight, or if the
+        ``num-partitions`` of a node has changed.
+        """
+        state = self.state
+        log(INFO, "Resuming after round %d of the run in %s", state.last, self.folder)
+        if self.unfinished and not self.adoptable:
+            text = "It ended during the segment up to round %d, which is trained again."
+            log(INFO, text, self.unfinished.last)
+        before, removed = self.head.roster + state.members.newcomers, set(state.members.removed)
+        live = state.plan.live_in(state.last + 1)
+        # A site that was revoked since cannot come. The run removes it before its first round.
+        revoked = revoked_identities()
+        gone = removed | {n for n, one in enumerate(before) if Member(-1, one).identity in revoked}
+        awaited = set(range(len(before)) if live is None else live) - gone
+        needed = awaited.difference(state.absent)
+        if self.adoptable:  # with the nodes that have returned or joined for it
+            needed = set(self.adoptable.live) - gone
+        weights = weights_of(needed, self.examples)
+        patient_until = time.monotonic() + (outages.OUTAGE_S if is_unattended else 0.0)
+        with ending_order(self.caller, self.unfinished, settings, timeout_s) as is_at_work:
+
+            def waits_on(found: set[int]) -> bool:
+                is_hopeless = lacks_most(weights, needed - found)
+                return is_at_work() or (is_hopeless and time.monotonic() < patient_until)
+
+            wanted = awaited | needed
+            found, failed = reassemble(grid, before, wanted, settings.join_timeout, waits_on)
+        for node, member in found.items():
+            now, then = member.join_reply.num_partitions, before[node].num_partitions
+            if now != then:
+                name = f"num-partitions of {member.identity}"
+                raise self._misfit(name, now, f"a run with {then}, of {len(before)} nodes")
+        if state.last and before[0].peer and not any(m.join_reply.peer for m in found.values()):
+            raise CheckpointError(
+                f"the checkpoint in {self.folder} is from a deployment, whose peers have its "
+                "models, but no node has a gossip-peer in its node-config. Resume it on the same "
+                "machines, with their peers."
+            )
+        # An absent node gets the runtime of a connected one, since all nodes must have the same.
+        here = next(iter(found.values())).join_reply
+        runtime = {"host": here.host, "process": here.process, "simulated": here.simulated}
+        members = [
+            found.get(node) or Member(-1 - node, msgspec.structs.replace(reply, **runtime))
+            for node, reply in enumerate(before)
+        ]
+        if lacks_most(weights, needed - found.keys()):
+            raise CheckpointError(
+                f"the run in {self.folder} is not resumed, since most of it is missing: "
+                f"{missing_text(weights, needed - found.keys(), members)}, did not answer within "
+                f"join_timeout={settings.join_timeout:g} s. The checkpoint is unchanged. Start "
+                "their SuperNodes, registered again if the SuperLink has no database, and resume "
+                f"again. To train without them, start a new run.{failed.text()}"
+            )
+        failures = {node: list(reasons) for node, reasons in state.result.failures.items()}
+        roster = Roster(grid, members, Connections(settings.unreachable), failures)
+        roster.remove(removed)
+        for node in sorted(removed.intersection(state.plan.active(max(1, state.last)))):
+            roster.mark_unserved(node, "it was removed, so its peer does not serve the resumed run")
+        for node in sorted(roster.live - found.keys()):
+            reason = f"not ready when the run was resumed after round {state.last}"
+            roster.mark_absent(node, reason)
+        return roster
+
+    def _check_schedule(self, plan: Plan) -> None:
+        """Raise ``CheckpointError`` unless a user's schedule gives the rounds so far again."""
+        earlier = self.state.plan
+        if not (plan.has_own_schedule or earlier.has_own_schedule):
+            return
+        plan = replace(plan, live=earlier.live, decided=earlier.decided)
+        for round in range(1, self.state.last + 1):
+            if plan.active(round) != earlier.active(round):
+                stored = f"a run with {earlier.active(round)}"
+                raise self._misfit(f"the schedule in round {round}", plan.active(round), stored)
+
+    def _misfit(self, field: str, given: object, stored: str) -> CheckpointError:
+        return CheckpointError(
+            f"{field} is {given!r}, the checkpoint in {self.folder} is from {stored}. {_WHAT_TO_DO}"
+        )
+
+
+def read_run(folder: Path, records: Sequence[Record], written: float) -> SavedRun:
+    """Return the run whose journal has these records, in the current format."""
+    first, *others = records
+    head = msgspec.convert(first, RunHead, str_keys=True)
+    plan_json, run_no = head.plan, 0
+    orders: list[SavedOrder] = []  # since the last segment
+    is_spoilt = False  # a run has given these up
+    caller = None
+    outcomes = [Outcome(unreturned=head.unreturned)]
+    turns: list[tuple[int, tuple[int, ...]]] = []
+    decided: list[Decision] = []
+    for entry in msgspec.convert(others, list[Entry], str_keys=True):
+        if isinstance(entry, Resumption):
+            run_no = entry.run_no
+            is_spoilt = is_spoilt or not _is_one_order(orders)
+        elif isinstance(entry, SavedOrder):
+            orders = [entry] if is_spoilt else [*orders, entry]
+            is_spoilt = False
+        elif isinstance(entry, Abandoned):
+            is_spoilt = True
+        elif isinstance(entry, Caller):
+            caller = entry
+        elif isinstance(entry, SavedSegment):
+            outcomes.append(entry.outcome())
+            plan_json = entry.plan or plan_json
+            turns += entry.turns
+            decided += entry.decided
+            orders = []
+        elif isinstance(entry, SavedEvents):
+            outcomes.append(Outcome(events=entry.events))
+        else:
+            outcomes.append(Outcome(members=entry))
+    outcome = merged(outcomes)
+
+    plan = replace(with_turns(Plan.from_json(plan_json), tuple(turns)), decided=tuple(decided))
+    # Nodes may have joined for a segment that has no outcome.
+    plan = plan.with_newcomers((outcome.members or Members()).joined[len(plan.joined) :])
+    initial = _read_model(folder / INITIAL)
+    if served := outcome.served:
+        arrays = to_record(_read_model(folder / mean_file(served.round)))
+        outcome = replace(outcome, served=replace(served, arrays=arrays))
+    state = RunState(plan, GossipResult(arrays=to_record(initial)))
+    state.apply(outcome)
+    order = orders[-1].order() if orders else None
+    is_next = order is not None and order.first == state.last + 1
+    adoptable = order if is_next and _is_one_order(orders) and not is_spoilt else None
+    return SavedRun(
+        folder, head, initial, outcome, state, run_no, order, adoptable, caller, written
+    )
+
+
+def _is_one_order(orders: Sequence[SavedOrder]) -> bool:
+    """Return whether these are the same order with an id, which several runs may have given."""
+    ids = {one.rounds.id for one in orders}
+    return len(ids) == 1 and "" not in ids
+
+
+def _read_model(path: Path) -> Model:
+    try:
+        return decode(read_model(path)[0])
+    except (OSError, WireError) as error:
+        raise CheckpointError(f"{path} cannot be read: {error}.") from error
+    except PeerError as error:
+        raise CheckpointError(str(error)) from error

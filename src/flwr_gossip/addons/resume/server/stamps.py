@@ -1,0 +1,90 @@
+"""Stamps the project's own messages, such as queries, in a run with a checkpoint.
+
+A resumed run sends those again that came after its checkpoint, so a client must go back to its
+state before them. Only the ServerApp knows which ones these are. Code of the project may hold the
+grid itself, so the methods are replaced on that object.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from copy import copy
+from typing import Any
+
+from flwr.app import ConfigRecord, Message, RecordDict
+
+from ....server_free.messages import RECORD, STAMP_RECORD, Stamp
+from ....strategies.loop.training_run import TrainingRun
+
+_SENDING = ("push_messages", "send_and_receive")
+
+
+@contextmanager
+def stamping(run: TrainingRun) -> Iterator[None]:
+    """Let the run's grid stamp messages in the block. Without a checkpoint, it is not touched."""
+    if not run.checkpointer.is_saving:
+        yield
+        return
+    grid, is_open = run.roster.grid, True
+
+    def with_stamps(send: Callable[..., Any]) -> Callable[..., Any]:
+        def stamp_and_send(messages: Iterable[Message], *args: Any, **kwargs: Any) -> Any:
+            return send(_stamped(run, messages) if is_open else messages, *args, **kwargs)
+
+        return stamp_and_send
+
+    own = vars(grid)
+    replaced = {name: own[name] for name in _SENDING if name in own}
+    replacements = {name: with_stamps(getattr(grid, name)) for name in _SENDING}
+    own.update(replacements)
+    try:
+        yield
+    finally:
+        is_open = False  # others may have put their methods on top, and go on calling ours
+        for name, replacement in replacements.items():
+            if own.get(name) is not replacement:
+                continue
+            if name in replaced:
+                own[name] = replaced[name]
+            else:
+                del own[name]
+
+
+def _stamped(run: TrainingRun, messages: Iterable[Message]) -> list[Message]:
+    """Return the messages, with stamped copies of those that the project sends to members."""
+    messages = list(messages)
+    if not run.checkpointer.is_saving or not any(map(_is_of_project, messages)):
+        return messages
+    spec, roster = run.spec, run.roster
+    peers = run.runtime.peer_setup(spec)
+    members = enumerate(roster.members)
+    nodes = {one.node_id: node for node, one in members if node not in roster.removed}
+    for place, message in enumerate(messages):
+        node = nodes.get(message.metadata.dst_node_id)
+        if node is None or not _is_of_project(message):
+            continue
+        stamp = Stamp(
+            training=spec.training,
+            key=spec.key,
+            node=node,
+            address=peers.addresses[0 if peers.local else node],
+            local=peers.local,
+            resumed=spec.rewound,
+            adopted=spec.adopted,
+            run_no=spec.run_no,
+            checkpoint=run.checkpointer.round,
+            round=run.state.last,
+        )
+        # The copy shares the metadata, so the project's message still gets its id.
+        messages[place] = copy(message)
+        records = {**message.content, STAMP_RECORD: ConfigRecord(stamp.to_values())}
+        messages[place].content = RecordDict(records)
+    return messages
+
+
+def _is_of_project(message: Message) -> bool:
+    """Return whether a message is neither an order nor stamped already."""
+    if not message.has_content():
+        return False
+    return RECORD not in message.content and STAMP_RECORD not in message.content

@@ -1,0 +1,181 @@
+"""Judges the work that the sites have done on the unfinished order of an earlier run."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+
+from flwr.app import ArrayRecord, RecordDict
+
+from ....server_free.plans import VACANT, Plan
+from ....server_free.sections.ordered_models import INITIAL_NUMBER, ModelAtNodes
+from ....server_free.sections.site_progress import SiteProgress
+from ....server_free.support.logs import node_list
+from ....strategies.settings import Settings
+from ....strategies.values.order import SegmentOrder, UserRecords
+from .weights import Weights, lacks_most, weights_of
+
+Survey = Mapping[int, SiteProgress]
+"""Node -> its progress, for the nodes that have answered."""
+
+
+@dataclass(frozen=True, slots=True)
+class FinishedWork:
+    """The rounds of an ``order`` that sites have finished, if they are to be adopted."""
+
+    order: SegmentOrder
+    last: int
+    """The latest round that any of them has finished."""
+    behind: frozenset[int]
+    """The nodes without which the others have gone on. They stay absent for this order."""
+
+
+def finished_work(
+    plan: Plan, order: SegmentOrder, survey: Survey, examples: Weights, settings: Settings
+) -> FinishedWork | str:
+    """Return the work that can be adopted, or else why not; "" if nothing was finished.
+
+    ``plan`` has the live nodes of the order. If models may be stale, no node needs a certain one,
+    and a slow node catches up by itself. With secure sums none can: it would wait for the messages
+    of nodes that only replay the round.
+    """
+    may_be_stale = settings.max_staleness > 0
+    if any(one.first >= order.first and one.order != order.id for one in survey.values()):
+        return "the checkpoint lacks the order for some of them"
+    present = {node: survey[node] for node in order.tasks if node in survey}
+    begun = {
+        node: one
+        for node, one in present.items()
+        if one.order == order.id and order.first <= one.last <= order.last
+    }
+    if not begun:
+        return ""
+    done = {node: begun[node].last if node in begun else order.first - 1 for node in present}
+    last = max(done.values())
+    if lacking := [node for node, one in begun.items() if not one.can_replay]:
+        return f"{node_list(lacking)} cannot report on them any more"
+    if 2 * sum(one.has_failed for one in begun.values()) > len(begun):
+        return "most trainings have failed, and the cause may be corrected now"
+
+    behind = frozenset(() if may_be_stale else _left_behind(plan, done))
+    done = {node: round for node, round in done.items() if node not in behind}
+    if lacks_most(weights_of(order.tasks, examples), order.tasks.keys() - done.keys()):
+        return f"{node_list(order.tasks.keys() - done.keys())} cannot go on from there"
+    if settings.secure and (lagging := list(_lagging(plan, order, done, last))):
+        return f"the others have finished a secure sum, and {node_list(lagging)} cannot do so alone"
+    has_ended = all(node in begun and begun[node].is_at_end for node in done)
+    if order.first < order.last and any(one.needs_all for one in begun.values()) and not has_ended:
+        return "the state of the codec was lost with the ClientApps"
+    for node, round in () if may_be_stale else _unread(plan, done, order.first):
+        if round not in survey[node].trained:
+            return f"the peer of node {node} no longer has its model of round {round}"
+    return FinishedWork(order, last, behind)
+
+
+def _lagging(plan: Plan, order: SegmentOrder, done: Mapping[int, int], last: int) -> Iterator[int]:
+    """Yield the nodes that have not finished all their turns up to round ``last``."""
+    is_one_round = order.first == order.last  # the plan may not know yet who trains in it
+    for node, own in done.items():
+        if any(is_one_round or plan.slot(node, t) is not None for t in range(own + 1, last + 1)):
+            yield node
+
+
+def _left_behind(plan: Plan, done: Mapping[int, int]) -> Iterator[int]:
+    """Yield the nodes whose next model a reader has done without."""
+    last = max(done.values())
+    for node, own in done.items():
+        turns = (t for t in range(own + 1, last) if plan.slot(node, t) is not None)
+        if any(done.get(reader, 0) > t for t in turns for reader in plan.readers(node, t)):
+            yield node
+
+
+def _unread(plan: Plan, done: Mapping[int, int], first: int) -> Iterator[tuple[int, int]]:
+    """Yield the holder and the round of each finished model that one of these nodes still needs."""
+    for round in range(max(first, min(done.values())), max(done.values()) + 1):
+        for slot, node in enumerate(plan.active(round)):
+            if done.get(node, 0) < round:
+                continue
+            # The plan may not know yet who reads the models of the latest round.
+            is_last = round == max(done.values())
+            readers = () if is_last else {*plan.readers(node, round), plan.next_holder(slot, round)}
+            if is_last or any(done[reader] <= round for reader in readers if reader in done):
+                yield node, round
+
+
+def saved_weights(
+    plan: Plan,
+    round: int,
+    current: ModelAtNodes | None,
+    examples: Weights,
+    gone: Collection[int],
+    survey: Survey,
+) -> tuple[Weights, set[int]]:
+    """Return the weights in the models of the checkpoint's ``round``, and who lacks its model.
+
+    ``current`` is the model of a project's strategy. The nodes that were ``gone`` by then have no
+    weight.
+    """
+    if round == 0 or (current and current.number == INITIAL_NUMBER):
+        return {}, set()
+    if current and not current.weights:  # one copy of it is enough
+        stored = (current.stored, current.number)
+        is_there = any(stored in survey[node].ordered for node in current.holders if node in survey)
+        return dict.fromkeys(current.holders, 1.0), set(() if is_there else current.holders)
+    active = plan.active(round)
+    if current:
+        weights: dict[int, float] = {}
+        for slot, weight in current.weights.items():
+            weights[active[slot]] = weights.get(active[slot], 0.0) + weight
+    else:
+        weights = dict(weights_of(set(active) - {VACANT, *gone}, examples))
+    late = {active[slot] for slot in current.stand_ins} if current else set()
+    lacking = {
+        node
+        for node in weights
+        if node not in survey or (round not in survey[node].trained and node not in late)
+    }
+    return weights, lacking
+
+
+def contents_of(plan: Plan, order: SegmentOrder, records: UserRecords, arrays_key: str) -> str:
+    """Return a digest of all that decides what the nodes of an order train, and report."""
+    digest = hashlib.sha256()
+    tasks = [
+        (
+            node,
+            one.sits_out,
+            one.trains_slot,
+            one.evaluate_after,
+            one.evaluate_idle,
+            one.sketch_after,
+        )
+        for node, one in sorted(order.tasks.items())
+    ]
+    model = order.model.model.number if order.model else None
+    headers = sorted(records.headers.items())
+    fields = order.first, order.last, plan.active(order.first), tasks, model, headers, records.keys
+    digest.update(repr(fields).encode())
+    if decision := plan.decision(order.first):  # its rows decide whether models are sent in parts
+        digest.update(repr(decision.rows).encode())
+    if records.by_node is None:
+        # The clients set the round themselves, and the config may be that of an earlier one.
+        config = {name: one for name, one in records.config.items() if name != "server-round"}
+        digest.update(repr(config).encode())
+    arrays_key = records.keys[0] if records.keys else arrays_key
+    for node, own in sorted((records.by_node or {}).items()):
+        digest.update(repr(node).encode())
+        for piece in _pieces(own, arrays_key):
+            digest.update(piece)
+    return digest.hexdigest()[:32]
+
+
+def _pieces(content: RecordDict, arrays_key: str) -> Iterator[bytes]:
+    """Yield the records of a node, without the model that it gets from the other nodes."""
+    for key, record in content.items():
+        if not isinstance(record, ArrayRecord):
+            yield repr((key, dict(record.items()))).encode()
+        elif key != arrays_key:
+            for name, array in record.items():
+                yield repr((key, name, array.dtype, array.shape)).encode()
+                yield array.data

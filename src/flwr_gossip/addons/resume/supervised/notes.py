@@ -1,0 +1,92 @@
+"""The files and log lines that ``flwr-gossip run`` shares with the ServerApps that it submits.
+
+A *training* is one call of the command; each Flower run that it submits is an attempt. The training
+has a folder on the ServerApp's machine, with the checkpoints and a note. A live ServerApp keeps it
+locked. If the command runs as the same user on that machine, it reads the note and the lock.
+Otherwise it has only Flower's status and log.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Literal, TypeVar
+
+import msgspec
+
+from ....server_free.errors import RunError
+from ....server_free.files import flower_home, to_json, write_whole
+from ....server_free.migrations.formats import SUPERVISION
+
+NOTE = "training.json"
+
+PROGRESS = "The checkpoint has new rounds, so flwr-gossip run can go on from there."
+"""Logged once in each attempt that has got further than the one before."""
+
+FIRST_ATTEMPT = "flwr-gossip run begins this run anew."
+"""Logged by an attempt that finds no note of an earlier one."""
+
+LOST_SUPERLINK = "the connection to the SuperLink broke"
+"""Begins the message of the only exception after which a run is submitted again."""
+
+State = Literal["running", "training", "failed", "completed", "stopped", "revoked"]
+"""That of the latest attempt.
+
+It is "training" while a request to stop would be noticed, and "stopped" after one. It is "revoked"
+if it has ended with its model because the SuperLink no longer accepts it, as after ``flwr stop``.
+"""
+
+Stored = TypeVar("Stored", bound=msgspec.Struct)
+
+
+class StartNote(msgspec.Struct, frozen=True):
+    """One call of a strategy's ``start``."""
+
+    checkpoint: str
+    """Its folder, which may be one that the app has named."""
+    has_returned: bool = False
+    was_stopped: bool = False
+    """True if it has ended early, because the user has pressed Ctrl-C."""
+    obstacle: str = ""
+    """Why it cannot be resumed, if that has turned out during the run."""
+
+
+class Note(msgspec.Struct, frozen=True):
+    """The state of a training at the ServerApp."""
+
+    flower_run: int = 0
+    state: State = "running"
+    starts: dict[int, StartNote] = {}
+    """Those with a checkpoint, by their place among all calls."""
+    trained: frozenset[int] | None = None
+    """The places of the calls whose nodes may have trained; 0 for those in other threads.
+
+    None if a version before 0.10 has begun the training, since those kept no such record.
+    """
+    restarted: frozenset[int] = frozenset()
+    """The places of the calls that have begun again, so that their checkpoints lack trainings."""
+    format: int = SUPERVISION.number
+
+
+def trainings_folder() -> Path:
+    """Return the folder that has a folder for each training."""
+    return (flower_home() / "gossip" / "trainings").absolute()
+
+
+def write_stored(path: Path, stored: msgspec.Struct) -> None:
+    """Write a file that survives a power failure; raises ``OSError``."""
+    write_whole(path, [to_json(stored)], durable=True)
+
+
+def read_stored(path: Path, kind: type[Stored]) -> Stored | None:
+    """Return the content of a file, or None if there is none; raises ``RunError`` if damaged."""
+    try:
+        content = msgspec.json.decode(path.read_bytes(), type=dict)
+        content = SUPERVISION.upgrade(content, content.get("format"), path)
+        return msgspec.convert(content, kind, str_keys=True)
+    except FileNotFoundError:
+        return None
+    except (OSError, msgspec.DecodeError) as error:
+        raise RunError(
+            f"{path} cannot be read: {error}. Restore it from a copy, or delete it to begin the "
+            "run anew."
+        ) from None

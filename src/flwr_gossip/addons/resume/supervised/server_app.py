@@ -1,0 +1,75 @@
+"""The ServerApp that ``flwr-gossip run`` puts around that of the project."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import reduce
+from importlib import import_module
+from logging import INFO, WARNING
+
+from flwr.app import Context
+from flwr.serverapp import Grid, ServerApp
+
+from ....server_free.errors import GossipError, PlanError, one_line
+from ....server_free.flower_internals import is_exit_of_flower, is_from_superlink
+from ....server_free.support.logs import log
+from .notes import LOST_SUPERLINK
+from .training import SupervisedTraining, TrainingStopped, working_on
+
+
+def supervised(reference: str, training: str) -> ServerApp:
+    """Return a ServerApp that runs the one at ``reference``, as in ``"pkg.server_app:app"``.
+
+    Its runs get checkpoints in the folder of ``training``, and continue those that are there.
+    """
+    module, _, name = reference.partition(":")
+    inner: object = reduce(getattr, name.split("."), import_module(module))
+    if not isinstance(inner, ServerApp):
+        raise PlanError(f"serverapp is {reference!r}, which is no ServerApp.")
+    app = ServerApp()
+
+    @app.main()
+    def main(grid: Grid, context: Context) -> None:
+        with working_on(training) as current:
+            _attempt(current, inner, grid, context)
+
+    return app
+
+
+def _attempt(training: SupervisedTraining, app: ServerApp, grid: Grid, context: Context) -> None:
+    if training.note.state in ("completed", "stopped"):  # the SuperLink died before it was told
+        log(INFO, "An earlier ServerApp has %s this run.", training.note.state)
+        training.update(flower_run=context.run_id)
+        return
+    training.update(flower_run=context.run_id, state="running")
+    try:
+        _call(app, grid, context)
+        training.finish()
+    except Exception as error:
+        if any(is_from_superlink(one) or is_exit_of_flower(one) for one in _chain(error)):
+            raise GossipError(f"{LOST_SUPERLINK}: {one_line(error)}") from error
+        if training.ending != "revoked" or training.unsaved:
+            training.update(state="failed")
+        raise
+    if not training.num_starts and not training.note.starts:
+        log(WARNING, "The app has started no strategy of flwr-gossip, so it had no checkpoint.")
+
+
+def _chain(error: BaseException) -> list[BaseException]:
+    """Return an error and those during whose handling it was raised."""
+    found = [error]
+    while found[-1].__context__ and found[-1].__context__ not in found:
+        found.append(found[-1].__context__)
+    return found
+
+
+def _call(app: ServerApp, grid: Grid, context: Context) -> None:
+    try:
+        with suppress(TrainingStopped):
+            app(grid, context)
+    except SystemExit as exit:
+        if is_exit_of_flower(exit):
+            raise
+        # Flower reports nothing after sys.exit, so the run would seem to have died.
+        if exit.code not in (None, 0):
+            raise RuntimeError(f"the app called sys.exit({exit.code!r})") from exit

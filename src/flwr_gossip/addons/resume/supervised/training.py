@@ -1,0 +1,274 @@
+"""The training that this process works on for ``flwr-gossip run``, and its checkpoints."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from logging import INFO, WARNING
+from pathlib import Path
+from typing import cast
+
+from msgspec import structs
+
+from ....server_free import outages
+from ....server_free.errors import RunError
+from ....server_free.files import FolderInUse, FolderLock, delete_folder, private_folder
+from ....server_free.runs.reader import STOP
+from ....server_free.support.logs import WaitLog, log
+from ....strategies.records.recording import Recording
+from ....strategies.seams import supervisions
+from ....strategies.settings import Settings
+from ..server.checkpoint import Checkpoint, open_checkpoint
+from .notes import (
+    FIRST_ATTEMPT,
+    NOTE,
+    Note,
+    StartNote,
+    State,
+    read_stored,
+    trainings_folder,
+    write_stored,
+)
+
+_KEPT_S = 7 * 24 * 3600.0
+"""How long the folder of an ended training stays, if the command could not delete it."""
+
+_NO_CHECKPOINT = "%s, so it has no checkpoint: if its ServerApp dies, it begins again with round 1."
+
+
+class TrainingStopped(BaseException):
+    """Leaves a ServerApp that starts another run after a stop. It is no error to catch."""
+
+
+class SupervisedTraining:
+    """A training's locked folder; see :func:`working_on`.
+
+    Attributes
+    ----------
+    num_starts : int
+        The calls of ``start`` in this attempt.
+    ending : State
+        The state that the training has if the ServerApp returns now.
+    unsaved : list of Path
+        The checkpoints that have the only copy of a final model.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.note = read_stored(folder / NOTE, Note) or Note(trained=frozenset())
+        self.num_starts = 0
+        self.ending: State = "completed"
+        self.unsaved: list[Path] = []
+        self._thread = threading.current_thread()
+        self._earlier = self.note
+
+    def update(self, **changes: object) -> None:
+        """Change fields of the note. A full disk must not end the run."""
+        self.note = structs.replace(self.note, **changes)
+        try:
+            write_stored(self.folder / NOTE, self.note)
+        except OSError as error:
+            log(WARNING, "could not write %s: %s", self.folder / NOTE, error.strerror)
+
+    def is_stop_requested(self) -> bool:
+        """Return whether the user has pressed Ctrl-C at the command."""
+        return (self.folder / STOP).exists()
+
+    @contextmanager
+    def stoppable(self) -> Iterator[None]:
+        """Tell the command that the run in the block notices a request to stop."""
+        self.update(state="training")
+        try:
+            yield
+        finally:
+            self.update(state="running")
+        if self.is_stop_requested():
+            self.ending = "stopped"
+
+    def _is_stopped(self) -> bool:
+        return self.ending != "completed"
+
+    def revoke(self) -> None:
+        """Note that the SuperLink has ended this attempt."""
+        self.ending = "revoked"
+
+    def finish(self) -> None:
+        """Note that the ServerApp has returned, and delete the checkpoints that were ours.
+
+        A revoked attempt keeps them: only the command can tell a stop from a SuperLink that has
+        forgotten the run. Raises ``RunError`` if a model is not saved, so that the command keeps
+        the training too.
+        """
+        if self.unsaved:
+            raise RunError(
+                "the final model could not be written to a run folder, so its checkpoint stays in "
+                f"{', '.join(map(str, self.unsaved))}. Remove the cause that the log names; the "
+                "same command then writes the model."
+            )
+        self.update(state=self.ending)
+        if self.ending != "revoked":
+            for place in self.note.starts:
+                delete_folder(self.folder / str(place))
+
+    @property
+    def _place(self) -> int:
+        return self.num_starts if threading.current_thread() is self._thread else 0
+
+    def note_training(self) -> None:
+        """Note that the nodes are about to train for the current ``start``."""
+        if self.note.trained is not None:
+            self.update(trained=self.note.trained | {self._place})
+
+    def repeats_training(self, settings: Settings, resumes: bool) -> bool:
+        """Return whether an earlier attempt of this ``start`` may have trained without a record.
+
+        The nodes then count their privacy from zero, so this raises ``RunError`` if it is limited.
+        """
+        place, earlier = self._place, self._earlier
+        if resumes:
+            return place in earlier.restarted
+        if earlier.trained is None:  # then only a start that gets its first checkpoint is new
+            is_repeated = place in earlier.starts or place not in self.note.starts
+        else:
+            is_repeated = place in earlier.trained
+        # A rehearsal has its own budget, and must not block the resume of the run after it.
+        if is_repeated and settings.max_epsilon is not None and not settings.rehearsal:
+            raise RunError(
+                f"max_epsilon is {settings.max_epsilon:g}, but an earlier attempt of this run may "
+                "have spent that, and has left no checkpoint. To begin again with a second "
+                f"privacy budget, delete {self.folder}, and add up the epsilons of both."
+            )
+        if is_repeated:
+            self.update(restarted=self.note.restarted | {place})
+        return is_repeated
+
+    def start_of(self, checkpoint: Path) -> StartNote:
+        """Return what earlier attempts have noted about the ``start`` with this checkpoint."""
+        found = (one for one in self.note.starts.values() if one.checkpoint == str(checkpoint))
+        return next(found, StartNote(str(checkpoint)))
+
+    def is_automatic(self, checkpoint: Path) -> bool:
+        """Return whether the app has not asked for this checkpoint."""
+        return checkpoint.parent == self.folder
+
+    def gives_up(self, checkpoint: Checkpoint, obstacle: str) -> bool:
+        """Do without a checkpoint, and return True, unless the app has asked for it."""
+        if not self.is_automatic(checkpoint.folder):
+            return False
+        log(WARNING, _NO_CHECKPOINT, obstacle)
+        start = StartNote(str(checkpoint.folder), obstacle=obstacle)
+        self.update(starts=self.note.starts | {int(checkpoint.folder.name): start})
+        return True
+
+    @contextmanager
+    def checkpoint(
+        self, settings: Settings, recording: Recording, obstacle: str
+    ) -> Iterator[Checkpoint | None]:
+        """Open the checkpoint of the next ``start``, and continue it if it exists.
+
+        ``obstacle`` says why this run cannot be resumed, if that is so.
+        """
+        if self._is_stopped():
+            raise TrainingStopped
+        with self._open(settings, recording, obstacle) as checkpoint:
+            yield checkpoint
+        is_saved = recording.has_folders and not (recording.lacks_model or self.unsaved)
+        if self._is_stopped() and is_saved:  # whatever becomes of the app's own code
+            self.update(state=self.ending)
+
+    @contextmanager
+    def _open(
+        self, settings: Settings, recording: Recording, obstacle: str
+    ) -> Iterator[Checkpoint | None]:
+        if threading.current_thread() is self._thread:
+            self.num_starts += 1
+        else:  # the calls of another attempt may come in another order
+            obstacle = "This run is started in a thread of the app"
+        place = self.num_starts
+        earlier = self.note.starts.get(place)
+        obstacle = obstacle or (earlier.obstacle if earlier else "")
+        if obstacle or settings.rehearsal:
+            if not settings.rehearsal:
+                log(WARNING, _NO_CHECKPOINT, obstacle)
+            with open_checkpoint(settings, recording.folder) as checkpoint:
+                yield checkpoint
+            return
+
+        if not (settings.checkpoint or settings.resume):
+            settings = replace(settings, checkpoint=self.folder / str(place))
+        elif earlier and not settings.resume:  # checkpoint=True names another folder each time
+            settings = replace(settings, checkpoint=earlier.checkpoint)
+        # A run in the app's own folder is continued only if this training has begun it.
+        continues = earlier is not None or settings.checkpoint == self.folder / str(place)
+        with open_checkpoint(
+            settings, recording.folder, is_unattended=True, continues=continues
+        ) as checkpoint:
+            if checkpoint is None:
+                raise RunError(f"the checkpoint in {self.folder} could not be opened.")
+            log(INFO, "The run's checkpoint: %s", checkpoint.folder)
+            if earlier is None:
+                self.update(starts=self.note.starts | {place: StartNote(str(checkpoint.folder))})
+            yield checkpoint
+        start = self.note.starts[place]
+        if start.was_stopped:
+            self.ending = "stopped"
+        is_unsaved = (
+            recording.lacks_model and self.is_automatic(checkpoint.folder) and not start.obstacle
+        )
+        if is_unsaved:
+            log(WARNING, "The final model is only in the checkpoint %s.", checkpoint.folder)
+            self.unsaved.append(checkpoint.folder)
+        if self.ending != "revoked":
+            start = structs.replace(
+                start, has_returned=not is_unsaved, was_stopped=self._is_stopped()
+            )
+            self.update(starts=self.note.starts | {place: start})
+
+
+def current_training() -> SupervisedTraining | None:
+    """Return the training of this process, if ``flwr-gossip run`` has submitted its run."""
+    return cast(SupervisedTraining, supervisions[-1]) if supervisions else None
+
+
+@contextmanager
+def working_on(name: str) -> Iterator[SupervisedTraining]:
+    """Lock a training's folder, once no other attempt is alive, and make it the current one."""
+    with ExitStack() as stack:
+        try:
+            parent = private_folder(trainings_folder(), "the folder for checkpoints")
+            folder = private_folder(parent / name, "the folder for checkpoints")
+        except ValueError as error:
+            raise RunError(f"{error}; FLWR_HOME of the SuperLink decides on it.") from None
+        stack.callback(_lock(folder).release)
+        _delete_ended(parent)
+        training = SupervisedTraining(folder)
+        if not training.note.flower_run:
+            log(INFO, FIRST_ATTEMPT)
+        supervisions.append(training)
+        stack.callback(supervisions.remove, training)
+        yield training
+
+
+def _lock(folder: Path) -> FolderLock:
+    deadline = time.monotonic() + outages.OUTAGE_S
+    waiting = WaitLog()
+    while True:
+        try:
+            return FolderLock(folder, wait_s=1.0)
+        except FolderInUse as error:
+            if time.monotonic() >= deadline:
+                raise RunError(f"{error}, an earlier ServerApp of this run. End it.") from None
+            waiting.update(f"{error}: still waiting for that earlier ServerApp to end")
+
+
+def _delete_ended(parent: Path) -> None:
+    for path in parent.glob(f"*/{NOTE}"):
+        with suppress(OSError, RunError):  # it is in use, or another release has written it
+            note = read_stored(path, Note)
+            is_old = time.time() - path.stat().st_mtime > _KEPT_S
+            if note and note.state in ("completed", "stopped", "revoked") and is_old:
+                FolderLock(path.parent).release()
+                delete_folder(path.parent)

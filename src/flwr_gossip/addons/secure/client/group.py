@@ -1,0 +1,218 @@
+"""Replaces a node's trained model and its metrics by the means of its group."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from flwr.app import ArrayRecord, RecordDict
+from msgspec import structs
+
+from ....clients.outcomes import EvaluationOutcome, Fault, TrainingOutcome
+from ....clients.seams import Pooled
+from ....clients.session import Session
+from ....clients.user.user_code import UserCode
+from ....server_free.arrays.models import Model, content_digest
+from ....server_free.errors import ModelError
+from ....server_free.plans import VACANT
+from ....server_free.schedules import SMALLEST_GROUP
+from ....server_free.sections.secure_sums import Secure, SumReport
+from ....server_free.support.logs import RateLimitedLog, brief
+from ..metrics import Reply
+from ..pooling import NO_MODEL, Heads, Input
+from ..protocol import Skipped, Terms
+from ..updates import USUAL_CHANGE, StartModel, swallowed
+from . import site_rules
+from .ledger import Ledger
+from .sums import NodeSums, digest, transport_of
+from .transport import Purpose
+
+_ROUND = re.compile(
+    r"((server|curr?|current|global|fl)[-_ ]?)?(round|rnd)([-_ ]?(no|num|number|id|idx|index))?",
+    re.I,
+)
+"""The usual keys of the round's number in a config. Under any other, it binds like a setting."""
+
+
+@dataclass(frozen=True, slots=True)
+class SecureGroup:
+    """The sums of one node during one message; ``minimum`` is the smallest group that it joins."""
+
+    session: Session
+    secure: Secure
+    minimum: int
+    ledger: Ledger
+    message_type: str  # it selects the user's function
+    log: RateLimitedLog = field(default_factory=RateLimitedLog)
+
+    def pool_training(
+        self,
+        round: int,
+        start: Model,
+        records: RecordDict,
+        trained: Model | None,
+        training: TrainingOutcome,
+        charge: Callable[[], None],
+    ) -> Pooled:
+        """Return the group's mean of a training from ``start``, which received these ``records``.
+
+        A node without a ``trained`` model adds zeros, and does its share of the work. ``charge``
+        counts the privacy that a sum with shared noise costs.
+        """
+        options, active = self.session.run.options, self.session.plan.active(round)
+        base = StartModel(start)
+        own = training_input(base, trained, training, options.weighted_by, self.secure)
+        trained = trained or start
+        survey: tuple[int, ...] = ()
+        if not self.secure.noise:
+            try:
+                survey = base.survey(trained, own.weight)
+            except ModelError as error:
+                training = TrainingOutcome(training.call_s, Fault(str(error), is_invalid=True))
+                own = NO_MODEL
+                survey = base.survey(start, 0.0)
+
+        key = digest("train", content_digest(start))
+        planned = frozenset(active) - {VACANT}
+        sums = self._sums(key, round, records, own, Terms.of_training(planned))
+        if self.secure.noise:
+            summed = sums.add_noisy_updates(base, trained, self.secure.noise, charge)
+        else:
+            summed = sums.add_updates(base, trained, survey)
+        end, retries, mean, surveyed = summed
+        if isinstance(end, Skipped):
+            self._log_skip(f"round {round}", end)
+            return Pooled(None, _without_result(training, end, retries))
+
+        heads = Heads(self.secure, end.group)
+        pooled, report = heads.result(self._node, own, end.total.head, retries)
+        if mean is None:
+            return Pooled(None, replace(training, secure_sum=report))
+        total_weight, with_model = heads.weight(end.total.head), heads.with_model
+        if own.hides:
+            bounds = base.bounds(surveyed)
+            # Searching all arrays would take longer than encoding them.
+            coarse = {n: trained[n] for n in bounds if bounds[n] > USUAL_CHANGE * total_weight}
+            limits = base.limits(coarse, self.secure.update_bits, options.roles)
+            report = structs.replace(report, swallowed=swallowed(limits, bounds, total_weight))
+        training = replace(
+            training,
+            metrics=pooled and pooled.metrics,
+            records=pooled.records if pooled else {},
+            examples=total_weight / len(with_model),
+            checksums=options.roles.watched_checksums(mean) if training.checksums else {},
+            secure_sum=report,
+        )
+        absent = [slot for slot, node in enumerate(active) if node in planned - with_model]
+        failed = [slot for slot in absent if active[slot] in end.group.members]
+        return Pooled(mean, training, tuple(absent), tuple(failed))
+
+    def pool_evaluation(
+        self, round: int, model: Model | None, records: RecordDict, own: EvaluationOutcome | None
+    ) -> EvaluationOutcome | None:
+        """Return an evaluation of ``model`` with the group's metrics, or with none."""
+        if self.secure.site_metrics:
+            return own
+        if model is None or own is None or own.fault:
+            transport_of(self.session, round, Purpose.EVALUATION, self.log).decline()
+            return own
+        run = self.session.run
+        given = Input.of_evaluation(Reply(own.metrics, own.records), self.secure)
+        key = digest("evaluate", content_digest(run.layout.arranged(model)))
+        terms = Terms.of_evaluation(frozenset(run.evaluators))
+        end, retries, *_ = self._sums(key, round, records, given, terms).add_metrics()
+        if isinstance(end, Skipped):
+            self._log_skip(f"the evaluation after round {round}", end)
+            report = SumReport(retries=retries, skipped=end.reason, is_refusal=end.is_refusal)
+            return EvaluationOutcome(round, own.seconds, secure_sum=report)
+        heads = Heads(self.secure, end.group)
+        pooled, report = heads.result(self._node, given, end.total.head, retries)
+        means = pooled or Reply({}, {})
+        return EvaluationOutcome(
+            round, own.seconds, means.metrics, means.records, secure_sum=report
+        )
+
+    @property
+    def _node(self) -> int:
+        return self.session.link.context.node
+
+    def _log_skip(self, subject: str, end: Skipped) -> None:
+        reason = brief(end.reason, 500)
+        self.log.warning(f"gossip: this node has skipped the secure sum of {subject}: {reason}.")
+
+    def _sums(
+        self, key: bytes, round: int, records: RecordDict, own: Input, common: Terms
+    ) -> NodeSums:
+        """Return sums that only nodes with the same model, config and order can join.
+
+        Otherwise an order could give all but one node a learning rate of zero.
+        """
+        order = self.session.run.encoded, self.message_type, round
+        label = digest(key, order, ascii((sorted(records), plain_contents(records))))
+        conditions = self._conditions(records, own) if own.hides else b""
+        bound_to = self.ledger.bound_to(key, conditions)
+        terms = replace(common, label=label, minimum=self.minimum, bound_to=bound_to)
+        return NodeSums(
+            self.session, self.secure, round, terms, own, self.ledger, key, conditions, self.log
+        )
+
+    def _conditions(self, records: RecordDict, own: Input) -> bytes:
+        """Return a digest of all but the model by which an order can change this node's input.
+
+        Ledgers store it, so later releases must compute the same. It lacks the round's number,
+        since the round after a lost sum begins from the same model.
+        """
+        config = [one for one in plain_contents(records) if not _ROUND.fullmatch(one[1])]
+        noise = self.secure.noise
+        clipping = noise and (noise.clipping_norm, noise.unchanged)
+        weights = float(own.weight), own.metric_weight, self.secure.count_key
+        return digest(ascii(config), self.message_type, clipping, weights)
+
+
+def secure_group(session: Session, code: UserCode, secure: Secure) -> SecureGroup:
+    """Return the node's group in a run whose secure sums have masks."""
+    site_rules.check_peers(session.run, session.link.info)
+    minimum = site_rules.min_group(code.ctxt.node_config)
+    if minimum and not session.run.local:
+        # With other weights, the same sites are another group: two such sums would show one's size.
+        weighting = session.run.options.weighted_by
+        names = [f"{one} {weighting}" for one in site_rules.identities(session.run)]
+        ledger = Ledger.of_site(session.peer, session.link.info, names)
+    else:
+        ledger = Ledger.of_training(session.link, session.plan.num_nodes)
+    kind = code.metadata.message_type
+    return SecureGroup(session, secure, minimum or SMALLEST_GROUP, ledger, kind)
+
+
+def training_input(
+    base: StartModel,
+    trained: Model | None,
+    training: TrainingOutcome,
+    weighted_by: str,
+    secure: Secure,
+) -> Input:
+    """Return a node's input to the sums of a training."""
+    if trained is None:
+        return NO_MODEL
+    reply = None if training.metrics is None else Reply(training.metrics, training.records)
+    return Input.of_training(reply, training.examples, weighted_by, secure, base.equals(trained))
+
+
+def _without_result(training: TrainingOutcome, end: Skipped, retries: int) -> TrainingOutcome:
+    """Return the outcome of a training whose sum was skipped: nothing of it may leave the node."""
+    report = SumReport(retries=retries, skipped=brief(end.reason, 500), is_refusal=end.is_refusal)
+    return TrainingOutcome(call_s=training.call_s, fault=training.fault, secure_sum=report)
+
+
+def plain_contents(records: RecordDict) -> list[tuple[str, str, str]]:
+    """Return record, name and value of all that a function of the user gets, in a fixed order."""
+    contents = []
+    for key, record in sorted(records.items()):
+        values: Mapping[str, Any] = record
+        if isinstance(record, ArrayRecord):
+            values = {name: hashlib.sha256(array.data).digest() for name, array in record.items()}
+        contents += [(key, name, ascii(value)) for name, value in sorted(values.items())]
+    return contents

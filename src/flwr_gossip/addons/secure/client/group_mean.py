@@ -1,0 +1,106 @@
+"""The models of a run with secure sums: each node publishes its group's mean, so one is enough."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+
+from ....clients.exchange.averaging import Company, Mixed, SentModel
+from ....clients.exchange.fallback import Fallback, NotArrived, missing_models, report_dead_nodes
+from ....clients.exchange.fetcher import Fetcher
+from ....clients.exchange.notes import NOTHING_HEARD, Heard, Notes
+from ....clients.exchange.publisher import Outgoing, Publisher
+from ....clients.exchange.validator import Received, heard_in
+from ....server_free.arrays.models import Model
+from ....server_free.compression import Base
+from ....server_free.messages import MissingModel, replaced_by
+from ....server_free.peers.client.connect import PeerClient
+from ....server_free.peers.client.interface import Publication
+from ....server_free.peers.types import FAILED, Missing, ModelId, Traffic
+from ....server_free.plans import VACANT, Plan, in_turn
+from ....server_free.sections.secure_sums import LEFT_OUT, NOT_TRAINED
+
+
+@dataclass(frozen=True, slots=True)
+class GroupMean:
+    """An :class:`.Averaging` for half-step models that are means already; see :mod:`..secure`."""
+
+    plan: Plan
+    link: PeerClient
+    fetcher: Fetcher
+    publisher: Publisher
+    fallback: Fallback
+
+    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
+        """Publish the mean for the slot's next holder, and for nodes that could not open it."""
+        return self.publisher.publish(slot, round, h, private, notes, self._encode)
+
+    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
+        """Publish a failure notice instead of a model."""
+        self.publisher.publish_failure(slot, round, untrained, notes)
+
+    def average(self, slot: int, round: int, company: Company) -> Mixed:
+        """Return the mean from the first node that has it: this one, the slot's holder, any."""
+        node = self.link.context.node
+        row = in_turn(self.plan.row(slot, round), slot)
+        heard = NOTHING_HEARD
+        lacking: NotArrived = []
+        for source in sorted(row, key=lambda one: (one.node != node, one.slot != slot)):
+            answer = self.fetcher.fetch(ModelId(round, source.slot, source.node))
+            heard |= heard_in(answer)
+            if isinstance(answer, Received):
+                missing = self._left_out(answer.notes, slot, round)
+                return Mixed(
+                    dict(answer.model),
+                    round + 1,
+                    missing=missing,
+                    heard=_with_starts_of(heard, {source.slot}),
+                    notes=Notes(mean_round=round),
+                    is_common=True,
+                )
+            lacking.append((source, answer))
+            report_dead_nodes(self.link, lacking[-1:])
+        return self._after_skip(slot, round, lacking, heard)
+
+    def counted(self, traffic: Traffic) -> Traffic:
+        """Return the traffic as it is."""
+        return traffic
+
+    def _after_skip(self, slot: int, round: int, lacking: NotArrived, heard: Heard) -> Mixed:
+        """Return the newest model with which a node has begun a round that has no mean.
+
+        A node that has missed a mean sums with nobody. If it kept its own model, and the others
+        were too few without it, no sum would open again.
+        """
+        latest = max((notes.mean_round for notes in heard.notes.values()), default=0)
+        newest = {one for one, notes in heard.by_slot.items() if notes.mean_round == latest}
+        lacking = sorted(lacking, key=lambda one: one[0].slot not in newest)
+        heard = _with_starts_of(heard, newest)
+        mixed = self.fallback.replacement(slot, round, slot, lacking, heard)
+        return replace(mixed, notes=Notes(mean_round=latest))
+
+    def _encode(
+        self, slot: int, round: int, h: Model, notes: Notes, bases: Mapping[int, Base]
+    ) -> Outgoing:
+        node = self.link.context.node
+        readers = {self.plan.next_holder(slot, round)} - {node, VACANT}
+        return Outgoing([Publication(ModelId(round, slot, node), h, readers)], notes, h, {})
+
+    def _left_out(self, notes: Notes, slot: int, round: int) -> list[MissingModel]:
+        """Return the models that a mean lacks, by its ``notes``; the ServerApp adds the causes."""
+        lacking: NotArrived = []
+        for source in self.plan.row(slot, round):
+            id = ModelId(round, source.slot, source.node)
+            if source.slot in notes.failed_slots:
+                lacking.append((source, Missing(id, FAILED, f"node {id.node} {NOT_TRAINED}")))
+            elif source.slot in (notes.missing_slots or ()):
+                reason = f"node {id.node} {LEFT_OUT}"
+                lacking.append((source, Missing(id, "known", reason)))
+        used = replaced_by(has_own=False, is_exact=True)
+        return missing_models(lacking, self.link.context.node, slot, used)
+
+
+def _with_starts_of(heard: Heard, slots: Collection[int]) -> Heard:
+    """Return the notes with only these slots' votes on the state of a server optimizer."""
+    notes = heard.notes.items()
+    return Heard({id: one if id.slot in slots else replace(one, start=None) for id, one in notes})

@@ -1,0 +1,85 @@
+"""A simulated node's part in a secure sum, if clients run one after another.
+
+It cannot wait for the others. So it publishes its own model, from which :class:`.UnmaskedMean`
+computes the mean, and reports its own metrics, which the ServerApp replaces by the group's.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from flwr.app import RecordDict
+from msgspec import structs
+
+from ....clients.outcomes import EvaluationOutcome, Fault, TrainingOutcome
+from ....clients.seams import Pooled
+from ....clients.session import Session
+from ....server_free.arrays.models import Model, content_digest
+from ....server_free.errors import ModelError
+from ....server_free.sections.secure_sums import Secure, SumReport, Unsummed
+from ..metrics import Reply
+from ..pooling import Input
+from ..updates import StartModel
+from .group import plain_contents, training_input
+
+
+@dataclass(frozen=True, slots=True)
+class InTurnGroup:
+    """Takes the place of a :class:`.SecureGroup`, and leaves the sums to others."""
+
+    session: Session
+    secure: Secure
+
+    def pool_training(
+        self,
+        round: int,
+        start: Model,
+        records: RecordDict,
+        trained: Model | None,
+        training: TrainingOutcome,
+        charge: Callable[[], None],
+    ) -> Pooled:
+        """Return the node's own model, and its outcome with what the ServerApp needs to know.
+
+        Shared noise is counted at once, since the node does not learn if its sum is skipped.
+        """
+        options, base = self.session.run.options, StartModel(start)
+        given = training_input(base, trained, training, options.weighted_by, self.secure)
+        own = Unsummed(content_digest(start), _config_of(records))
+        if trained is not None and self.secure.noise:
+            own = Unsummed(own.model, own.config, given.weight, True, given.is_unchanged)
+            if training.metrics is not None:
+                charge()
+        elif trained is not None:
+            try:
+                bounds = base.bounds(base.survey(trained, given.weight))
+                own = structs.replace(
+                    own,
+                    weight=given.weight,
+                    binds=any(bounds.values()),
+                    is_unchanged=given.is_unchanged,
+                    bounds=bounds,
+                    limits=base.limits(trained, self.secure.update_bits, options.roles),
+                )
+            except ModelError as error:
+                training = TrainingOutcome(training.call_s, Fault(str(error), is_invalid=True))
+                trained = None
+        return Pooled(trained, replace(training, secure_sum=SumReport(unsummed=own)))
+
+    def pool_evaluation(
+        self, round: int, model: Model | None, records: RecordDict, own: EvaluationOutcome | None
+    ) -> EvaluationOutcome | None:
+        """Return the node's own evaluation of ``model``, with what the ServerApp needs to know."""
+        if self.secure.site_metrics or model is None or own is None or own.fault:
+            return own
+        run = self.session.run
+        given = Input.of_evaluation(Reply(own.metrics, own.records), self.secure)
+        digest = content_digest(run.layout.arranged(model))
+        unsummed = Unsummed(digest, _config_of(records), given.weight, binds=True)
+        return replace(own, secure_sum=SumReport(unsummed=unsummed))
+
+
+def _config_of(records: RecordDict) -> str:
+    return hashlib.sha256(ascii(plain_contents(records)).encode()).hexdigest()

@@ -1,0 +1,154 @@
+"""Remembers, for each model, the members of this node's sums of updates or metrics from it.
+
+Two trainings from one model give nearly the same update. Two sums of them, with and without a node,
+would reveal that node's update. So all readable sums from one model must have the same members.
+
+The ledger is in the own peer, like the account of a privacy budget. It outlasts the client and a
+resumed run, and with ``--store`` the peer. Each training has its own, but a site that insists keeps
+one for all, in which members count by their peers' keys or addresses. A ledger has the latest
+32,768 models, and recognizes a model by its exact bits.
+
+Two sums with the same members can differ by one update too, if only that one is clipped or weighted
+differently. So a site that insists also keeps a digest of its *conditions*: its own weights, the
+clipping and the config. Entries without one, such as those of format 1, bind only the members.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from functools import partial
+
+import msgspec
+import numpy as np
+
+from ....server_free.arrays.models import metadata_of, with_metadata
+from ....server_free.errors import PeerError
+from ....server_free.membership import Membership
+from ....server_free.migrations.formats import SUM_LEDGER
+from ....server_free.peers.client.connect import PeerClient, connect
+from ....server_free.peers.types import (
+    KEY_BYTES,
+    FetchTimeouts,
+    Kind,
+    Missing,
+    ModelId,
+    PeerInfo,
+    RunContext,
+)
+from ..protocol import OTHER_CONDITIONS, STRANGER
+
+_DIGEST_BYTES = 12
+_MOST_MODELS = 1 << 15
+_SLOT = 1  # the privacy budget has slot 0
+
+OF_THE_SITE = "ledger"
+"""The training under which a peer keeps the ledger of all runs. Only local clients can read it, so
+its key need not be secret."""
+
+
+class _Stored(msgspec.Struct, frozen=True, array_like=True):
+    groups: list[frozenset[int]]
+    models: list[tuple[bytes, int]]
+    """The digest of each, oldest first, and the place of its group."""
+    conditions: dict[bytes, bytes] = {}
+
+
+@dataclass(slots=True)
+class Ledger:
+    """A ledger in the peer to which ``open_link`` connects; ``names`` maps nodes to stored ids.
+
+    A ``key`` is a digest of a model and of the kind of sum.
+    """
+
+    open_link: Callable[[], AbstractContextManager[PeerClient]]
+    names: Sequence[int]
+    binds_conditions: bool = False
+    _groups: dict[bytes, frozenset[int]] | None = None
+    _conditions: dict[bytes, bytes] = field(default_factory=dict)
+
+    @staticmethod
+    def of_training(link: PeerClient, num_nodes: int) -> Ledger:
+        """Return the ledger of the link's node in its training."""
+        return Ledger(lambda: nullcontext(link), range(num_nodes))
+
+    @staticmethod
+    def of_site(local: str, peer: PeerInfo, identities: Sequence[str]) -> Ledger:
+        """Return the ledger of the peer at ``local``; ``identities`` are those of the nodes."""
+        context = RunContext(
+            training=OF_THE_SITE,
+            key=bytes(KEY_BYTES),
+            node=0,
+            segment="",
+            addresses=(peer.address,),
+            members=Membership(1, (peer.certificate,) if peer.certificate else ()),
+            checkpoint=0,  # so that a store keeps it for good
+        )
+        digests = (hashlib.sha256(one.encode()).digest() for one in identities)
+        names = [int.from_bytes(digest[:8]) for digest in digests]
+        return Ledger(partial(connect, local, context), names, binds_conditions=True)
+
+    def members(self, key: bytes) -> frozenset[int] | None:
+        """Return the members of the sums from a model that may be readable, if there are any."""
+        group = self._load().get(key[:_DIGEST_BYTES])
+        if group is None:
+            return None
+        nodes = {name: node for node, name in enumerate(self.names)}
+        return frozenset(nodes.get(name, STRANGER) for name in group)
+
+    def bound_to(self, key: bytes, conditions: bytes) -> frozenset[int] | None:
+        """Return ``Terms.bound_to`` for a sum with this digest of its conditions, if it has one."""
+        members = self.members(key)
+        earlier = self._conditions.get(key[:_DIGEST_BYTES], b"")
+        if members and conditions and not conditions.startswith(earlier):
+            return members | {OTHER_CONDITIONS}
+        return members
+
+    def note(self, key: bytes, members: frozenset[int] | None, conditions: bytes = b"") -> None:
+        """Store the members for a model; None means that none of its sums is readable."""
+        key, groups = key[:_DIGEST_BYTES], self._load()
+        if self.binds_conditions and conditions and key not in self._conditions:
+            self._conditions[key] = conditions[:_DIGEST_BYTES]
+        elif members == self.members(key):
+            return
+        if members is None:
+            del groups[key]
+            self._conditions.pop(key, None)
+        else:
+            groups[key] = frozenset(self.names[node] for node in members)
+        latest = list(groups.items())[-_MOST_MODELS:]
+        places = {group: place for place, group in enumerate({group for _, group in latest})}
+        models = [(digest, places[group]) for digest, group in latest]
+        kept = {one: self._conditions[one] for one, _ in latest if one in self._conditions}
+        stored = _Stored(list(places), models, kept)
+        data = {"data": np.frombuffer(msgspec.msgpack.encode(stored), np.uint8)}
+        with self.open_link() as link:
+            link.publish(_id(link), with_metadata(data, format=str(SUM_LEDGER.number)), ())
+
+    def _load(self) -> dict[bytes, frozenset[int]]:
+        if self._groups is None:
+            with self.open_link() as link:
+                self._groups, self._conditions = _read(link)
+        return self._groups
+
+
+def _id(link: PeerClient) -> ModelId:
+    return ModelId(0, _SLOT, link.context.node, Kind.ACCOUNT)
+
+
+def _read(link: PeerClient) -> tuple[dict[bytes, frozenset[int]], dict[bytes, bytes]]:
+    """Return the members and the conditions, by the digest of the model."""
+    where = "this node's ledger of secure sums"
+    (found,) = link.fetch([_id(link)], FetchTimeouts())
+    if isinstance(found, Missing):
+        if found.kind == "dropped":  # the peer answers, and has none
+            return {}, {}
+        raise PeerError(f"{where} cannot be read: {found.reason}")
+    found = SUM_LEDGER.upgrade(found, metadata_of(found).get("format"), where)
+    try:
+        stored = msgspec.msgpack.decode(found["data"].tobytes(), type=_Stored)
+        return {digest: stored.groups[place] for digest, place in stored.models}, stored.conditions
+    except (LookupError, msgspec.MsgspecError) as error:
+        raise PeerError(f"{where} is damaged: {error}. Give the peer another --store.") from None

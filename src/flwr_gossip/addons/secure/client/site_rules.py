@@ -1,0 +1,110 @@
+"""The checks that a site makes by itself, since it need not trust the ServerApp's.
+
+A site *insists* if its node-config has ``gossip-min-group``. It then takes part only in secure
+sums with at least that many members, and answers no other message that could show its model or its
+metrics. Queries still reach the app's own functions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from flwr.app import MessageType
+
+from ....server_free.errors import ModError
+from ....server_free.messages import RunSetup, SegmentRequest, WorkRequest
+from ....server_free.peers.types import PeerInfo
+from ....server_free.schedules import SMALLEST_GROUP
+from ....server_free.sections.secure_sums import MIN_GROUP_KEY, Secure
+from ....server_free.support.logs import brief
+from ..insisting import site_objection
+from .ledger import OF_THE_SITE
+
+_HARMLESS = (MessageType.QUERY, "get_properties")
+
+
+def min_group(node_config: Mapping[str, object]) -> int:
+    """Return the smallest group that a site joins, or 0 if it does not insist."""
+    if MIN_GROUP_KEY not in node_config:
+        return 0
+    value = node_config[MIN_GROUP_KEY]
+    if type(value) is not int or value < SMALLEST_GROUP:
+        raise ModError(
+            f"{MIN_GROUP_KEY} in node-config is {brief(repr(value))}, allowed is a whole number "
+            f"from {SMALLEST_GROUP}, without quotes. With only two sites, each could work out the "
+            "other's update from their sum."
+        )
+    return value
+
+
+def check_plain_message(message_type: str, node_config: Mapping[str, object]) -> None:
+    """Raise ``ModError`` if a site insists, and the reply to this message would not be masked."""
+    kind = message_type.partition(".")[0]
+    if kind in _HARMLESS or not (minimum := min_group(node_config)):
+        return
+    advice = "Use serverless(strategy, secure=True)."
+    if kind == "get_parameters":
+        advice = "Give the strategy initial_parameters."
+    raise ModError(f"{_insists(minimum)}, and answers no plain {brief(kind)!r} message. {advice}")
+
+
+def check_order(request: WorkRequest, node_config: Mapping[str, object]) -> None:
+    """Raise ``ModError`` if an order would show what its options or the site want hidden."""
+    run = request.run
+    minimum, secure = min_group(node_config), run.options.secure
+    if secure and _bypasses_sums(request, secure):
+        raise ModError("the order asks for secure sums, and for steps that would bypass them.")
+    if minimum and (objection := _objection(run)):
+        raise ModError(f"{_insists(minimum)}, but {objection}")
+
+
+def check_peers(run: RunSetup, own: PeerInfo) -> None:
+    """Raise ``ModError`` if somebody could act for several members, or swap their keys."""
+    if run.local:
+        return
+    if not (own.tls_files and own.tls_files.is_mutual):
+        raise ModError(
+            "a secure sum needs peers with mutual TLS, and this node's has none. Start it without "
+            "--insecure, and with --ssl-ca-certfile if it has an issued certificate."
+        )
+    names = [one for node, one in enumerate(identities(run)) if node not in run.members.removed]
+    if len(set(names)) < len(names):
+        raise ModError(
+            "two nodes have the same peer, so one site would count twice in a secure sum. Give "
+            "each SuperNode a peer of its own."
+        )
+
+
+def identities(run: RunSetup) -> tuple[str, ...]:
+    """Return for each node the identity that TLS verifies: its peer's own key, or its address."""
+    return run.members.certificates or run.addresses
+
+
+def _bypasses_sums(request: WorkRequest, secure: Secure) -> bool:
+    run = request.run
+    # With other shapes, a node would keep its first reply, or get a model that no other one checks.
+    if run.plan.algorithm.overlaps or run.layout.follows_shapes or run.layout.has_stand_ins:
+        return True
+    if secure.site_metrics or not isinstance(request, SegmentRequest):
+        return False
+    return bool(request.evaluate_after or request.evaluate_idle)  # these have no sum
+
+
+def _objection(run: RunSetup) -> str:
+    """Return why a site that insists refuses a run, or ""."""
+    secure = run.options.secure
+    # Only a simulation has its peer in the client's own process.
+    is_simulated = run.local.startswith("memory:")
+    if secure and (secure.in_turn or run.local) and not is_simulated:
+        return "this run would leave out the masks, as a simulation does."
+    if secure and run.training == OF_THE_SITE:
+        return f"this run's training id is {OF_THE_SITE!r}, which the site reserves for itself."
+    site_metrics = secure is not None and secure.site_metrics
+    objection = site_objection(secure is not None, site_metrics, run.options.weighted_by)
+    if secure and (secure.weighs_trainings or secure.weighs_evaluations):
+        return objection or site_objection(True, site_metrics, secure.count_key)
+    return objection
+
+
+def _insists(minimum: int) -> str:
+    return f"this site insists on secure sums ({MIN_GROUP_KEY}={minimum} in its node-config)"

@@ -1,0 +1,150 @@
+"""Runs the secure sums of one training or evaluation at one node, and keeps its ledger."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import cache
+from typing import Any, NamedTuple
+
+import msgspec
+
+from ....clients.session import Session
+from ....server_free.arrays.models import Model
+from ....server_free.errors import ModelError
+from ....server_free.sections.secure_sums import Secure, SharedNoise
+from ....server_free.support.logs import RateLimitedLog
+from ..masks import Body, Vector
+from ..noise import NoisyBodies, noise_key
+from ..pooling import Bodies, Heads, Input
+from ..protocol import Group, Member, Opened, Skipped, Terms
+from ..updates import StartModel
+from .ledger import Ledger
+from .transport import Purpose, Transport
+
+
+class Summed(NamedTuple):
+    """The end of a sum, with the ``mean`` model if it is one of updates and this node has one."""
+
+    end: Opened | Skipped
+    retries: int
+    mean: Model | None = None
+    bounds: tuple[int, ...] = ()
+    """The total of the survey, if there was one."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeSums:
+    """The sums to which a node adds its ``own`` input.
+
+    ``key`` and ``conditions`` are those of its entry in the ``ledger``.
+    """
+
+    session: Session
+    secure: Secure
+    round: int
+    terms: Terms
+    own: Input
+    ledger: Ledger
+    key: bytes
+    conditions: bytes
+    log: RateLimitedLog
+
+    def add_metrics(self) -> Summed:
+        """Add up the metrics of an evaluation."""
+        member = self._member(self.terms, self._vector)
+        end = self._transport(Purpose.EVALUATION).run(member, lambda: self._record(member))
+        return Summed(end, member.attempt)
+
+    def add_updates(self, base: StartModel, trained: Model, survey: tuple[int, ...]) -> Summed:
+        """Add up the bounds of the updates, and then the updates."""
+        first = self._member(self.terms, lambda group: Vector(survey))
+        surveyed = self._transport(Purpose.SURVEY).run(first, lambda: None)
+        transport = self._transport(Purpose.UPDATE)
+        if isinstance(surveyed, Skipped):
+            transport.decline()
+            return Summed(surveyed, first.attempt)
+
+        members, bounds = surveyed.group.members, surveyed.total.head
+        options = self.session.run.options
+        bodies = Bodies.after_survey(base, bounds, len(members), options, self.round)
+
+        def input_for(group: Group) -> Vector:
+            return self._vector(group, bodies.body(first.node, trained, self.own.weight))
+
+        label = digest(self.terms.label, members, [hex(word) for word in bounds])
+        terms = replace(self.terms, label=label, planned=frozenset(members))
+        second = self._member(terms, input_for)
+        # If no member has changed anything, the model stays, and must not bind the next round.
+        binds = bool(bodies.scale.codings)
+        end = transport.run(second, lambda: self._record(second) if binds else None)
+        retries = first.attempt + second.attempt
+        if isinstance(end, Skipped) or not self.own.has_model:
+            return Summed(end, retries)
+        return self._with_mean(end, retries, bodies.mean)._replace(bounds=bounds)
+
+    def add_noisy_updates(
+        self, base: StartModel, trained: Model, noise: SharedNoise, charge: Callable[[], None]
+    ) -> Summed:
+        """Add up clipped updates with noise; ``charge`` counts the privacy that this costs."""
+
+        def input_for(group: Group) -> Vector:
+            bodies = NoisyBodies(base, noise, len(group.hiding))
+            body = bodies.body(trained if self.own.hides else None, noise_key())
+            return self._vector(group, body)
+
+        member = self._member(self.terms, input_for)
+        charge_once = cache(charge)  # of all its attempts, at most one can be read
+
+        def before_sending() -> None:
+            if member.hides and member.exposed_with:
+                charge_once()
+            self._record(member)
+
+        end = self._transport(Purpose.UPDATE).run(member, before_sending)
+        if isinstance(end, Skipped) or not self.own.has_model:
+            return Summed(end, member.attempt)
+        noisy = NoisyBodies(base, noise, len(end.group.hiding))
+        return self._with_mean(end, member.attempt, lambda total, weight: noisy.mean(total))
+
+    def _with_mean(
+        self, end: Opened, retries: int, mean_of: Callable[[Body, float], Model]
+    ) -> Summed:
+        """Return a sum with its mean, or a skipped one if a false input has made that invalid."""
+        try:
+            weight = Heads(self.secure, end.group).weight(end.total.head)
+            return Summed(end, retries, mean_of(end.total.body, weight))
+        except ModelError as error:
+            return Summed(Skipped(f"{error}, so a member may have sent false numbers"), retries)
+
+    def _vector(self, group: Group, body: Body = ()) -> Vector:
+        return Vector(Heads(self.secure, group).head(self.own), body)
+
+    def _member(self, terms: Terms, input_for: Callable[[Group], Vector]) -> Member:
+        node, about = self.session.link.context.node, self.own.about(self.secure)
+
+        def shortage_in(group: Group) -> str:
+            return Heads(self.secure, group).shortage(self.terms)
+
+        return Member(node, terms, self.own.hides, about, input_for, shortage_in=shortage_in)
+
+    def _transport(self, purpose: Purpose) -> Transport:
+        return transport_of(self.session, self.round, purpose, self.log)
+
+    def _record(self, member: Member) -> None:
+        """Store in the ledger with whom this node's input may become readable."""
+        if member.hides:
+            conditions = self.conditions if member.exposed_with else b""
+            self.ledger.note(self.key, member.exposed_with or member.terms.bound_to, conditions)
+
+
+def transport_of(session: Session, round: int, purpose: Purpose, log: RateLimitedLog) -> Transport:
+    """Return the transport for one sum of the session's order."""
+    order = session.run.members.version
+    return Transport(session.link, session.exchange.timeouts, order, round, purpose, log)
+
+
+def digest(*values: Any) -> bytes:
+    """Return a hash of plain values that is the same at all nodes."""
+    return hashlib.sha256(msgspec.msgpack.encode(values)).digest()

@@ -1,0 +1,121 @@
+"""Passes the messages of a secure sum through the peers, which see only masked numbers.
+
+Peers serve what a node has published, and readers wait for what it has yet to publish. So a member
+publishes a pass for each step that it leaves out: nobody waits for it in vain.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from enum import IntEnum
+
+from ....clients.exchange.fallback import report_dead_nodes
+from ....server_free.errors import WireError
+from ....server_free.peers.client.connect import PeerClient
+from ....server_free.peers.client.interface import Publication
+from ....server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
+from ....server_free.plans import Source
+from ....server_free.support.logs import RateLimitedLog, brief
+from ..notes import PASS, Message, from_model, to_model
+from ..protocol import ATTEMPTS, Member, Opened, Skipped, Step, Turn
+
+_STEPS = len(Step)
+_NODES = 1 << 20
+
+
+class Purpose(IntEnum):
+    """The sums that a node may join in one round of one order."""
+
+    SURVEY = 0
+    UPDATE = 1
+    EVALUATION = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Transport:
+    """Carries one sum. ``order`` is a number that no other order of the run has."""
+
+    link: PeerClient
+    timeouts: FetchTimeouts
+    order: int
+    round: int
+    purpose: Purpose
+    log: RateLimitedLog
+
+    def run(self, member: Member, before_sending: Callable[[], None]) -> Opened | Skipped:
+        """Take a member through its sum; ``before_sending`` is called before each of its turns."""
+        planned = member.terms.planned
+        following, done = member.begin(), 0
+        large: list[ModelId] = []
+        while isinstance(following, Turn):
+            before_sending()
+            turn, place = following, following.attempt * _STEPS + following.step
+            publications = [*self._passes(range(done, place), planned), *self._sent(turn, planned)]
+            # All members have the sums of a released attempt, and none needs those of a failed one.
+            if turn.step in (Step.HELLO, Step.RELEASE):
+                publications[0] = publications[0]._replace(replaces=large)
+                large = []
+            large += [one.id for one in publications if len(one.message) > 1]
+            self.link.publish_all(publications)
+            senders, done = sorted(turn.senders), place + 1
+            del following, turn, publications  # the parts take as much memory as a model
+            following = member.hear(self._heard(place, senders))
+        self._leave(done, planned)
+        return following
+
+    def decline(self) -> None:
+        """Tell the members that this node does not take part."""
+        self._leave(0, frozenset())
+
+    def _leave(self, done: int, planned: frozenset[int]) -> None:
+        """Publish passes for the rest of this attempt, and for the hellos of later ones."""
+        end = -(-done // _STEPS) * _STEPS
+        places = [*range(done, end), *range(end, ATTEMPTS * _STEPS, _STEPS)]
+        if passes := list(self._passes(places, planned)):
+            self.link.publish_all(passes)
+
+    def _sent(self, turn: Turn, planned: frozenset[int]) -> Iterator[Publication]:
+        place, node = turn.attempt * _STEPS + turn.step, self.link.context.node
+        if turn.to_each is None:
+            yield Publication(self._id(place, node, node), to_model(turn.to_all or PASS), ())
+            return
+        for reader in sorted(planned - {node}):  # also for those with another roster
+            message = turn.to_each.get(reader, PASS)
+            yield Publication(self._id(place, node, reader), to_model(message), ())
+
+    def _passes(self, places: range | list[int], planned: frozenset[int]) -> Iterator[Publication]:
+        for place in places:
+            attempt, step = divmod(place, _STEPS)
+            to_each: dict[int, Message] | None = {} if step == Step.PARTS else None
+            yield from self._sent(Turn(attempt, Step(step), frozenset(), None, to_each), planned)
+
+    def _heard(self, place: int, senders: list[int]) -> dict[int, Message]:
+        node = self.link.context.node
+        # Each reader begins with another sender, so that all lines are used at once.
+        senders = sorted(senders, key=lambda sender: (sender < node, sender))
+        wanted = [self._id(place, sender, node) for sender in senders]
+        heard, missing = {}, []
+        for id, answer in zip(wanted, self.link.fetch(wanted, self.timeouts), strict=True):
+            if not isinstance(answer, Missing):
+                try:
+                    heard[id.node] = from_model(answer)
+                    continue
+                except WireError as error:
+                    answer = Missing(id, "damaged", str(error))
+            if answer.kind == "dropped":  # the sender has gone on
+                heard[id.node] = PASS
+                continue
+            missing.append((Source(0, id.node, 0.0), answer))
+            self.log.warning(
+                f"gossip: the secure sum of round {self.round} lacks a message of node {id.node}: "
+                f"{answer.kind}: {brief(answer.reason, 300)}"
+            )
+        report_dead_nodes(self.link, missing)
+        return heard
+
+    def _id(self, place: int, sender: int, reader: int) -> ModelId:
+        """Return the id of the message for ``reader``; only parts differ from reader to reader."""
+        number = (self.order * len(Purpose) + self.purpose) * ATTEMPTS * _STEPS + place
+        addressee = reader if place % _STEPS == Step.PARTS else 0
+        return ModelId(self.round, number * _NODES + addressee, sender, Kind.MASKED)

@@ -1,0 +1,255 @@
+"""The mean of a secure run whose simulated clients run in turn: the same integers, without masks.
+
+Each node publishes its trained model, and beside it the model that it began with. The first reader
+in a process adds up the vectors of all members, and the others share its result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from ....clients.exchange.averaging import Company, Mixed, SentModel
+from ....clients.exchange.fallback import NotArrived, missing_models
+from ....clients.exchange.fetcher import Fetcher, initial_arrays
+from ....clients.exchange.notes import Heard, Notes
+from ....clients.exchange.omissions import OmittingLink
+from ....clients.exchange.publisher import Outgoing, Publisher
+from ....clients.exchange.validator import Received, heard_in, not_trained
+from ....clients.user.records import split
+from ....server_free.arrays.models import Model, Signature, num_bytes
+from ....server_free.compression import Base
+from ....server_free.errors import PeerError
+from ....server_free.messages import (
+    FROM_SCRATCH,
+    Arrived,
+    ExchangeOptions,
+    Replacement,
+    replaced_by,
+)
+from ....server_free.peers.client.interface import Publication
+from ....server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
+from ....server_free.plans import Plan, Source, in_turn
+from ....server_free.sections.secure_sums import LEFT_OUT, SUM_SKIPPED, Secure
+from ..masks import Vector, added_up
+from ..metrics import Reply
+from ..noise import NoisyBodies, noise_key
+from ..pooling import NO_MODEL, Bodies, Heads, Input, group_of
+from ..protocol import Terms
+from ..updates import StartModel
+
+
+class _Sum(NamedTuple):
+    """The result of a round for all its readers."""
+
+    mean: Model | None
+    """None if the sum is skipped."""
+    lacking: NotArrived
+    heard: Heard
+    members: frozenset[int]
+    holders: frozenset[int] = frozenset()
+    """The members that would have the mean."""
+    mean_bytes: int = 0
+
+
+_latest: dict[Hashable, _Sum] = {}
+"""The sum used last in this process. Threads that miss it compute it too, so that none waits."""
+
+
+@dataclass(slots=True)
+class UnmaskedMean:
+    """An :class:`.Averaging` with the results of :class:`.GroupMean`.
+
+    ``arrived`` has the slots that the ServerApp has left out of the sum. If nobody has trained in
+    the latest round, it is about an earlier one.
+    """
+
+    plan: Plan
+    link: OmittingLink
+    timeouts: FetchTimeouts
+    signature: Signature
+    options: ExchangeOptions
+    secure: Secure
+    fetcher: Fetcher
+    publisher: Publisher
+    arrived: Arrived | None
+    _spared_bytes: int = 0
+    _spared_fetches: int = 0
+
+    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
+        """Publish a trained model; ``private`` is the model with which its training began."""
+        if self.secure.noise:  # drawn here, so that all who compute the mean get the same noise
+            notes = replace(notes, noise_key=noise_key())
+        return self.publisher.publish(slot, round, h, private, notes, self._encode)
+
+    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
+        """Publish a failure notice instead of a model."""
+        self.publisher.publish_failure(slot, round, untrained, notes)
+
+    def average(self, slot: int, round: int, company: Company) -> Mixed:
+        """Return the mean, or the model that the round began with if its sum is skipped."""
+        if self.arrived and self.arrived.round < round:
+            earlier = self.average(slot, self.arrived.round, company)
+            return Mixed(earlier.model, round + 1, is_average=False)
+        context = self.link.context
+        left_out = frozenset(self._left_out(round))
+        key = context.key, context.training, round, self.plan.active(round), left_out
+        summed = _latest.get(key)
+        if summed is None:
+            before = self.link.traffic
+            summed = self._sum(round)
+            self._spared_bytes -= self.link.traffic.bytes_fetched - before.bytes_fetched
+            self._spared_fetches -= self.link.traffic.fetches - before.fetches
+            _latest.clear()
+            _latest[key] = summed
+        if summed.mean is None:
+            return self._unchanged(slot, round, summed)
+        if context.node not in summed.holders:
+            self._spared_bytes += summed.mean_bytes
+            self._spared_fetches += 1
+        used = replaced_by(has_own=False, is_exact=True)
+        missing = missing_models(summed.lacking, context.node, slot, used)
+        model = dict(summed.mean)
+        return Mixed(model, round + 1, missing=missing, heard=summed.heard, is_common=True)
+
+    def counted(self, traffic: Traffic) -> Traffic:
+        """Return the traffic of a node that fetches only a mean; the ServerApp adds the sums."""
+        return replace(
+            traffic,
+            bytes_fetched=traffic.bytes_fetched + self._spared_bytes,
+            fetches=traffic.fetches + self._spared_fetches,
+        )
+
+    def _encode(
+        self, slot: int, round: int, h: Model, notes: Notes, bases: Mapping[int, Base]
+    ) -> Outgoing:
+        id = ModelId(round, slot, self.link.context.node)
+        return Outgoing([Publication(id, h, ())], notes, h, {})
+
+    def _left_out(self, round: int) -> Mapping[int, str]:
+        return self.arrived.missing if self.arrived and self.arrived.round == round else {}
+
+    def _sum(self, round: int) -> _Sum:
+        """Read the models of a round, and add them up unless there are too few."""
+        row = self.plan.row(0, round)
+        inputs: dict[int, Input] = {}
+        notes: dict[ModelId, Notes] = {}
+        lacking: NotArrived = []
+        for source, answer, own in self._read(row, round):
+            notes |= heard_in(answer).notes
+            if own is not None:
+                inputs[source.node] = own
+            if isinstance(answer, Missing):
+                lacking.append((source, answer))
+        group = group_of(inputs, self.secure)
+        terms = Terms.of_training(frozenset(one.node for one in row))
+        members = frozenset(inputs)
+        heads = Heads(self.secure, group)
+        if reason := heads.shortage(terms):
+            return _Sum(None, _skipped(row, round, dict(lacking), reason), Heard(notes), members)
+
+        total = added_up([Vector(heads.head(own)) for own in inputs.values()])
+        weight = heads.weight(total.head)
+        trainers = [source for source in row if source.node in heads.with_model]
+        base = self._base(round, trainers[0])
+        if self.secure.noise:
+            bodies = NoisyBodies(base, self.secure.noise, len(group.hiding))
+            mean = self._noisy_mean(round, [s for s in trainers if s.node in group.hiding], bodies)
+        else:
+            mean = self._mean(round, base, trainers, len(members), weight)
+        examples = weight / len(trainers)
+        for id, one in notes.items():
+            if id.node in heads.with_model and one.examples is not None:
+                notes[id] = replace(one, examples=examples)
+        omitted = set(self.link.omitted(mean))
+        mean_bytes = num_bytes({name: one for name, one in mean.items() if name not in omitted})
+        return _Sum(mean, lacking, Heard(notes), members, heads.with_model, mean_bytes)
+
+    def _base(self, round: int, trainer: Source) -> StartModel:
+        start = self.fetcher.untrained(trainer.slot, round)
+        if start is None:
+            raise PeerError(f"the model from which round {round} began is gone.")
+        return StartModel(split(start.model, ())[0])
+
+    def _noisy_mean(self, round: int, trainers: list[Source], bodies: NoisyBodies) -> Model:
+        """Return the mean of the clipped updates, with each member's share of the noise."""
+        total = None
+        for source, answer, _ in self._read(trainers, round):
+            if isinstance(answer, Missing) or not answer.notes.noise_key:
+                raise PeerError(f"the model of node {source.node} from round {round} is gone.")
+            own = Vector((), bodies.body(answer.model, answer.notes.noise_key))
+            total = own if total is None else added_up([total, own])
+        return bodies.mean(total.body if total else ())
+
+    def _mean(
+        self, round: int, base: StartModel, trainers: list[Source], size: int, weight: float
+    ) -> Model:
+        """Return the mean for a group of ``size`` members whose weights add up to ``weight``."""
+        surveys = [Vector(base.survey(h, n)) for _, h, n in self._models(trainers, round)]
+        bodies = Bodies.after_survey(base, added_up(surveys).head, size, self.options, round)
+        total = None
+        for node, model, own_weight in self._models(trainers, round):
+            own = Vector((), bodies.body(node, model, own_weight))
+            total = own if total is None else added_up([total, own])
+        return bodies.mean(total.body if total else (), weight)
+
+    def _models(self, trainers: list[Source], round: int) -> Iterator[tuple[int, Model, float]]:
+        """Yield each node with its model and its weight, one at a time, since they may be large."""
+        for source, answer, own in self._read(trainers, round):
+            if own is None or isinstance(answer, Missing):
+                raise PeerError(f"the model of node {source.node} from round {round} is gone.")
+            yield source.node, answer.model, own.weight
+
+    def _read(
+        self, sources: Sequence[Source], round: int
+    ) -> Iterator[tuple[Source, Received | Missing, Input | None]]:
+        """Yield each source with its answer, and with its input if it is a member."""
+        wanted = [ModelId(round, source.slot, source.node) for source in sources]
+        left_out = self._left_out(round)
+        base = None
+        messages = self.link.fetch_each(wanted, self.timeouts)
+        for source, id, message in zip(sources, wanted, messages, strict=True):
+            answer = self.fetcher.accept(id, message)
+            if left_out.get(source.slot) == LEFT_OUT:
+                yield source, Missing(id, "known", f"node {id.node} {LEFT_OUT}"), None
+            elif isinstance(message, Missing):
+                yield source, message, None
+            elif isinstance(answer, Missing):
+                yield source, answer, NO_MODEL if answer.kind == FAILED else None
+            else:
+                # The node's own weight: in ``answer``, that of an order has replaced it.
+                notes = Notes.of(message, id.node, self.signature)
+                reply = Reply({}, {}) if notes.is_trained else None
+                base = base or self._base(round, source)
+                is_unchanged = base.equals(answer.model)
+                examples, weighted_by = notes.examples or 0.0, self.options.weighted_by
+                own = Input.of_training(reply, examples, weighted_by, self.secure, is_unchanged)
+                yield source, answer, own
+
+    def _unchanged(self, slot: int, round: int, summed: _Sum) -> Mixed:
+        """Return the model with which a skipped round began, if possible that of a member."""
+        node, lacking, heard = self.link.context.node, summed.lacking, summed.heard
+        row = in_turn(self.plan.row(slot, round), slot)
+        for source in sorted(row, key=lambda one: one.node not in summed.members):
+            if untrained := self.fetcher.untrained(source.slot, round):
+                model, used = untrained.model, Replacement.untrained(source.slot)
+                lacking = [(one, why) for one, why in lacking if one != source] or lacking
+                heard |= heard_in(untrained)
+                break
+        else:
+            model, used = initial_arrays(self.link, self.timeouts), Replacement(FROM_SCRATCH)
+        missing = missing_models(lacking, node, slot, used)
+        return Mixed(dict(model), round + 1, missing=missing, is_average=False, heard=heard)
+
+
+def _skipped(
+    row: Sequence[Source], round: int, lacking: Mapping[Source, Missing], reason: str
+) -> NotArrived:
+    """Return all models of a round as missing, as they are if its nodes have skipped their sum."""
+    found: NotArrived = []
+    for source in row:
+        id = ModelId(round, source.slot, source.node)
+        text = not_trained(id.node, f"{SUM_SKIPPED}: {reason}")
+        found.append((source, lacking.get(source) or Missing(id, FAILED, text)))
+    return found

@@ -1,0 +1,25 @@
+"""The terms of a site that insists on secure sums, which both sides check."""
+
+from __future__ import annotations
+
+from ...server_free.support.logs import brief
+
+STANDARD_COUNT = "num-examples"
+"""The only metric by which such a site lets its update be weighted."""
+
+
+def site_objection(is_secure: bool, site_metrics: bool, weighted_by: str) -> str:
+    """Return why a site that insists on secure sums refuses a run with these options, or "".
+
+    The ServerApp checks this before a run, and the site checks each order again.
+    """
+    if not is_secure:
+        return "this run has none: write secure=True in the strategy."
+    if site_metrics:
+        return "this run asks each site for its own metrics: leave site_metrics out."
+    if weighted_by not in ("", STANDARD_COUNT):
+        return (
+            f"this run weights the sites by {brief(weighted_by)!r}, which might single one out: "
+            f"report the number of examples as {STANDARD_COUNT!r}."
+        )
+    return ""

@@ -1,0 +1,109 @@
+"""The messages of a secure sum, and their form at a peer. Other members are not trusted."""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple
+
+import msgspec
+import numpy as np
+
+from ...server_free.arrays.models import Model
+from ...server_free.errors import WireError
+from ...server_free.sections.secure_sums import MOST_MEMBERS, Node
+from ...server_free.support.logs import brief
+from .masks import SECRET_BYTES, WORD_BYTES, Body
+
+MOST_WORDS = 1 << 15
+"""The largest length of a vector's head."""
+MOST_ABOUT_BYTES = 1 << 16
+
+_MOST_NOTE_BYTES = WORD_BYTES * MOST_WORDS + 1024
+_NOTE = "note"
+_RINGS = frozenset(map(np.dtype, ("u1", "u2", "u4", "u8")))
+
+Secret = Annotated[bytes, msgspec.Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
+SecretByNode = Annotated[dict[Node, Secret], msgspec.Meta(max_length=MOST_MEMBERS)]
+
+
+class _Note(msgspec.Struct, frozen=True, array_like=True, tag=True, forbid_unknown_fields=True):
+    pass
+
+
+class Hello(_Note, frozen=True):
+    """Begins an attempt. The fields are those of :class:`.Terms` and :class:`.Member`."""
+
+    label: Secret
+    key: Secret
+    hides: bool
+    excluded: Annotated[tuple[Node, ...], msgspec.Meta(max_length=MOST_MEMBERS)]
+    about: Annotated[bytes, msgspec.Meta(max_length=MOST_ABOUT_BYTES)]
+
+
+class Part(_Note, frozen=True):
+    """Accompanies one part of the sender's masked body, and contains its whole masked head."""
+
+    context: Secret
+    head: bytes
+
+
+class Sum(_Note, frozen=True):
+    """Accompanies the sum of one part over all members."""
+
+    context: Secret
+
+
+class Ack(_Note, frozen=True):
+    """Says that the sender has all sums. Without its ``token``, nobody can open them."""
+
+    context: Secret
+    token: Secret
+
+
+class Release(_Note, frozen=True):
+    """Contains the tokens of all members, and the opener of each pair that the sender is in."""
+
+    context: Secret
+    tokens: SecretByNode
+    openers: SecretByNode
+
+
+class Pass(_Note, frozen=True):
+    """Says that the sender has nothing for this step, so that nobody waits."""
+
+
+Note = Hello | Part | Sum | Ack | Release | Pass
+
+_DECODER: msgspec.msgpack.Decoder[Note] = msgspec.msgpack.Decoder(Note)
+
+
+class Message(NamedTuple):
+    """A note, and the arrays that go with it."""
+
+    note: Note
+    body: Body = ()
+
+
+PASS = Message(Pass())
+
+
+def to_model(message: Message) -> Model:
+    """Return a message in the form in which peers store it."""
+    note = np.frombuffer(msgspec.msgpack.encode(message.note), np.uint8)
+    return {_NOTE: note, **{str(place): array for place, array in enumerate(message.body)}}
+
+
+def from_model(model: Model) -> Message:
+    """Return the message that another member has published; raises ``WireError`` if invalid."""
+    names = [str(place) for place in range(len(model) - 1)]
+    if list(model) != [_NOTE, *names] or len(names) > len(_RINGS):
+        raise WireError(f"it has the arrays {brief(repr(list(model)[:5]))}, and no valid note")
+    for name, array in model.items():
+        if array.ndim != 1 or array.dtype not in _RINGS:
+            raise WireError(f"its array {name!r} is not a vector of unsigned integers")
+    if model[_NOTE].nbytes > _MOST_NOTE_BYTES:
+        raise WireError(f"its note has {model[_NOTE].nbytes} bytes, allowed are {_MOST_NOTE_BYTES}")
+    try:
+        note = _DECODER.decode(model[_NOTE].tobytes())
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise WireError(f"its note is invalid: {brief(str(error), 200)}") from None
+    return Message(note, tuple(model[name] for name in names))

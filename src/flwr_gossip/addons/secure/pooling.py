@@ -1,0 +1,215 @@
+"""From the members' inputs to the vectors of a sum, and from their total to the means.
+
+Nodes that add these vectors under masks and simulations that add them in the open both use this
+module, so they get the same numbers.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
+
+import msgspec
+
+from ...server_free.arrays.models import Model
+from ...server_free.arrays.weighting import MAX_EXAMPLES, is_examples
+from ...server_free.errors import ModelError
+from ...server_free.messages import ExchangeOptions
+from ...server_free.sections.secure_sums import MOST_WITHHELD, Secure, SumReport
+from ...server_free.support.logs import brief, counted, node_list
+from .masks import Body
+from .metrics import MetricLayout, MetricSum, Reply
+from .noise import multipliers
+from .protocol import Group, Terms
+from .updates import Scale, StartModel
+
+_SIZE_CLASS = 2**0.25
+"""Sizes are compared in classes with this ratio, so that no member can work out exact ones."""
+_UNEVEN = 1.07
+"""The mean size over the geometric mean. Sizes within a factor of two stay below it."""
+
+
+class _About(msgspec.Struct, frozen=True, array_like=True):
+    """The public part of a member's input; see ``Group.about``."""
+
+    has_model: bool = False
+    layout: MetricLayout = MetricLayout()
+    has_reply: bool = False
+    is_unchanged: bool = False
+    is_evaluation: bool = False
+
+
+class Input(NamedTuple):
+    """A member's own numbers, apart from its model."""
+
+    weight: float
+    reply: Reply | None
+    has_model: bool = True
+    metric_weight: float | None = None
+    """The weight of its metrics, if it is not that of its model."""
+    is_unchanged: bool = False
+    """True if its update is zero and has no noise, so that it is no cover for other updates."""
+    is_evaluation: bool = False
+
+    @staticmethod
+    def of_training(
+        reply: Reply | None, examples: float, weighted_by: str, secure: Secure, is_unchanged: bool
+    ) -> Input:
+        """Return the input of a node that has a model; without a ``reply``, it is untrained."""
+        # Noise is cover too. Telling who has changed nothing would leak more than epsilon counts.
+        if secure.noise and any(multipliers(secure.noise).values()):
+            is_unchanged = False
+        weight = _metric_weight(reply, secure, secure.weighs_trainings)
+        return Input(examples if weighted_by else 1.0, reply, True, weight, is_unchanged)
+
+    @staticmethod
+    def of_evaluation(reply: Reply, secure: Secure) -> Input:
+        """Return the input of a node that has evaluated."""
+        weight = _metric_weight(reply, secure, secure.weighs_evaluations)
+        return Input(weight, reply, is_evaluation=True)
+
+    @property
+    def hides(self) -> bool:
+        """True for a real input, which the other members cannot guess."""
+        return self.weight > 0 and self.reply is not None
+
+    def about(self, secure: Secure) -> bytes:
+        """Return the member's entry in ``Group.about``."""
+        is_summed = self.hides and not secure.site_metrics
+        layout = MetricLayout.of(self.reply) if self.reply and is_summed else MetricLayout()
+        about = _About(
+            self.has_model, layout, self.reply is not None, self.is_unchanged, self.is_evaluation
+        )
+        return msgspec.msgpack.encode(about)
+
+
+def _metric_weight(reply: Reply | None, secure: Secure, by_examples: bool) -> float:
+    """Return the weight of a reply's metrics. Without examples, they count in no mean."""
+    count = reply.metrics.get(secure.count_key, 1) if reply else 0
+    if not is_examples(count):
+        return 1.0
+    return float(count if by_examples else count > 0)
+
+
+NO_MODEL = Input(0.0, None, has_model=False)
+"""The input of a node whose training has failed. It adds zeros, and does its share of the work."""
+
+
+def group_of(inputs: Mapping[int, Input], secure: Secure) -> Group:
+    """Return the group that the hellos of these nodes would form."""
+    hiding = frozenset(node for node, own in inputs.items() if own.hides)
+    about = {node: own.about(secure) for node, own in inputs.items()}
+    return Group(tuple(sorted(inputs)), hiding, about)
+
+
+@dataclass(frozen=True)
+class Heads:
+    """The sum of the weights and the metrics of a ``group``."""
+
+    secure: Secure
+    group: Group
+
+    @cached_property
+    def with_model(self) -> frozenset[int]:
+        """The members whose models are in the mean."""
+        return frozenset(node for node in self.group.members if self._about(node).has_model)
+
+    def shortage(self, terms: Terms) -> str:
+        """Return why the group has too few real inputs for a member with these terms, or ""."""
+        hiding = self.group.hiding
+        changed = [node for node in hiding if not self._about(node).is_unchanged]
+        if reason := terms.shortage(frozenset(self.group.members), hiding):
+            return reason
+        if len(self.with_model) < terms.quorum:
+            return (
+                f"only {len(self.with_model)} of {len(terms.planned)} nodes had a model to add, "
+                f"and {terms.quorum} are needed"
+            )
+        if 0 < len(changed) < terms.minimum:  # a sum of zeros shows nothing
+            return (
+                f"only {counted(len(changed), 'node')} changed the model, and {terms.rule}. Let "
+                f"{node_list(hiding.difference(changed))} take a step, as with smaller batches"
+            )
+        return ""
+
+    def head(self, own: Input) -> tuple[int, ...]:
+        """Return the head of a member's vector; its last word is the class of its size."""
+        weight = own.weight if own.metric_weight is None else own.metric_weight
+        size_class = 0
+        if self.secure.compares_sizes:
+            size = _metric_weight(own.reply, self.secure, by_examples=True)
+            size_class = math.ceil(math.log(max(size, 1), _SIZE_CLASS))
+        return (*self._metrics.words(own.reply, own.weight, weight, own.hides), size_class)
+
+    def weight(self, total: Sequence[int]) -> float:
+        """Return the sum of the members' weights; raises ``ModelError`` if it is impossible."""
+        weight = self._metrics.weight(total)
+        if not 0 < weight <= len(self.with_model) * MAX_EXAMPLES:
+            raise ModelError(f"the members' numbers of examples add up to {weight:g}")
+        return weight
+
+    def result(
+        self, node: int, own: Input, total: Sequence[int], retries: int = 0
+    ) -> tuple[Reply | None, SumReport]:
+        """Return a member's reply and its report, from the sum of the heads."""
+        report = SumReport(members=tuple(sorted(self.group.hiding)), retries=retries)
+        if own.reply is None or self.secure.site_metrics:
+            return own.reply, report
+        withheld = self._metrics.withheld(own.reply)[:MOST_WITHHELD] if own.hides else []
+        replying = sorted({node, *self._replying})
+        reply = self._metrics.reply(total[:-1], replying.index(node), len(replying))
+        size = _metric_weight(reply, self.secure, by_examples=True) - 1  # it may be rounded up
+        mean_class = total[-1] / len(replying)
+        is_uneven = 0 < mean_class < math.log(max(size, 1) / _UNEVEN, _SIZE_CLASS)
+        names = tuple(map(brief, withheld))
+        return reply, msgspec.structs.replace(report, withheld=names, is_uneven=is_uneven)
+
+    @cached_property
+    def _replying(self) -> frozenset[int]:
+        replying = (node for node in self.group.members if self._about(node).has_reply)
+        return self.group.hiding.union(replying)
+
+    @cached_property
+    def _metrics(self) -> MetricSum:
+        layouts = [self._about(node).layout for node in sorted(self.group.hiding)]
+        totals = self.secure.totals.training
+        if any(self._about(node).is_evaluation for node in self.group.hiding):
+            totals = self.secure.totals.evaluation
+        return MetricSum(self.secure.count_key, MetricLayout.common(layouts), totals)
+
+    def _about(self, node: int) -> _About:
+        """Return a member's public part; all members read an invalid one as one without metrics."""
+        try:
+            return msgspec.msgpack.decode(self.group.about[node], type=_About)
+        except (msgspec.MsgspecError, ValueError, RecursionError):
+            return _About(has_model=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Bodies:
+    """The sum of the updates of ``round``, whose trainings began with ``base``."""
+
+    base: StartModel
+    scale: Scale
+    seed: int
+    round: int
+
+    @staticmethod
+    def after_survey(
+        base: StartModel, survey: Sequence[int], size: int, options: ExchangeOptions, round: int
+    ) -> Bodies:
+        """Return the sum of up to ``size`` members, from the total of their ``survey``."""
+        update_bits = options.secure.update_bits if options.secure else 0
+        scale = base.scale(survey, size, update_bits, options.roles)
+        return Bodies(base, scale, options.seed, round)
+
+    def body(self, node: int, trained: Model, weight: float) -> Body:
+        """Return the body of a member's vector."""
+        return self.base.body(trained, weight, self.scale, (self.seed, self.round, node))
+
+    def mean(self, total: Body, weight: float) -> Model:
+        """Return the mean model, from the sums of the bodies and of the weights."""
+        return self.base.mean(total, weight, self.scale)

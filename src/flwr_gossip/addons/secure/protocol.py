@@ -1,0 +1,428 @@
+"""One secure sum at one member, as a state machine that neither sends nor waits.
+
+The masks are the double masks of K. Bonawitz et al., "Practical Secure Aggregation for
+Privacy-Preserving Machine Learning", CCS 2017. Their Shamir shares are replaced by a rule for
+retries, which is our own and has had no outside review. An attempt has these steps:
+
+1. **Hello.** Send a public key. The *roster* is all who were heard, less those whom any of them
+   excludes. The *context* is a hash of the terms, the attempt and the roster's hellos.
+2. **Parts.** Add an own mask, and one for each other member, which that member subtracts. Send
+   each member its part.
+3. **Sums.** Add up the own part. The masks of the pairs cancel, and the own masks remain.
+4. **Ack.** With all sums at hand, send a token.
+5. **Release.** With all tokens at hand, send the *opener* of each own pair. The key of a member's
+   own mask comes from its token and the openers of all its pairs.
+6. **Late release.** A member that has lacked a token takes it from another one's release.
+
+So a sum is readable once all members have sent their tokens, and all but one their openers. The
+death of one member never loses it. The masks of the pairs are never revealed.
+
+**The rule for retries.** A member that has released joins no further attempt. Any other one does,
+with members of its last roster only. That attempt needs three or more members, so two honest ones
+have not released the earlier sum, and the opener of their pair stays secret for good. This holds
+if at most ``minimum - 2`` members collude. With more, they can subtract their inputs in any case.
+If the members' minimums differ, the smallest counts: a member whose input the colluders can read in
+a retry no longer hides those of the others.
+
+**Differences from the paper.** The primitives are X25519, HKDF and AES-256-CTR from
+``cryptography``.
+
+- No server adds up. Each member adds one part of the masked vectors.
+- Without Shamir shares, a sum survives one late dropout, and is repeated after early ones.
+- TLS authenticates the keys, instead of signatures. Members with different lists of survivors
+  cannot open a sum.
+- The paper covers one sum of numbers in a known range. The first sum, which finds that range, and
+  the rule of one group for each model are ours.
+
+``benchmarks/secure_states.py`` searches the states of this class for a breach of these promises.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import NamedTuple, TypeVar
+
+import msgspec
+import numpy as np
+
+from ...server_free.schedules import SMALLEST_GROUP
+from ...server_free.sections.secure_sums import MIN_GROUP_KEY
+from ...server_free.support.logs import counted, node_list
+from . import masks
+from .keys import AttemptKeys, public_key_of
+from .masks import Body, Partition, Vector
+from .notes import Ack, Hello, Message, Part, Release, Sum
+
+ATTEMPTS = 3
+
+
+STRANGER = -1
+"""In ``Terms.bound_to``: the members of an earlier run's sum that this run lacks or reweights."""
+OTHER_CONDITIONS = -2
+"""In ``Terms.bound_to``: the earlier sum has had another config, clipping or own weight."""
+
+N = TypeVar("N", Part, Sum, Ack, Release)
+
+Heard = Mapping[int, Message]
+"""Sender -> its message of a step. Those that have not arrived, or are invalid, are left out."""
+
+
+class Step(IntEnum):
+    """The steps of an attempt."""
+
+    HELLO = 0
+    PARTS = 1
+    SUMS = 2
+    ACK = 3
+    RELEASE = 4
+    LATE_RELEASE = 5
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """The conditions on which a member takes part."""
+
+    label: bytes
+    """A hash of all that the members must agree on, such as the round and its starting model."""
+    planned: frozenset[int]
+    quorum: int
+    """The smallest roster. If that is a majority, a split network cannot give two results."""
+    minimum: int = SMALLEST_GROUP
+    """The least number of members with a real input."""
+    bound_to: frozenset[int] | None = None
+    """The members with a real input in an earlier, possibly readable sum from the same model."""
+
+    @staticmethod
+    def of_training(planned: frozenset[int]) -> Terms:
+        """Return the terms of a training, without a label and a site's own conditions."""
+        return Terms(b"", planned, quorum_of(len(planned)))
+
+    @staticmethod
+    def of_evaluation(planned: frozenset[int]) -> Terms:
+        """Return those of an evaluation. It needs no majority, since two results do no harm."""
+        return Terms(b"", planned, SMALLEST_GROUP)
+
+    @property
+    def rule(self) -> str:
+        """The words for the ``minimum`` in a reason."""
+        if self.minimum > SMALLEST_GROUP:
+            return f"{MIN_GROUP_KEY} is {self.minimum} at this node"
+        return f"{SMALLEST_GROUP} are needed"
+
+    def shortage(self, members: frozenset[int], hiding: frozenset[int]) -> str:
+        """Return why these members are too few for a sum, or ""."""
+        minimum = max(self.minimum, SMALLEST_GROUP)
+        if len(members) < self.quorum:
+            return (
+                f"only {len(members)} of {len(self.planned)} nodes took part with the same "
+                f"model and config, and {self.quorum} are needed"
+            )
+        if len(hiding) < minimum:
+            return f"only {counted(len(hiding), 'node')} had a result to add, and {self.rule}"
+        return ""
+
+    def refusal(self) -> Skipped:
+        """Return the result at a node that joins no sum with other members than ``bound_to``."""
+        bound_to = self.bound_to or frozenset()
+        members = node_list(bound_to)
+        if STRANGER in bound_to:
+            members = "other sites or weights, in an earlier run"
+        elif OTHER_CONDITIONS in bound_to:
+            members = "another config, clipping norm or number of examples"
+        reason = (
+            f"this node has been in a sum from the same model with {members}; a sum that differs "
+            "from it would reveal a single node's contribution. Repeat that sum as it was, or "
+            "start a new run from other initial arrays"
+        )
+        return Skipped(reason, is_refusal=True)
+
+
+class Group(NamedTuple):
+    """The roster of an attempt."""
+
+    members: tuple[int, ...]
+    hiding: frozenset[int]
+    """The members with a real input. Only these hide each other's inputs."""
+    about: Mapping[int, bytes]
+    """Each member -> its ``Member.about``."""
+
+
+class Turn(NamedTuple):
+    """The messages of one step, and the members whose messages :meth:`Member.hear` then needs.
+
+    A step that a member skips has a :class:`.Pass`, as has one without a message.
+    """
+
+    attempt: int
+    step: Step
+    senders: frozenset[int]
+    to_all: Message | None = None
+    to_each: Mapping[int, Message] | None = None
+
+
+class Opened(NamedTuple):
+    """The result of a sum that this member could read."""
+
+    group: Group
+    total: Vector
+
+
+class Skipped(NamedTuple):
+    """The result of a sum that this member could not read."""
+
+    reason: str
+    is_refusal: bool = False
+    """True if an earlier sum from the same model binds it to other members."""
+
+
+Next = Turn | Opened | Skipped
+
+
+@dataclass(slots=True)
+class Member:
+    """One member of one sum. Call :meth:`begin`, and :meth:`hear` after each :class:`Turn`.
+
+    Parameters
+    ----------
+    hides : bool
+        False if its input is one that others can guess, such as zeros after a failed training.
+    about : bytes
+        A public statement for the others' ``input_for``.
+    input_for : callable
+        Returns its input for a group, in new arrays. All members' inputs need the same shape.
+    secret : bytes
+        The source of all its keys. It is never stored, and never used for another sum.
+    shortage_in : callable, optional
+        Returns why the statements of a group rule out a sum, or "".
+
+    Attributes
+    ----------
+    exposed_with : frozenset of int, optional
+        ``Group.hiding`` of the sum that may become readable. Store it before sending a turn.
+    """
+
+    node: int
+    terms: Terms
+    hides: bool
+    about: bytes
+    input_for: Callable[[Group], Vector]
+    secret: bytes = field(default_factory=lambda: os.urandom(masks.SECRET_BYTES), repr=False)
+    shortage_in: Callable[[Group], str] | None = None
+    exposed_with: frozenset[int] | None = None
+    attempt: int = 0
+    _step: Step = Step.HELLO
+    _candidates: frozenset[int] = frozenset()  # those with whom it would try again
+    _hellos: Mapping[int, Hello] = field(default_factory=dict)  # of the latest roster
+    _keys: AttemptKeys = field(default_factory=AttemptKeys)
+    _partition: Partition = field(default_factory=Partition)
+    _held: Vector = field(default=Vector(()), repr=False)  # its part, then its sum, then all sums
+    _releases: Mapping[int, Release] = field(default_factory=dict, repr=False)
+
+    def begin(self) -> Next:
+        """Return the first turn."""
+        planned, bound_to = self.terms.planned, self.terms.bound_to
+        self._candidates = planned if bound_to is None else planned & bound_to
+        return self._hello()
+
+    def hear(self, heard: Heard) -> Next:
+        """Take the answers to the latest turn, and return the next turn or the end."""
+        return {
+            Step.HELLO: self._after_hellos,
+            Step.PARTS: self._after_parts,
+            Step.SUMS: self._after_sums,
+            Step.ACK: self._after_acks,
+            Step.RELEASE: self._after_releases,
+            Step.LATE_RELEASE: self._after_late_releases,
+        }[self._step](heard)
+
+    # ----- the steps
+
+    def _hello(self) -> Next:
+        if skipped := self._objection(self._candidates, hiding=self._candidates):
+            return skipped
+        return self._turn(Step.HELLO, self._candidates, self._own_hello())
+
+    def _after_hellos(self, heard: Heard) -> Next:
+        hellos = {self.node: self._own_hello()}
+        for node in self._candidates.intersection(heard) - {self.node}:
+            if isinstance(note := heard[node].note, Hello) and self._accepts(node, note):
+                hellos[node] = note
+        excluded = {node for hello in hellos.values() for node in hello.excluded}
+        self._hellos = {node: hellos[node] for node in sorted(hellos.keys() - excluded)}
+        self._candidates = frozenset(self._hellos)
+        group = self._group()
+        if skipped := self._objection(self._candidates, group.hiding):
+            return skipped
+        if self.terms.bound_to not in (None, group.hiding):
+            return self.terms.refusal()
+        if self.shortage_in and (reason := self.shortage_in(group)):
+            return Skipped(reason)
+        self.exposed_with = None  # enough members have given up the attempt before
+        agreed = msgspec.msgpack.encode([self.terms.label, self.attempt, self._hellos])
+        context = hashlib.sha256(agreed).digest()
+        others = {node: hello.key for node, hello in self._hellos.items() if node != self.node}
+        self._keys = AttemptKeys.agree(self.node, self.secret, context, others)
+        return self._send_parts(group)
+
+    def _send_parts(self, group: Group) -> Turn:
+        own = self.input_for(group)
+        # The sum of the leading ones shows whether the masks have come off.
+        vector = self._keys.masked(Vector((1, *own.head), own.body))
+        self._partition = Partition.of(vector.body, group.members)
+        parts = {node: self._partition.part(vector.body, node) for node in group.members}
+        self._held = Vector(vector.head, tuple(array.copy() for array in parts.pop(self.node)))
+        note = Part(self._keys.context, masks.head_bytes(vector.head))
+        to_each = {node: Message(note, part) for node, part in parts.items()}
+        return self._turn(Step.PARTS, group.members)._replace(to_each=to_each)
+
+    def _after_parts(self, heard: Heard) -> Next:
+        head_bytes = masks.WORD_BYTES * len(self._held.head)
+        parts = [
+            Vector(masks.head_from(note.head), heard[node].body)
+            for node, note in self._notes(Part, heard).items()
+            if len(note.head) == head_bytes and self._partition.is_part(heard[node].body, self.node)
+        ]
+        if len(parts) < len(self._keys.pairs):
+            return self._retry(heard)
+        self._held = masks.added_up([self._held, *parts])
+        if not self._held.body:
+            return self._ack()
+        return self._turn(Step.SUMS, self._hellos, Sum(self._keys.context), self._held.body)
+
+    def _after_sums(self, heard: Heard) -> Next:
+        bodies = {node: heard[node].body for node in self._notes(Sum, heard)}
+        sums = {node: one for node, one in bodies.items() if self._partition.is_part(one, node)}
+        if len(sums) < len(self._keys.pairs):
+            return self._retry(heard)
+        sums[self.node] = self._held.body
+        columns = zip(*(sums[node] for node in self._hellos), strict=True)
+        self._held = Vector(self._held.head, tuple(map(np.concatenate, columns)))
+        return self._ack()
+
+    def _ack(self) -> Turn:
+        self.exposed_with = self._group().hiding
+        return self._turn(Step.ACK, self._hellos, Ack(self._keys.context, self._keys.token))
+
+    def _after_acks(self, heard: Heard) -> Next:
+        tokens = {node: note.token for node, note in self._notes(Ack, heard).items()}
+        if len(tokens) < len(self._keys.pairs):
+            return self._turn(Step.RELEASE, self._hellos)
+        return self._release(Step.RELEASE, {**tokens, self.node: self._keys.token}, self._hellos)
+
+    def _after_releases(self, heard: Heard) -> Next:
+        has_released = self.node in self._releases
+        self._add_releases(heard)
+        if not self._releases:
+            return self._retry(heard)
+        # Those that have passed may see a release just now, too.
+        undecided = (self._hellos.keys() & heard.keys()) - self._releases.keys()
+        if has_released:
+            return self._turn(Step.LATE_RELEASE, undecided) if self._lacks_two() else self._open()
+        tokens = next(iter(self._releases.values())).tokens
+        return self._release(Step.LATE_RELEASE, tokens, undecided)
+
+    def _release(self, step: Step, tokens: dict[int, bytes], senders: Iterable[int]) -> Turn:
+        note = Release(self._keys.context, tokens, self._keys.openers())
+        self._releases = {**self._releases, self.node: note}
+        return self._turn(step, senders, note)
+
+    def _after_late_releases(self, heard: Heard) -> Next:
+        self._add_releases(heard)
+        if self._lacks_two():  # no retry: another member may have got more, and can read the sum
+            lacking = node_list(self._hellos.keys() - self._releases.keys())
+            return Skipped(f"{lacking} dropped out just before the masks could be removed")
+        return self._open()
+
+    def _open(self) -> Next:
+        releases, tokens = self._releases, self._releases[self.node].tokens
+        keys = []
+        for node in self._hellos:
+            if node in releases:
+                openers = releases[node].openers
+            else:
+                openers = {other: release.openers[node] for other, release in releases.items()}
+            keys.append(self._keys.own_mask(tokens[node], openers))
+        total = masks.masked(self._held, added=(), subtracted=keys)
+        if total.head[0] != len(self._hellos):
+            return Skipped("the masks did not cancel, so a member has sent a false message")
+        return Opened(self._group(), Vector(total.head[1:], total.body))
+
+    def _retry(self, heard: Heard) -> Next:
+        """Give up an attempt that this member has not released, and never will."""
+        self._candidates &= {self.node, *heard}
+        self._held = Vector(())  # it may be as large as a model
+        if self.attempt + 1 == ATTEMPTS:
+            return Skipped(f"messages were missing in all {ATTEMPTS} attempts")
+        self.attempt += 1
+        return self._hello()
+
+    # ----- the roster
+
+    def _own_hello(self) -> Hello:
+        excluded = tuple(sorted(self.terms.planned - self._candidates))
+        key = public_key_of(self.secret)
+        return Hello(self.terms.label, key, self.hides, excluded, self.about)
+
+    def _accepts(self, node: int, hello: Hello) -> bool:
+        if self.attempt:
+            # A restarted member has another key, and has forgotten whether it has released.
+            before = self._hellos[node]
+            return hello == msgspec.structs.replace(before, excluded=hello.excluded)
+        return hello.label == self.terms.label and masks.is_public_key(hello.key)
+
+    def _objection(self, members: frozenset[int], hiding: frozenset[int]) -> Skipped | None:
+        """Return why this member joins no sum of at most these members, if it does not."""
+        terms = self.terms
+        if terms.bound_to is not None and not terms.bound_to <= hiding:
+            return terms.refusal()
+        if self.node not in members:
+            return Skipped("the others did not hear from this node, and went on without it")
+        reason = terms.shortage(members, hiding)
+        return Skipped(reason) if reason else None
+
+    def _group(self) -> Group:
+        hiding = frozenset(node for node, hello in self._hellos.items() if hello.hides)
+        return Group(tuple(self._hellos), hiding, {n: h.about for n, h in self._hellos.items()})
+
+    # ----- messages
+
+    def _turn(
+        self,
+        step: Step,
+        senders: Iterable[int],
+        note: Hello | Sum | Ack | Release | None = None,
+        body: Body = (),
+    ) -> Turn:
+        self._step = step
+        to_all = None if note is None else Message(note, body)
+        return Turn(self.attempt, step, frozenset(senders) - {self.node}, to_all)
+
+    def _notes(self, kind: type[N], heard: Heard) -> dict[int, N]:
+        """Return the notes of this kind that other members have sent for this very roster."""
+        notes = {node: heard[node].note for node in self._keys.pairs if node in heard}
+        return {
+            node: note
+            for node, note in notes.items()
+            if isinstance(note, kind) and note.context == self._keys.context
+        }
+
+    def _add_releases(self, heard: Heard) -> None:
+        members = self._hellos.keys()
+        valid = {
+            node: note
+            for node, note in self._notes(Release, heard).items()
+            if note.tokens.keys() == members and note.openers.keys() == members - {node}
+        }
+        self._releases = {**self._releases, **valid}
+
+    def _lacks_two(self) -> bool:
+        return len(self._releases) < len(self._hellos) - 1
+
+
+def quorum_of(num_planned: int) -> int:
+    """Return the smallest roster of a training's sum."""
+    return num_planned // 2 + 1

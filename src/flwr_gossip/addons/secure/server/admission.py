@@ -1,0 +1,146 @@
+"""The checks before round 1 of a secure run, and of each node that enters it later."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
+from logging import INFO
+
+from ....server_free.arrays.weighting import EXAMPLES
+from ....server_free.errors import ModelError, PlanError, RosterError
+from ....server_free.messages import JoinReply
+from ....server_free.schedules import SMALLEST_GROUP, Batches, Schedule
+from ....server_free.sections.secure_sums import MIN_GROUP_KEY
+from ....server_free.support.logs import counted, listed, log, node_list
+from ....strategies.nodes.joining import Member
+from ....strategies.nodes.roster import Roster
+from ....strategies.settings import Settings
+from ....strategies.values.initial import InitialModel
+from ....strategies.values.spec import RunSpec
+from ..insisting import site_objection
+
+Members = Mapping[int, Member]
+
+
+def check_sums(initial: InitialModel, schedule: Schedule, members: Members) -> None:
+    """Raise a ``GossipError`` if the model, or the groups of a ``schedule``, rule out the sums."""
+    _check_arrays(initial)
+    _check_sizes(schedule, members)
+
+
+def check_members(settings: Settings, members: Members) -> None:
+    """Raise ``RosterError`` if these nodes cannot be in one run with these options."""
+    if settings.secure:
+        _check_peers({node: one for node, one in members.items() if one.join_reply.peer})
+    insisting = [node for node, one in members.items() if one.join_reply.min_group]
+    weighted_by = settings.weighted_by_key if settings.weighting == EXAMPLES else ""
+    objection = site_objection(settings.secure, settings.site_metrics, weighted_by)
+    if insisting and objection:
+        raise RosterError(
+            f"{MIN_GROUP_KEY} is set at {_named(insisting, members)} to insist on secure sums, "
+            f"but {objection}"
+        )
+
+
+def check_rehearsal(settings: Settings, roster: Roster, schedule: Schedule) -> None:
+    """Raise ``PlanError`` if sites would refuse a run with this schedule after its rehearsal."""
+    members = dict(enumerate(roster.members))
+    insisting = [node for node, one in members.items() if one.join_reply.min_group]
+    if settings.secure and insisting and schedule.num_slots < schedule.num_nodes:
+        raise PlanError(
+            f"{MIN_GROUP_KEY} is set at {_named(insisting, members)}. After a rehearsal with all "
+            "nodes, such a site would join no smaller batch from the same initial arrays: leave "
+            "rehearsal out, or rehearse without sampling and from other arrays."
+        )
+
+
+def log_start(spec: RunSpec) -> None:
+    """Say what the nodes report in a secure run. One with shared noise has said so already."""
+    settings = spec.settings
+    if not settings.secure or spec.noise:
+        return
+    weights = "by examples" if settings.weighting == EXAMPLES else "equally"
+    replies = "each node's own metrics and number of examples (site_metrics)"
+    if settings.pools_metrics:
+        replies = (
+            "the group's mean metrics and mean number of examples in each reply, so they cannot "
+            "rank or weight nodes by these"
+        )
+    text = (
+        "The updates are added in secure sums, weighted %s. The strategy's functions get %s. The "
+        "mean still shows the update of a site that has most of the weight or of the change, and "
+        "the names of a site's metrics are not hidden."
+    )
+    log(INFO, text, weights, replies)
+
+
+def _check_arrays(initial: InitialModel) -> None:
+    if growing := [name for name in initial.roles.growing if name not in initial.private]:
+        raise ModelError(
+            f"secure is True, but the arrays {listed(growing)} get their lengths only in the first "
+            "training, and a secure sum needs fixed shapes. Run the model once before you take "
+            "the initial arrays from it."
+        )
+
+
+def _check_sizes(schedule: Schedule, members: Members) -> None:
+    """Raise if the sums in which the nodes take part are too small for all, or for some sites."""
+    sizes = dict.fromkeys(members, min(schedule.num_slots, len(members)))
+    if isinstance(schedule, Batches):
+        sizes = {
+            n: min(len(one), sizes[n]) for one in schedule.batches(1) for n in one if n in sizes
+        }
+    smallest = min(sizes.values(), default=len(members))
+    remedy = "Start more nodes, and set min_available_nodes so that the run waits for them."
+    if smallest < len(members):
+        remedy = "Let more nodes train in a round: raise num_active, or the strategy's fraction."
+    if smallest < SMALLEST_GROUP:
+        raise PlanError(
+            f"secure is True, but a round has only {counted(smallest, 'node')}, and a secure sum "
+            f"needs {SMALLEST_GROUP} or more. {remedy}"
+        )
+    for node, size in sorted(sizes.items()):
+        if size < (minimum := members[node].join_reply.min_group):
+            raise RosterError(
+                f"{MIN_GROUP_KEY} is {minimum} at {_named([node], members)}, but its rounds have "
+                f"only {size} nodes. {remedy}"
+            )
+
+
+def _check_peers(members: Members) -> None:
+    """Raise unless TLS tells each peer which node it is talking to, and so whose keys it gets."""
+    replies = {node: member.join_reply for node, member in members.items()}
+    if plain := [node for node, reply in replies.items() if not reply.tls]:
+        raise RosterError(
+            f"secure is True, which needs mutual TLS, but --insecure is set at "
+            f"{_named(plain, members)}. Start the peers without it; they then make their own keys."
+        )
+    if one_way := [n for n, reply in replies.items() if not (reply.certificate or reply.authority)]:
+        raise RosterError(
+            f"secure is True, which needs mutual TLS, but there is no --ssl-ca-certfile at "
+            f"{_named(one_way, members)}. Add it, or start all peers without --ssl-..., so that "
+            "they make their own keys."
+        )
+    # The address of a peer without a public port means something on its own machine only.
+    if same := _sharing(replies, lambda reply: "" if reply.closed else reply.peer):
+        raise RosterError(
+            f"secure is True, but {_named(same, members)} have the same peer, at "
+            f"{replies[same[0]].peer}. Give each SuperNode a peer of its own."
+        )
+    if same := _sharing(replies, lambda reply: reply.certificate or reply.fingerprint):
+        raise RosterError(
+            f"secure is True, but the peers of {_named(same, members)} have the same certificate, "
+            "so each could pass for the other. Give each peer a key of its own."
+        )
+
+
+def _sharing(replies: Mapping[int, JoinReply], value_of: Callable[[JoinReply], str]) -> list[int]:
+    """Return the first group of nodes that have the same value, other than ""."""
+    nodes: defaultdict[str, list[int]] = defaultdict(list)
+    for node, reply in replies.items():
+        nodes[value_of(reply)].append(node)
+    return next((group for value, group in nodes.items() if value and len(group) > 1), [])
+
+
+def _named(nodes: Collection[int], members: Members) -> str:
+    return f"{node_list(nodes)} ({listed([members[node].identity for node in sorted(nodes)], 2)})"

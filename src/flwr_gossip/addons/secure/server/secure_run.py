@@ -1,0 +1,129 @@
+"""Fills the ServerApp's seam in a run with secure sums."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+from flwr.app import Message, MessageType, MetricRecord, RecordDict
+
+from ....server_free.peers.types import FAILED
+from ....server_free.sections.secure_sums import SUM_SKIPPED
+from ....strategies.loop.contract import mean_metrics
+from ....strategies.nodes.interims import EndedRounds
+from ....strategies.nodes.messenger import Answers
+from ....strategies.seams import AddOn, Aggregate
+from ....strategies.values.order import Order, SegmentOrder
+from ....strategies.values.outcome import Outcome
+from ....strategies.values.spec import RunSpec
+from ....strategies.values.state import RunState
+from .causes import Causes
+from .conduct import offence_in, unequal
+from .participation import add_sums
+from .pooled_metrics import PooledMetrics, warn_of_pooled
+from .sums import SumWatch, sums_in
+
+
+class SecureRun(AddOn):
+    """Follows the sums of one run, and keeps the user's code from misreading or breaking them.
+
+    ``warned`` has the warnings so far. The strategy ``reads_trainings`` if its ``aggregate_train``
+    is the user's.
+    """
+
+    def __init__(self, spec: RunSpec, warned: set[str], reads_trainings: bool) -> None:
+        self.causes = Causes()
+        self._spec = spec
+        self._warned = warned
+        self._reads_trainings = reads_trainings
+        self._sums = SumWatch(warned)
+
+    def read(self, state: RunState, order: Order, answers: Answers, outcome: Outcome) -> Outcome:
+        """Return the outcome with the sums, and with the nodes' reasons for missing models."""
+        trains = isinstance(order, SegmentOrder) and order.has_rounds
+        reports = {node: one.report for node, one in answers.reports.items()}
+        classes = add_sums(state.participation, reports.values(), trains, state.plan.num_nodes)
+        if trains:
+            self.causes.add(reports)
+            summed = self._sums.trainings(state.result, sums_in(reports))
+        else:
+            summed = self._sums.evaluations(sums_in(reports))
+        missing = [self.causes.explained(one) for one in outcome.missing_models]
+        if self._spec.orders_models:
+            missing += self.causes.unread(state.plan, summed.secure_sums)
+        return replace(
+            outcome,
+            events=outcome.events + summed.events,
+            secure_sums=summed.secure_sums,
+            secure_evaluations=summed.secure_evaluations,
+            participation=None if classes == state.participation else classes,
+            # A skipped sum is no fault of the model's holder.
+            missing_models=tuple(
+                one for one in missing if one.kind != FAILED or SUM_SKIPPED not in one.reason
+            ),
+        )
+
+    def read_rounds(self, state: RunState, ended: EndedRounds) -> Outcome | None:
+        """Return the sums of rounds that have ended in the middle of a segment."""
+        return self._sums.trainings(state.result, ended.sums) if ended.sums else None
+
+    def check_messages(self, messages: Sequence[Message], round: int, evaluating: bool) -> str:
+        """Return why the nodes could not add up their results in a secure sum, or ""."""
+        settings = self._spec.settings
+        if evaluating and not settings.pools_metrics:
+            return ""
+        if evaluating:  # the others only save the model
+            messages = [one for one in messages if one.metadata.message_type != MessageType.TRAIN]
+        key = settings.arrayrecord_key
+        told = [
+            (one.metadata.dst_node_id, {k: v for k, v in one.content.items() if k != key})
+            for one in messages
+        ]
+        offence = offence_in(told, round, evaluating)
+        models = [one.content.get(key) for one in messages]
+        if any(model is not models[0] and model != models[0] for model in models):
+            offence = unequal("models", evaluating)
+        return f"{offence.deed} in round {round}. {offence.remedy}" if offence else ""
+
+    def around(self, aggregate: Aggregate, evaluating: bool) -> Aggregate:
+        """Return a function that watches how the user's code reads the group's metrics."""
+        if not self._spec.settings.pools_metrics:
+            return aggregate
+        return partial(self._of_evaluation if evaluating else self._of_training, aggregate)
+
+    def why_stuck(self, state: RunState) -> str:
+        """Return why skipped sums make further rounds useless, or ""."""
+        return self._sums.why_stuck(state.result, self._spec.resumed)
+
+    def why_untrained(self, state: RunState) -> str:
+        """Return the error of a run that has had only skipped sums, or ""."""
+        return self._sums.why_untrained(state.result)
+
+    def _of_training(
+        self, aggregate: Aggregate, records: Mapping[int, RecordDict]
+    ) -> MetricRecord | None:
+        settings = self._spec.settings
+        if self._reads_trainings:
+            for name in mean_metrics(list(records.values()), settings):
+                warn_of_pooled(self._warned, name)
+        if not settings.train_metrics_aggr_fn:
+            return aggregate(records)
+        return self._watched(aggregate, records, by_examples=True)
+
+    def _of_evaluation(
+        self, aggregate: Aggregate, records: Mapping[int, RecordDict]
+    ) -> MetricRecord | None:
+        secure = self._spec.secure(in_turn=False)
+        if secure is None or not self._spec.wants_evaluate_records:
+            return aggregate(records)
+        return self._watched(aggregate, records, secure.weighs_evaluations)
+
+    def _watched(
+        self, aggregate: Aggregate, records: Mapping[int, RecordDict], by_examples: bool
+    ) -> MetricRecord | None:
+        key = self._spec.settings.weighted_by_key
+        pooled = PooledMetrics(records, key, self._warned, by_examples, totals=True)
+        metrics = aggregate(pooled.contents)
+        pooled.check(metrics)
+        return metrics

@@ -1,0 +1,174 @@
+"""Makes one record of the nodes' reports on each secure sum, and tells when to give up.
+
+A sum counts as opened if any node has opened it: the others fetch the mean from that one. It is
+skipped otherwise, and the model stays as it was.
+
+A run gives up after ten skipped trainings in a row, or after two that the sites have refused
+because of an earlier sum from the same model. It first waits for absent nodes whose SuperNodes are
+online. It then ends as if it were stopped, so that its model is saved, and raises ``NoNodesLeft``.
+A run in which no sum has opened raises that error too, and saves no model.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from itertools import islice, takewhile
+from logging import WARNING
+
+from ....server_free.messages import MAX_TEXT, Report
+from ....server_free.runs.events import Event
+from ....server_free.sections.secure_sums import MOST_WITHHELD, SumReport
+from ....server_free.support.logs import brief, counted, listed, log, node_list, warn_once
+from ....strategies.results import GossipResult, SecureSum
+from ....strategies.values.outcome import Outcome
+
+MOST_SKIPPED = 10
+MOST_REFUSED = 2
+
+_SWALLOWED = (
+    "The secure sum of round %d has rounded away small numbers of the array %r, beside far larger "
+    "changes. For more precision at four times its bytes, write roles={%r: 'statistics'}. Or put "
+    "numbers of such different sizes into separate arrays."
+)
+_UNEVEN = (
+    "Nodes have very different numbers of examples, but their models count alike. To weight them "
+    "as FedAvg does, write weighting='examples'; weighting='equal' ends this warning. With "
+    "secure=True, metrics such as 'accuracy-weighted' need site_metrics=True."
+)
+
+Reported = Mapping[int, Mapping[int, SumReport]]
+"""Round -> node -> its report on the sum."""
+
+
+def sums_in(reports: Mapping[int, Report]) -> Reported:
+    """Return the sums in the nodes' reports."""
+    found: dict[int, dict[int, SumReport]] = {}
+    for node, report in sorted(reports.items()):
+        for round, one in report.secure_sums.items():
+            found.setdefault(round, {})[node] = one
+    return found
+
+
+@dataclass(slots=True)
+class SumWatch:
+    """Records and logs the sums of one run; ``warned`` has the warnings so far."""
+
+    warned: set[str]
+    _members: tuple[int, ...] = ()  # of the latest training's sum that has opened
+    _refused: set[int] = field(default_factory=set)  # the rounds whose training a site has refused
+
+    def trainings(self, result: GossipResult, reported: Reported) -> Outcome:
+        """Return the sums that the ``result`` lacks; it has those of interim reports already."""
+        new = [round for round in sorted(reported) if round not in result.secure_sums]
+        sums = {round: _combined(reported[round]) for round in new}
+        events = []
+        for round, one in sums.items():
+            self._log(f"round {round}", "training", one, reported[round])
+            for report in reported[round].values():
+                for name in (brief(name, 200) for name in report.swallowed):
+                    warn_once(self.warned, f"swallowed {name}", _SWALLOWED, round, name, name)
+                if report.is_uneven:
+                    warn_once(self.warned, "uneven", _UNEVEN)
+            if any(report.is_refusal for report in reported[round].values()):
+                self._refused.add(round)
+            if one.skipped:
+                events.append(Event.now("skip", round, reported[round], one.skipped))
+            elif one.members != self._members:
+                self._members = one.members
+                events.append(Event.now("group", round, one.members))
+            if one.retries and not one.skipped:
+                events.append(Event.now("retry", round, one.members, _times(one.retries)))
+        return Outcome(secure_sums=sums, events=tuple(events))
+
+    def evaluations(self, reported: Reported) -> Outcome:
+        """Return the sums of the metrics of an evaluation."""
+        sums = {round: _combined(by_node) for round, by_node in reported.items()}
+        events = []
+        for round, one in sums.items():
+            self._log(f"the evaluation after round {round}", "evaluation", one, reported[round])
+            if one.skipped:
+                events.append(Event.now("evaluation skip", round, reported[round], one.skipped))
+        return Outcome(secure_evaluations=sums, events=tuple(events))
+
+    def why_stuck(self, result: GossipResult, resumed: int) -> str:
+        """Return why further rounds are useless, or ""; only those after ``resumed`` count."""
+        sums = result.secure_sums
+        latest = islice(reversed(sums), MOST_SKIPPED)
+        streak = list(takewhile(lambda round: round > resumed and sums[round].skipped, latest))
+        if not streak:
+            return ""
+        reason = sums[streak[0]].skipped
+        if len(streak) >= MOST_REFUSED and self._refused.issuperset(streak[:MOST_REFUSED]):
+            return f"the sites refuse all further rounds: {reason}."
+        if len(streak) >= MOST_SKIPPED:
+            return f"the last {len(streak)} secure sums were skipped, the latest because {reason}."
+        return ""
+
+    def why_untrained(self, result: GossipResult) -> str:
+        """Return the error of a run that has had only skipped sums; else ""."""
+        sums = result.secure_sums
+        if not sums or not all(one.skipped for one in sums.values()):
+            return ""
+        first = min(sums)
+        hint = ""
+        if result.unreachable:
+            hint = " Some peers cannot connect to each other; the log names them."
+        return (
+            f"no secure sum has opened in {counted(len(sums), 'round')}, so there is no trained "
+            f"model. That of round {first} was skipped because {sums[first].skipped}.{hint}"
+        )
+
+    def _log(
+        self, subject: str, kind: str, one: SecureSum, reports: Mapping[int, SumReport]
+    ) -> None:
+        outsiders: dict[str, list[int]] = {}
+        for node, report in reports.items():
+            if report.skipped and node not in one.members:
+                outsiders.setdefault(report.skipped, []).append(node)
+        # As warnings, these go through the log's filter of repeats, which thins out a streak.
+        if one.skipped:
+            effect = "The model stays as it was" if kind == "training" else "There are no metrics"
+            log(WARNING, "The secure sum of %s was skipped: %s. %s.", subject, one.skipped, effect)
+        elif outsiders:  # a node that leaves also makes the others repeat the sum
+            for reason, nodes in outsiders.items():
+                text = "The secure sum of %s was opened without %s: %s."
+                log(WARNING, text, subject, node_list(nodes), _about(min(nodes), reason))
+        elif one.retries:
+            text = "The secure sum of %s was repeated %s, since a member's messages were missing."
+            log(WARNING, text, subject, _times(one.retries))
+        self._warn_of_withheld(subject, kind, reports)
+
+    def _warn_of_withheld(self, subject: str, kind: str, reports: Mapping[int, SumReport]) -> None:
+        """Name each value that is left out of a sum of this ``kind`` for the first time."""
+        topics = {f"withheld {kind} {n}": n for one in reports.values() for n in one.withheld}
+        if new := sorted(repr(topics[topic]) for topic in topics.keys() - self.warned):
+            self.warned.update(topics)
+            text = (
+                "The %s returns %s, which stays at the nodes in the secure sum of %s: a sum takes "
+                "only numbers that all of them report, and lists of the same length. With "
+                "site_metrics=True, each node reports all its own values."
+            )
+            log(WARNING, text, kind, listed(new, MOST_WITHHELD), subject)
+
+
+def _combined(reports: Mapping[int, SumReport]) -> SecureSum:
+    retries = max(one.retries for one in reports.values())
+    if groups := Counter(one.members for one in reports.values() if not one.skipped):
+        return SecureSum(groups.most_common(1)[0][0], retries)
+    # If a node has refused, that is the cause: the others only notice that it is missing.
+    refusals = {one.skipped for one in reports.values() if one.is_refusal}
+    reasons = Counter(one.skipped for one in reports.values())
+    reason = max(reasons, key=lambda one: (one in refusals, reasons[one]))
+    node = min(node for node, one in reports.items() if one.skipped == reason)
+    return SecureSum((), retries, _about(node, reason))
+
+
+def _about(node: int, reason: str) -> str:
+    """Return a node's own reason in the ServerApp's words."""
+    return brief(reason.replace("this node", f"node {node}"), MAX_TEXT)
+
+
+def _times(count: int) -> str:
+    return "once" if count == 1 else f"{count} times"

@@ -1,0 +1,236 @@
+"""The secure sums of a simulation whose clients run in turn, as far as the ServerApp sees them.
+
+Such clients report their own metrics. Here their answers become those of a deployment, before
+anything else reads them. The members of each sum are decided here too, and the next requests tell
+:class:`.UnmaskedMean` who was left out. A resumed run has forgotten the members of earlier sums.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping
+from copy import copy
+from dataclasses import dataclass, field, replace
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
+from msgspec import structs
+
+from ....server_free.flower_internals import from_record
+from ....server_free.messages import RECORD, Arrived, Report, SegmentRequest, WorkRequest
+from ....server_free.plans import VACANT
+from ....server_free.schedules import SMALLEST_GROUP
+from ....server_free.sections.secure_sums import LEFT_OUT, Secure, SumReport, Unsummed
+from ....strategies.nodes.messenger import Answers
+from ....strategies.nodes.replies import Reported, read_reply
+from ....strategies.values.spec import RunSpec
+from ..masks import Vector, added_up
+from ..metrics import Reply
+from ..pooling import NO_MODEL, Heads, Input, group_of
+from ..protocol import Terms
+from ..sizes import SumSizes, pair_bytes
+from ..updates import swallowed
+
+Result = tuple[Reply | None, SumReport]
+"""A node's reply after its sum, and its report on that sum."""
+
+_Key = tuple[bool, str]
+"""Whether a sum is that of a training, and the digest of its model."""
+
+_REFUSED = SumReport(
+    skipped="this node or another has been in a sum from the same model with other members",
+    is_refusal=True,
+)
+
+
+_SIZES: WeakKeyDictionary[RunSpec, SumSizes] = WeakKeyDictionary()
+
+
+def sum_sizes(spec: RunSpec) -> SumSizes | None:
+    """Return the sizes of the messages of a run's secure sums, if it has any."""
+    if spec.settings.secure and spec not in _SIZES and (secure := spec.secure(in_turn=False)):
+        _SIZES[spec] = SumSizes(from_record(spec.initial.shared), spec.initial.roles, secure)
+    return _SIZES.get(spec)
+
+
+@dataclass(slots=True)
+class UnmaskedSums:
+    """The sums of one run."""
+
+    sizes: SumSizes
+    arrived: Arrived | None = None
+    """The slots that are not in the sum of the latest round that any node has trained."""
+    _ledgers: defaultdict[_Key, dict[int, frozenset[int]]] = field(
+        default_factory=lambda: defaultdict(dict)
+    )  # node -> ``Terms.bound_to``
+
+    def pooled(self, answers: Answers, absent: Collection[int] = ()) -> Answers:
+        """Return the answers after their sum, which the ``absent`` nodes have missed."""
+        statements = {
+            node: found.unsummed
+            for node, one in sorted(answers.reports.items())
+            if (found := one.report.secure_sums.get(answers.last)) and found.unsummed
+        }
+        request = next((answers.reports[node].request for node in statements), None)
+        if request is None or request.run.options.secure is None:
+            return answers
+        secure, terms = request.run.options.secure, _terms_of(request)
+        inputs = {
+            node: _input_of(answers.reports[node], answers.replies[node], statements[node], secure)
+            for node in statements
+        }
+        trains = isinstance(request, SegmentRequest)
+        alike = defaultdict[tuple[str, str], list[int]](list)
+        for node in statements.keys() - set(absent):
+            alike[statements[node].model, statements[node].config].append(node)
+
+        results: dict[int, Result] = dict.fromkeys(statements, _skipped(f"this node {LEFT_OUT}"))
+        largest: frozenset[int] = frozenset()
+        for (model, _), nodes in sorted(alike.items()):
+            ledger = self._ledgers[trains, model]
+            members = _roster({node: inputs[node] for node in nodes}, terms, ledger)
+            largest = max(largest, members, key=len)
+            results |= dict.fromkeys(set(nodes) - members, (None, _REFUSED))
+            results |= _summed({node: inputs[node] for node in members}, statements, terms, secure)
+            if any(statements[node].binds for node in members):
+                hiding = frozenset(results[min(members)][1].members)
+                ledger |= dict.fromkeys(hiding, hiding)
+        if trains:
+            active = enumerate(request.run.plan.active(answers.last))
+            left_out = {slot: LEFT_OUT for slot, n in active if n in terms.planned - largest}
+            self.arrived = Arrived(answers.last, left_out, {}, None)
+        return _with_results(answers, results, self._fetched_bytes(answers, largest, trains))
+
+    def delivered(self, own: Arrived | None) -> Arrived | None:
+        """Return ``arrived`` for a reader, given what a simulated network delivers to it.
+
+        One that gets nothing at all continues from the model with which the round began.
+        """
+        summed = self.arrived
+        if summed is None or own is None:
+            return summed or own
+        missing = own.missing if own.round == summed.round else {}
+        return Arrived(summed.round, summed.missing | missing, {}, own.fallback)
+
+    def _fetched_bytes(
+        self, answers: Answers, members: frozenset[int], trains: bool
+    ) -> dict[int, int]:
+        """Return node -> the bytes that it would have fetched in the sums of these members."""
+        reports = [answers.reports[node].report for node in members]
+        if len(members) < SMALLEST_GROUP:
+            return {}
+        sums = self.sizes.of_evaluation(len(members))
+        if trains:
+            omitted = [set(one.omitted) for one in reports if one.published[0]] or [set()]
+            body_bytes = self.sizes.body_bytes(len(members), set.intersection(*omitted))
+            sums = self.sizes.of_training(len(members), body_bytes)
+        return dict.fromkeys(members, (len(members) - 1) * pair_bytes(sums))
+
+
+def _terms_of(request: WorkRequest) -> Terms:
+    if not isinstance(request, SegmentRequest):
+        return Terms.of_evaluation(frozenset(request.run.evaluators))
+    return Terms.of_training(frozenset(request.run.plan.active(request.last)) - {VACANT})
+
+
+def _input_of(reported: Reported, reply: Message, statement: Unsummed, secure: Secure) -> Input:
+    """Return the numbers that a node would have put into the sum."""
+    report, round = reported.report, reported.request.last
+    if statement.weight is None:
+        return NO_MODEL
+    metrics: dict[str, Any] = dict(reply.content.metric_records.get("metrics", {}))
+    if not isinstance(reported.request, SegmentRequest):
+        own = Reply(metrics, report.evaluate_records.get(round, {}))
+        return Input(statement.weight, own, is_evaluation=True)
+    if round not in report.rounds:
+        return Input(statement.weight, None)
+    metrics = {name: column[0] for name, column in metrics.items()}
+    metrics |= {name: by_round[round] for name, by_round in report.odd_metrics.items()}
+    own = Reply(metrics, report.train_records.get(round, {}))
+    weighted_by = reported.request.run.options.weighted_by
+    return Input.of_training(own, statement.weight, weighted_by, secure, statement.is_unchanged)
+
+
+def _roster(
+    inputs: Mapping[int, Input], terms: Terms, ledger: Mapping[int, frozenset[int]]
+) -> frozenset[int]:
+    """Return the members of a sum. A node in the ``ledger`` joins only its earlier group."""
+    members = frozenset(node for node in inputs if ledger.get(node, terms.planned) <= terms.planned)
+    bound = {node: ledger[node] for node in members if node in ledger}
+    members = members.intersection(*set(bound.values()))
+    hiding = frozenset(node for node in members if inputs[node].hides)
+    return frozenset(node for node in members if bound.get(node, hiding) == hiding)
+
+
+def _summed(
+    inputs: Mapping[int, Input], statements: Mapping[int, Unsummed], terms: Terms, secure: Secure
+) -> dict[int, Result]:
+    heads = Heads(secure, group_of(inputs, secure))
+    if reason := heads.shortage(terms):
+        return dict.fromkeys(inputs, _skipped(reason))
+    total = added_up([Vector(heads.head(own)) for own in inputs.values()])
+    bounds = Counter[str]()
+    for node in inputs:
+        bounds.update(statements[node].bounds)
+    results = {}
+    for node, own in inputs.items():
+        reply, report = heads.result(node, own, total.head)
+        limits = statements[node].limits if own.hides else {}
+        names = swallowed(limits, bounds, heads.weight(total.head))
+        results[node] = reply, structs.replace(report, swallowed=names)
+    return results
+
+
+def _skipped(reason: str) -> Result:
+    return None, SumReport(skipped=reason)
+
+
+def _with_results(
+    answers: Answers, results: Mapping[int, Result], fetched: Mapping[int, int]
+) -> Answers:
+    replies, reports = dict(answers.replies), dict(answers.reports)
+    # In a deployment, all nodes report the same checksums: those of the mean.
+    checksums = next(filter(None, (reports[node].report.checksums for node in results)), {})
+    for node, (pooled, account) in results.items():
+        request, round = reports[node].request, answers.last
+        report = structs.replace(reports[node].report, secure_sums={round: account})
+        report.bytes_fetched += 0 if account.skipped else fetched.get(node, 0)
+        means = pooled or Reply({}, {})
+        records = {round: means.records} if means.records else {}
+        metrics = means.metrics
+        if isinstance(request, SegmentRequest):
+            lists = {name: {round: one} for name, one in metrics.items() if isinstance(one, list)}
+            metrics = {name: [one] for name, one in metrics.items() if name not in lists}
+            report = structs.replace(report, odd_metrics=lists, train_records=records)
+            report.checksums = checksums if report.checksums else {}
+            report = _without_training(report) if account.skipped else report
+        else:
+            report = structs.replace(report, evaluate_records=records)
+        content = RecordDict(dict(replies[node].content.items()))
+        content[RECORD] = ConfigRecord(report.to_values())
+        content["metrics"] = MetricRecord(metrics)
+        replies[node] = copy(replies[node])
+        replies[node].content = content
+        reports[node] = read_reply(request, content)
+    return replace(answers, replies=replies, reports=reports)
+
+
+def _without_training(report: Report) -> Report:
+    """Return the report of a node whose sum was skipped."""
+    return structs.replace(
+        report,
+        rounds=[],
+        unpublished=0,
+        returned=None,
+        form=None,
+        checksums={},
+        published=(0, 0),
+        omitted=[],
+    )
+
+
+def unmasked_sums(spec: RunSpec) -> UnmaskedSums | None:
+    """Return what computes the secure sums of a run, if it has any."""
+    sizes = sum_sizes(spec)
+    return UnmaskedSums(sizes) if sizes else None

@@ -1,0 +1,101 @@
+"""The bytes of the messages of secure sums, for simulations and forecasts."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from math import ceil
+
+import numpy as np
+
+from ...server_free.arrays.models import Model, signature
+from ...server_free.arrays.roles import Roles
+from ...server_free.arrays.serialization import encoded_bytes
+from ...server_free.sections.secure_sums import Secure
+from .masks import SECRET_BYTES, WORD_BYTES, Body
+from .metrics import Reply
+from .noise import NoisyBodies
+from .notes import Ack, Hello, Message, Note, Part, Release, Sum, to_model
+from .pooling import Heads, Input, group_of
+from .protocol import Step
+from .updates import StartModel
+
+StepBytes = dict[Step, int]
+"""The steps of one sum without a retry -> the bytes that each member sends to each other one."""
+
+_USUAL = Input(1.0, Reply({"train_loss": 1.0, "num-examples": 1}, {}))
+"""Stands for each member's metrics, whose size hardly matters."""
+
+
+@dataclass(frozen=True)
+class SumSizes:
+    """The sizes in a run that begins with ``model``."""
+
+    model: Model
+    roles: Roles
+    secure: Secure
+
+    def body_bytes(self, size: int, omitted: Collection[str] = ()) -> int:
+        """Return the bytes of an update among ``size`` members, without the ``omitted`` arrays."""
+        if self.secure.noise:
+            scale = NoisyBodies(self._base, self.secure.noise, max(2, size)).scale
+            omitted = ()  # frozen and tied arrays get noise too
+        else:
+            # The worst case: every array has changed, and none is tied any more.
+            everything = [1] * self._survey_words
+            scale = self._base.scale(everything, size, self.secure.update_bits, self.roles)
+        _, slices = scale.places(self.model)
+        sent = {name: cut.stop - cut.start for name, cut in slices.items() if name not in omitted}
+        return sum(length * scale.codings[name].bits // 8 for name, length in sent.items())
+
+    def of_training(self, size: int, body_bytes: int) -> list[StepBytes]:
+        """Return the sums of a training, one after the other."""
+        update = _steps(size, self._about, self._head_words, body_bytes)
+        if self.secure.noise:
+            return [update]
+        return [_steps(size, self._about, self._survey_words, 0), update]
+
+    def of_evaluation(self, size: int) -> list[StepBytes]:
+        """Return the sums of an evaluation."""
+        return [] if self.secure.site_metrics else [_steps(size, self._about, self._head_words, 0)]
+
+    @cached_property
+    def _base(self) -> StartModel:
+        return StartModel(self.model)
+
+    @cached_property
+    def _survey_words(self) -> int:
+        return len(self._base.survey(self.model, 0.0))
+
+    @cached_property
+    def _about(self) -> bytes:
+        return _USUAL.about(self.secure)
+
+    @cached_property
+    def _head_words(self) -> int:
+        return len(Heads(self.secure, group_of({0: _USUAL}, self.secure)).head(_USUAL))
+
+
+def pair_bytes(sums: list[StepBytes]) -> int:
+    """Return all that one member sends to another one in these sums."""
+    return sum(sum(steps.values()) for steps in sums)
+
+
+@lru_cache(maxsize=16)
+def _steps(size: int, about: bytes, num_words: int, body_bytes: int) -> StepBytes:
+    secret = bytes(SECRET_BYTES)
+    secrets = dict.fromkeys(range(size), secret)
+    body = (np.broadcast_to(np.uint8(0), ceil(body_bytes / size)),) if body_bytes else ()
+    steps = {
+        Step.HELLO: _encoded(Hello(secret, secret, True, (), about)),
+        Step.PARTS: _encoded(Part(secret, bytes(WORD_BYTES * (1 + num_words))), body),
+        Step.SUMS: _encoded(Sum(secret), body),
+        Step.ACK: _encoded(Ack(secret, secret)),
+        Step.RELEASE: _encoded(Release(secret, secrets, dict.fromkeys(range(1, size), secret))),
+    }
+    return {step: one for step, one in steps.items() if body or step != Step.SUMS}
+
+
+def _encoded(note: Note, body: Body = ()) -> int:
+    return encoded_bytes(signature(to_model(Message(note, body))))

@@ -1,0 +1,1 @@
+"""Gets the model that the ServerApp has ordered, and takes a server optimizer's step."""

@@ -1,0 +1,114 @@
+"""Gets the model that the ServerApp has ordered, in place of the one that a plan would mix."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from ....clients.exchange.averaging import Company, Mixed
+from ....clients.exchange.fetcher import Fetcher, without_waiting
+from ....clients.exchange.mean import Compute, Ordered
+from ....clients.exchange.notes import Notes
+from ....clients.user.records import travels_alone
+from ....server_free.arrays.models import Model
+from ....server_free.errors import PeerError
+from ....server_free.messages import ExchangeOptions
+from ....server_free.peers.client.connect import PeerClient
+from ....server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
+from ....server_free.plans import Plan
+from ....server_free.sections.ordered_models import INITIAL_NUMBER, MOST_HOLDERS
+from ....server_free.support.logs import RateLimitedLog, brief, node_list
+from ..holders import Holders
+
+
+@dataclass(frozen=True, slots=True)
+class OrderedExchange:
+    """Gets the model that the ServerApp has ordered, which is computed only if nobody has it."""
+
+    ordered: Ordered
+    plan: Plan
+    link: PeerClient
+    timeouts: FetchTimeouts
+    fetcher: Fetcher
+    log: RateLimitedLog
+    options: ExchangeOptions
+
+    def model(self, round: int, trains: bool, closes: bool, compute: Compute) -> Mixed:
+        """Return the model for the work after ``round``; raises ``PeerError`` if it is lost."""
+        order, upload = self.ordered
+        is_keeper = self.link.context.node in order.keepers
+        last = round + trains  # of the order
+        mixed = self._fetched(last, with_records=trains or is_keeper)
+        if mixed is None:
+            mixed = self._computed(compute, Company.HOLDERS if closes else Company.NEXT_HOLDERS)
+        mixed = replace(mixed, model={**mixed.model, **upload}, next_round=round + 1)
+        if is_keeper:
+            self._store(mixed, order.upload or order.model.number, last)
+        return mixed
+
+    def _fetched(self, last: int, with_records: bool) -> Mixed | None:
+        """Return the model from the first node that delivers it."""
+        order, node = self.ordered.order, self.link.context.node
+        model, at_once = order.model, without_waiting(self.timeouts)
+        slot = self.plan.slot(node, last) if last else None
+        speeds = self.options.sharing.speeds
+        others = Holders.of([one for one in model.holders if one != node], speeds)
+        holders = [node] * (node in model.holders) + others.asked_by(node if slot is None else slot)
+        sources = [(model.stored, holder, at_once) for holder in holders[:MOST_HOLDERS]]
+        if node in order.parents:
+            sources.insert(0, (last, order.parents[node], self.timeouts))
+        for round, holder, timeouts in sources:
+            id = ModelId(round, model.number, holder, Kind.ORDERED)
+            answer = self._whole(id, timeouts, with_records)
+            if isinstance(answer, Mixed):
+                return answer
+            self.log.warning(f"gossip: no model from node {holder}: {brief(answer.reason, 300)}")
+        return None
+
+    def _whole(self, id: ModelId, timeouts: FetchTimeouts, with_records: bool) -> Mixed | Missing:
+        main = self.fetcher.fetch(id, timeouts)
+        if isinstance(main, Missing):
+            return main
+        beside: Model | Missing = {}
+        if with_records and main.notes.has_records:
+            beside = self.fetcher.beside(replace(id, kind=Kind.BESIDE), main.model)
+        if isinstance(beside, Missing):
+            return beside
+        return Mixed({**main.model, **beside}, next_round=0, notes=Notes(start=main.notes.start))
+
+    def _computed(self, compute: Compute, company: Company) -> Mixed:
+        order, node = self.ordered.order, self.link.context.node
+        model = order.model
+        if model.number == INITIAL_NUMBER:
+            return compute(0, 0, Company.ALONE)
+        if not model.weights:
+            raise PeerError(
+                f"no node has delivered the model that the strategy has sent; it was at "
+                f"{node_list(model.holders)}. Check that this peer can reach theirs."
+            )
+        own = self.plan.slot(node, model.round)
+        if node in order.averagers:
+            mixed = compute(order.averagers.index(node), model.round, company)
+        else:
+            timely = model.weights.keys() - model.stand_ins.keys() or model.weights.keys()
+            slot = own if own is not None and own in timely else min(timely)
+            mixed = compute(slot, model.round, Company.ALONE)
+        missing = {one.slot: one for one in mixed.missing if one.round == model.round}
+        if mixed.is_average and model.weights.keys() <= missing.keys():
+            # The result would consist of the replies that the strategy has dropped.
+            reason = missing[min(model.weights)].reason
+            raise PeerError(f"none of the models that the strategy averages has arrived: {reason}")
+        return mixed
+
+    def _store(self, mixed: Mixed, number: int, round: int) -> None:
+        main = {name: one for name, one in mixed.model.items() if travels_alone(name)}
+        beside = {name: one for name, one in mixed.model.items() if name not in main}
+        id = ModelId(round, number, self.link.context.node, Kind.ORDERED)
+        if self.options.secure and not (mixed.is_average or self.ordered.upload):
+            # A replacement must not pass for the mean: its readers could sum with no other node.
+            notice = Notes(failure="it has not got the mean itself")
+            self.link.publish(id, notice.attached_to({}, ()), (), keep=True)
+            return
+        if beside:  # first, since its readers do not wait for it
+            self.link.publish(replace(id, kind=Kind.BESIDE), beside, (), keep=True)
+        notes = Notes(start=mixed.notes.start, has_records=bool(beside))
+        self.link.publish(id, notes.attached_to(main, ()), (), keep=True)

@@ -1,0 +1,153 @@
+"""The step of a server optimizer, which each node takes after it has averaged the models.
+
+The nodes' states must have the same bits, since an adaptive step amplifies any difference. So all
+nodes add the models in the same order. They may still differ if a model is lost on one link. Each
+model therefore carries a digest of the x from which it was trained, and a node continues from the
+state that most nodes have. It fetches that state only if it does not have it.
+
+- The run reports a model that is lost on one link as missing.
+- A node whose own training failed may differ in the last bits if the models are averaged in parts.
+  It recovers in the same way.
+- If all nodes of a round crash, their successors recompute the state from one of the two rounds
+  before.
+- If no node delivers a state, the step is left out, the moments begin at zero, and the run reports
+  a missing model.
+- A resumed run continues with the moments.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from ....clients.exchange.averaging import Mixed
+from ....clients.exchange.fallback import missing_models
+from ....clients.exchange.fetcher import Fetcher
+from ....clients.user.records import join, split
+from ....server_free.algorithms.algorithm import START
+from ....server_free.algorithms.server_optimizers import ServerOptimizer
+from ....server_free.arrays.models import Model, content_digest
+from ....server_free.arrays.roles import Roles
+from ....server_free.messages import Arrived, Finding, Findings, MissingModel, Replacement
+from ....server_free.peers.types import Missing, ModelId
+from ....server_free.plans import Plan, in_turn
+
+_REACH = 3
+"""Rounds to go back if all holders of a round are gone, and the state with them."""
+
+Moments = dict[str, Model]
+"""The state of the optimizer: a model for each name in ``Algorithm.own``."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServerStep:
+    """Takes the steps of one ``node``; ``initial`` returns the initial arrays."""
+
+    optimizer: ServerOptimizer
+    plan: Plan
+    node: int
+    roles: Roles
+    fetcher: Fetcher
+    initial: Callable[[], Model]
+    arrived: Arrived | None = None
+
+    def after(self, slot: int, round: int, average: Callable[[int], Mixed], trains: bool) -> Mixed:
+        """Return the model and the state after ``round``; ``average`` mixes a round's models."""
+        missing: list[MissingModel] = []
+        for used in range(round, max(0, round - _REACH), -1):
+            mixed = average(used)
+            missing += mixed.missing
+            main, _ = split(mixed.model, ())
+            weights = {name: one for name, one in main.items() if self.roles.is_trained(name, one)}
+            state = self._state(slot, used, mixed, weights)
+            if not (state or mixed.is_average) and self.arrived:
+                state = self._own_state(slot, mixed, weights, self.arrived.fallback)
+            if state or mixed.is_average:
+                break
+        findings: Findings = frozenset()
+        if not state:
+            missing += self._lost_state(slot, round)
+            state = self._new_state(weights)
+        elif mixed.is_average and mixed.heard.has_examples(without=_missing_slots(mixed)):
+            state, findings = self._stepped(used, weights, state)
+        return replace(
+            mixed,
+            model=mixed.model | join(state[START], state),
+            next_round=round + 1,
+            missing=missing,
+            findings=findings,
+            notes=replace(mixed.notes, start=content_digest(state[START]) if trains else None),
+        )
+
+    def _lost_state(self, slot: int, round: int) -> list[MissingModel]:
+        """Return the entry by which the ServerApp learns that the moments begin anew."""
+        reason = "no node has delivered the server optimizer's state"
+        lost = [
+            (source, Missing(ModelId(round, source.slot, source.node), "gone", reason))
+            for source in in_turn(self.plan.row(slot, round), slot)[:1]
+        ]
+        return missing_models(lost, self.node, slot, Replacement("no step, and moments of zero"))
+
+    def _new_state(self, weights: Model) -> Moments:
+        zeros: Model = {name: np.zeros_like(one) for name, one in weights.items()}
+        return dict.fromkeys(self.optimizer.own, zeros) | {START: weights}
+
+    def _state(self, slot: int, round: int, mixed: Mixed, weights: Model) -> Moments:
+        """Return the state with which most nodes began ``round``; empty if nobody delivers any."""
+        if round == 1:
+            initial = self.initial()
+            return self._new_state({name: initial[name] for name in weights})
+        starts = mixed.heard.starts(round)
+        votes = Counter(starts[node] for node in sorted(starts))
+        common = max(votes, key=votes.__getitem__, default=None)
+        missing = _missing_slots(mixed)
+        row = in_turn(self.plan.row(slot, round), slot)
+        holders = [one for one in row if one.node in starts or one.slot not in missing]
+        holders.sort(
+            key=lambda one: (
+                starts.get(one.node, common) != common,
+                one.node != self.node,
+                one.node not in starts,
+            )
+        )
+        names = self.optimizer.own
+        for holder in holders:
+            _, state = split(self.fetcher.kept_by(holder.slot, round, mixed.model), names)
+            if all(state.get(name, {}).keys() == weights.keys() for name in names):
+                return state
+        return {}
+
+    def _own_state(
+        self, slot: int, mixed: Mixed, weights: Model, latest: tuple[int, int] | None
+    ) -> Moments:
+        """Return the state of the slot's ``latest`` training, a round and its holder."""
+        if latest is None:
+            return self._state(slot, 1, mixed, weights)
+        private = self.fetcher.kept_by(slot, latest[0], mixed.model, holder=latest[1])
+        return split(private, self.optimizer.own)[1]
+
+    def _stepped(self, round: int, weights: Model, state: Moments) -> tuple[Moments, Findings]:
+        """Return the state after the step towards the averaged ``weights``.
+
+        The findings are the presumed variances that it has taken below zero, as Flower's does.
+        """
+        roles, keys = self.roles, self.optimizer.own
+        after = {key: dict(state[key]) for key in keys}
+        findings: set[tuple[Finding, str]] = set()
+        for name, mean in weights.items():
+            if roles.is_unchanged(name, mean) and roles.is_unchanged(name, state[START][name]):
+                continue  # a constant
+            wide = np.result_type(mean, np.float32)
+            given = (np.asarray(one, wide) for one in (mean, *(state[key][name] for key in keys)))
+            for key, array in zip(keys, self.optimizer.step(round, *given), strict=True):
+                after[key][name] = np.asarray(array, mean.dtype)
+            if roles.is_positive(name, mean) and after[START][name].min(initial=0) < 0:
+                findings.add(("made negative", name))
+        return dict(after), frozenset(findings)
+
+
+def _missing_slots(mixed: Mixed) -> set[int]:
+    return {one.slot for one in mixed.missing}

@@ -1,0 +1,89 @@
+"""Tells which model a strategy means by the arrays that it sends or returns."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from ....server_free.errors import ModelError
+from ....server_free.flower_internals import content_of
+from ....server_free.sections.ordered_models import ModelAtNodes
+from ....strategies.bridge.arrays.deferred import (
+    Deferred,
+    content_in,
+    deferred,
+    has_numbers_of,
+    is_unread,
+    record_of,
+)
+from ....strategies.values.initial import InitialModel
+from .model_store import ModelRef, ModelStore
+from .uploads import shared_form
+
+
+@dataclass
+class KnownModels:
+    """Translates between contents and the models of a store."""
+
+    store: ModelStore
+    _recent: list[ModelRef] = field(default_factory=list)  # a content may be a copy of these
+
+    def __post_init__(self) -> None:
+        self._initial = self._new_initial()
+
+    def follow_first(self, content: Any) -> None:
+        """Let the run take its arrays from the first model to train, if the initial one lacks some.
+
+        A strategy may send further arrays with each model, such as control variates. A resumed run
+        could not know them, so this needs a run without a checkpoint.
+        """
+        run = self.store.run
+        if self.store.last.round:
+            return
+        try:
+            self.ref_of(content)
+        except ModelError:
+            if not run.checkpointer.gives_up(f"{self.store.name} sends further arrays"):
+                return
+            run.begin_with(InitialModel.of(record_of(content), run.spec.settings, True))
+            self.store.forget_places()
+            self._initial = self._new_initial()
+            self._recent = []
+
+    def content(self, ref: ModelRef, is_old: bool) -> Any:
+        """Return a model for code of the project."""
+        return deferred(ref, partial(self._load, ref, is_old), is_old)
+
+    def ref_of(self, content: Any) -> ModelRef:
+        """Return the model in a content; raises ``ModelError`` if the nodes cannot have it."""
+        own = content.model if isinstance(content, Deferred) else None
+        if isinstance(own, ModelRef) and is_unread(content):
+            return own
+        run, records = self.store.run, self.store.records
+        record = record_of(content)
+        for ref in [own, *reversed(self._recent), self._initial]:
+            if (
+                isinstance(ref, ModelRef)
+                and ref in records
+                and has_numbers_of(record, records[ref])
+            ):
+                return ref
+        shared_form(record, run.spec.initial, run.state.names)
+        self._recent.append(self.store.add(None, record))
+        return self._recent[-1]
+
+    def begin_round(self, sent: Sequence[ModelRef]) -> None:
+        """Forget all but the models that are trained now, and fetch those that code has kept."""
+        self._recent = list(sent)
+        self.store.fetch_kept(without=sent)
+        self._recent = [ref for ref in sent if ref in self.store.records]
+
+    def _new_initial(self) -> ModelRef:
+        whole = content_of(self.store.run.spec.initial.whole)
+        return self.store.add(ModelAtNodes(), record_of(whole))
+
+    def _load(self, ref: ModelRef, is_old: bool) -> Any:
+        self._recent.append(ref)
+        return content_in(self.store.record(ref), is_old)

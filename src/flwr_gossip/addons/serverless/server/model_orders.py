@@ -1,0 +1,102 @@
+"""Decides which nodes compute, keep and pass on a model that a strategy has chosen."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from ....server_free.plans import VACANT, has_repeats
+from ....server_free.sections.ordered_models import COPIES, ModelAtNodes, ModelOrder
+from ....strategies.loop.training_run import TrainingRun
+from ..holders import KEEPERS, passing_tree
+
+
+@dataclass(frozen=True, slots=True)
+class LastRound:
+    """The latest round in which nodes have trained."""
+
+    round: int = 0
+    before: int = 0
+    """The one before it."""
+    averagers: tuple[int, ...] = ()
+    """Slot -> its node, or ``VACANT`` if it has failed; empty once the parts have been averaged."""
+    late: frozenset[int] = frozenset()
+    """The nodes that have missed its timeout."""
+    busy: frozenset[int] = frozenset()
+    """The nodes that still work on an order which was closed without them."""
+
+    def can_compute(self, model: ModelAtNodes) -> bool:
+        """Return whether a model is a mean of trained models that the peers still have."""
+        return bool(model.weights) and model.round >= self.round
+
+
+def is_concurrent(run: TrainingRun) -> bool:
+    """Return whether the nodes of an order can wait for each other, and gain by sharing work."""
+    return run.runtime.deployed and not run.runtime.sequential
+
+
+def is_of_one_node(run: TrainingRun, model: ModelAtNodes) -> bool:
+    """Return whether a mean has only one of several trained models."""
+    return len(model.weights) == 1 and len(run.state.plan.active(model.round)) > 1
+
+
+def num_copies(run: TrainingRun) -> int:
+    """Return how many nodes store a model that they could not compute again."""
+    return COPIES if run.runtime.deployed else 1
+
+
+def fittest(
+    run: TrainingRun,
+    last: LastRound,
+    preferred: Collection[int],
+    tried: Collection[int] = (),
+    most: int = 1,
+) -> frozenset[int]:
+    """Return the nodes that are asked next to store or send a model, if there are any."""
+    able = run.planner.averagers(sorted(run.roster.live.difference(tried)))
+    timely = [node for node in able if node not in last.late | last.busy]
+    others = set(timely).difference(preferred)
+    timely.sort(key=lambda node: node in others)
+    return frozenset((timely or able)[:most])
+
+
+def averagers_of(run: TrainingRun, model: ModelAtNodes, last: LastRound) -> tuple[int, ...]:
+    """Return slot -> the node that averages its part; nothing if one node is to do it all."""
+    is_newest = model.weights and model.round == last.round and not model.holders
+    if not (is_newest and is_concurrent(run) and run.spec.allows_parts):
+        return ()
+    if has_repeats(run.state.plan, model.round):
+        return ()
+    averagers = tuple(node if node in run.roster.live else VACANT for node in last.averagers)
+    return averagers if set(averagers) - {VACANT} else ()
+
+
+def order_for(
+    run: TrainingRun,
+    model: ModelAtNodes,
+    nodes: Sequence[int],
+    trains: bool,
+    averagers: tuple[int, ...] = (),
+) -> ModelOrder:
+    """Return the order by which ``nodes`` get a model from its holders, or from the averagers."""
+    have = set(averagers or model.holders) - {VACANT}
+    parents: dict[int, int] = {}
+    if is_concurrent(run):
+        others = [node for node in nodes if node not in have]
+        parents = passing_tree(sorted(have), others, has_it=not averagers)
+    keepers = set(parents.values())
+    if trains:
+        keepers.update(nodes[:KEEPERS])
+    elif run.runtime.deployed:  # most will train it next
+        keepers.update(node for node in nodes if node not in model.holders)
+    return ModelOrder(model=model, averagers=averagers, parents=parents, keepers=frozenset(keepers))
+
+
+def kept(model: ModelAtNodes, keepers: Collection[int], round: int) -> ModelAtNodes:
+    """Return the model after ``keepers`` have stored it under a round."""
+    if not keepers:
+        return model
+    earlier = model.holders if model.stored == round else ()
+    return replace(model, holders=tuple(sorted({*earlier, *keepers})), stored=round)

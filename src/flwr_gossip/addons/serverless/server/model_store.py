@@ -1,0 +1,326 @@
+"""The models of a run whose strategy decides on them: where each one is, and how it gets elsewhere.
+
+A mean is computed once, when nodes or the ServerApp first need it. Peers keep a model only for a
+round, so the ServerApp fetches those that the strategy keeps for longer.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from dataclasses import replace as with_fields
+from itertools import count
+from logging import INFO
+from weakref import WeakKeyDictionary
+
+from flwr.app import ArrayRecord
+from msgspec.structs import replace
+
+from ....server_free.arrays.models import Model
+from ....server_free.errors import PeerError
+from ....server_free.flower_internals import to_record
+from ....server_free.plans import VACANT
+from ....server_free.sections.ordered_models import (
+    INITIAL_NUMBER,
+    MOST_HOLDERS,
+    ModelAtNodes,
+    ModelOrder,
+)
+from ....server_free.support.logs import log, size_text, warn_once
+from ....strategies.loop.segments import check_resumed
+from ....strategies.loop.training_run import TrainingRun
+from ....strategies.nodes.messenger import Answers
+from ....strategies.values.order import SegmentOrder, Task, UserRecords
+from .model_orders import (
+    LastRound,
+    averagers_of,
+    fittest,
+    is_of_one_node,
+    kept,
+    num_copies,
+    order_for,
+)
+from .uploads import shared_form
+
+_MAX_TRIES = 3
+"""How many nodes are asked for a model if each of them fails."""
+
+_NUMBERS_PER_RUN = 10**9
+
+_SINGLE = "%s averages a single reply of round %d, so the server gets that node's model."
+
+
+class ModelRef:
+    """Stands for one model. The store forgets that model once nothing refers to this object."""
+
+
+@dataclass
+class ModelStore:
+    """The models of one run; ``name`` is that of the strategy."""
+
+    run: TrainingRun
+    name: str
+    last: LastRound = field(default_factory=LastRound)
+    fetched: set[int] = field(default_factory=set)
+    """The rounds after which the ServerApp has got a model."""
+    records: WeakKeyDictionary[ModelRef, ArrayRecord] = field(default_factory=WeakKeyDictionary)
+    """The models that the ServerApp has."""
+    _at_nodes: WeakKeyDictionary[ModelRef, ModelAtNodes] = field(default_factory=WeakKeyDictionary)
+    _arrived: WeakKeyDictionary[ModelRef, Model] = field(default_factory=WeakKeyDictionary)
+    """The models that nodes have sent, until code reads them."""
+    _newest: ModelAtNodes = field(default_factory=ModelAtNodes)  # the latest one that nodes stored
+    _has_uploaded: bool = False
+    _warned: set[str] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        spec = self.run.spec
+        self._numbers = count(spec.run_no * _NUMBERS_PER_RUN + 1)
+        holders = tuple(self.run.state.plan.active(spec.resumed)) if spec.resumed else ()
+        self.last = LastRound(round=spec.resumed, before=spec.resumed, averagers=holders)
+
+    def add(self, at_nodes: ModelAtNodes | None, record: ArrayRecord | None = None) -> ModelRef:
+        """Return a model that the nodes have, or the ServerApp, or both."""
+        ref = ModelRef()
+        if at_nodes is not None:
+            self._at_nodes[ref] = at_nodes
+        if record is not None:
+            self.records[ref] = record
+        return ref
+
+    def add_mean(self, mean: ModelAtNodes) -> ModelRef:
+        """Return a mean of trained models, which gets its number here."""
+        return self.add(replace(mean, number=next(self._numbers)))
+
+    def as_start(self, ref: ModelRef) -> ModelAtNodes:
+        """Return where the nodes have stored a model that they have just trained."""
+        model = self._at_nodes[ref]
+        holders = self._holders(model)[:MOST_HOLDERS]
+        return ModelAtNodes(number=model.number, holders=holders, stored=model.stored)
+
+    def forget_places(self) -> None:
+        """Take note that a new training has begun, of which the peers have no models."""
+        self._at_nodes.clear()
+        self._newest = ModelAtNodes()
+
+    def add_round(self, round: int, averagers: tuple[int, ...], late: frozenset[int]) -> None:
+        """Take note of a round that nodes have trained."""
+        self.last = LastRound(round, self.last.round, averagers, late, self.last.busy)
+
+    def avoid(self, busy: frozenset[int]) -> None:
+        """Take note of the nodes that could not store or send a model now."""
+        self.last = with_fields(self.last, busy=busy)
+
+    def record(self, ref: ModelRef) -> ArrayRecord:
+        """Return a model as the strategy gets it; raises ``PeerError`` if no node delivers it."""
+        if ref not in self.records:
+            if ref not in self._arrived:
+                self._settle(ref, collect=True)
+            model = self._arrived.pop(ref)
+            initial = self.run.spec.initial
+            layout = self.run.state.layout(self.run.spec).with_names(self._at_nodes[ref].names)
+            self.records[ref] = to_record(layout.arranged(initial.completed(model)))
+            self.fetched.add(self.run.state.last)
+            if is_of_one_node(self.run, self._at_nodes[ref]):
+                warn_once(self._warned, "single", _SINGLE, self.name, self._at_nodes[ref].round)
+        return self.records[ref]
+
+    def sender_of(self, ref: ModelRef, nodes: Sequence[int]) -> int | None:
+        """Return the evaluating node that also sends the model to the ServerApp, if any.
+
+        Code that has read the last two means will probably read this one, so an order is saved.
+        """
+        model, round = self._at_nodes.get(ref), self.last.round
+        is_new_mean = model is not None and model.weights and model.round == round
+        is_at_server = ref in self.records or ref in self._arrived
+        rounds_before = set(range(max(1, round - 2), round))
+        is_read_regularly = rounds_before and rounds_before <= self.fetched
+        if not is_new_mean or is_at_server or not is_read_regularly:
+            return None
+        return min(fittest(self.run, self.last, nodes).intersection(nodes), default=None)
+
+    def is_initial(self, ref: ModelRef) -> bool:
+        """Return whether this is the initial model."""
+        return ref in self._at_nodes and self._at_nodes[ref].number == INITIAL_NUMBER
+
+    def fetch_kept(self, without: Collection[ModelRef]) -> None:
+        """Fetch the models that code still refers to, unless they are among ``without``."""
+        for generation in (0, 1):  # Flower's records form cycles, which are young
+            if all(ref in self.records or ref in without for ref in self._at_nodes):
+                return
+            gc.collect(generation)
+        for ref in [one for one in self._at_nodes if one not in without]:
+            self.record(ref)
+
+    def single_replies(self) -> list[ModelRef]:
+        """Return the means that have only one node's model."""
+        return [ref for ref, model in self._at_nodes.items() if len(model.weights) == 1]
+
+    def make_ready(self, ref: ModelRef, nodes: Sequence[int], trains: bool) -> tuple[int, ...]:
+        """Let nodes store a model for an order, unless those of the order can average it at once.
+
+        Returns these averagers. A training needs the model until its round has ended.
+        """
+        if self.is_at_nodes(ref):
+            model = self._at_nodes[ref]
+            averagers = averagers_of(self.run, model, self.last)
+            if trains:
+                can_average = averagers == tuple(nodes)  # they must keep their slots
+            else:
+                can_average = set(averagers) - {VACANT} <= set(nodes)
+            if averagers and can_average and not self._closes(model):
+                return averagers
+            is_stored = bool(self._holders(model)) and (
+                model.stored >= self.last.round or not trains
+            )
+            if is_stored or model.number == INITIAL_NUMBER:
+                return ()
+        self._settle(ref, collect=False)
+        return ()
+
+    def order(
+        self, ref: ModelRef, nodes: Sequence[int], trains: bool, averagers: tuple[int, ...] = ()
+    ) -> ModelOrder:
+        """Return how ``nodes`` get a model for which :meth:`make_ready` was called."""
+        model = self._at_nodes[ref]
+        if model.number == INITIAL_NUMBER:
+            return ModelOrder()
+        return order_for(self.run, self._available(model), nodes, trains, averagers)
+
+    def add_answers(self, ref: ModelRef, order: ModelOrder, answers: Answers) -> None:
+        """Take note of the nodes that have stored a model in an order, or sent it."""
+        if order.averagers:  # a peer takes no other average of the same round
+            self.last = with_fields(self.last, averagers=())
+        for reported in answers.reports.values():
+            if reported.model and not reported.report.failure:
+                self._arrived[ref] = reported.model
+        keepers = order.keepers & answers.reports.keys() & self.run.roster.live
+        model = self._at_nodes[ref]
+        if not (keepers or model.holders) and answers.last > model.round:
+            # They store it before they train, so their peers may have it although they have died.
+            keepers = order.keepers
+        self._at_nodes[ref] = kept(model, keepers, answers.last)
+        if keepers:
+            self._newest = self._at_nodes[ref]
+
+    def secured(self, ref: ModelRef) -> ModelAtNodes:
+        """Return a model as a run that resumes after the last round can find it."""
+        last, model = self.run.state.last, self._at_nodes.get(ref)
+        if model and model.weights and model.round == last:
+            return replace(model, holders=(), stored=0)
+        if model is None or (model.number != INITIAL_NUMBER and model.stored != last):
+            self._settle(ref, collect=False)
+        return replace(self._at_nodes[ref], weights={})
+
+    def _closes(self, model: ModelAtNodes) -> bool:
+        """Return whether a mean is averaged in an order of its own, as after the end of a run.
+
+        That is the one from which a run resumes. Under the ids of the next round, the peers may
+        still have the sums of another mean.
+        """
+        return model.round == self.run.spec.resumed
+
+    def _holders(self, model: ModelAtNodes) -> tuple[int, ...]:
+        """Return the nodes that still have a model."""
+        if model.stored < self.last.before:
+            return ()
+        return tuple(node for node in model.holders if node in self.run.roster.live)
+
+    def _available(self, model: ModelAtNodes) -> ModelAtNodes:
+        """Return a model with only those ways to it that still exist.
+
+        Nodes that computed an earlier mean would replace its missing parts by other models.
+        """
+        weights = model.weights if self.last.can_compute(model) else {}
+        return replace(model, holders=self._holders(model), weights=weights)
+
+    def is_at_nodes(self, ref: ModelRef) -> bool:
+        """Return whether the nodes have a model or can compute it."""
+        model = self._at_nodes.get(ref)
+        if model is None:
+            return False
+        can_compute = self.last.can_compute(model)
+        return model.number == INITIAL_NUMBER or can_compute or bool(self._holders(model))
+
+    def absent_holders(self) -> set[int]:
+        """Return the absent nodes whose peers have a model that nobody else can deliver."""
+        return {
+            node
+            for ref, model in self._at_nodes.items()
+            if model.stored >= self.last.before
+            and not (ref in self.records or self.is_at_nodes(ref))
+            for node in model.holders
+        }
+
+    def _settle(self, ref: ModelRef, collect: bool) -> None:
+        """Have a model stored under the last round, and perhaps sent to the ServerApp."""
+        tried: set[int] = set()
+        for _ in range(_MAX_TRIES):
+            if self.is_at_nodes(ref):
+                order, upload = self._own_order(ref, tried), None
+            elif ref in self.records:
+                order, upload = self._upload_order(ref, tried)
+            else:
+                break
+            if not order.keepers:
+                break
+            sender = self.run.planner.averagers(sorted(order.keepers))[0]
+            answers = self._carry_out(order, sender if collect else None, upload)
+            tried.add(sender)
+            if upload is not None and order.keepers.isdisjoint(self.run.roster.live):
+                del self._at_nodes[ref]
+                continue
+            self.add_answers(ref, order, answers)
+            reported = answers.reports.get(sender)
+            if reported and not reported.report.failure and (reported.model or not collect):
+                return
+        self.run.roster.check_alive()
+        raise PeerError(
+            f"{self.name} needs a model after round {self.run.state.last}, but no node has "
+            "delivered it; the log says why."
+        )
+
+    def _own_order(self, ref: ModelRef, tried: set[int]) -> ModelOrder:
+        """Return the order for a model that the nodes have or can compute."""
+        model = self._available(self._at_nodes[ref])
+        if averagers := averagers_of(self.run, model, self.last):
+            keepers = frozenset(averagers) - {VACANT}
+            return ModelOrder(model=model, averagers=averagers, keepers=keepers)
+        active = self.run.state.plan.active(model.round) if model.weights else ()
+        preferred = model.holders or [active[slot] for slot in model.weights]
+        copies = 1 if self.last.can_compute(model) else num_copies(self.run)
+        keepers = fittest(self.run, self.last, preferred, tried, copies)
+        return ModelOrder(model=model, keepers=keepers)
+
+    def _upload_order(self, ref: ModelRef, tried: set[int]) -> tuple[ModelOrder, ArrayRecord]:
+        """Return the order that gives a model of the ServerApp to some nodes, and that model."""
+        spec = self.run.spec
+        shared = shared_form(self.records[ref], spec.initial, self.run.state.names)
+        source = ModelAtNodes()
+        if spec.settings.travelling:  # these records go on from the latest model
+            source = replace(self._newest, holders=self._holders(self._newest))
+        number = next(self._numbers)
+        self._at_nodes[ref] = ModelAtNodes(number=number, names=shared.names)
+        active = self.run.state.plan.active(max(1, self.last.round))
+        keepers = fittest(self.run, self.last, active, tried, num_copies(self.run))
+        if not self._has_uploaded:
+            self._has_uploaded = True
+            text = (
+                "%s sends a model that the nodes do not have. Each such model costs the server %s."
+            )
+            log(INFO, text, self.name, size_text(len(keepers) * spec.model_bytes))
+        return ModelOrder(model=source, keepers=keepers, upload=number), to_record(shared.model)
+
+    def _carry_out(
+        self, model: ModelOrder, sender: int | None, upload: ArrayRecord | None
+    ) -> Answers:
+        run = self.run
+        closes = self._closes(model.model)
+        tasks = {n: Task(slot=0, closes=closes, collect=n == sender) for n in sorted(model.keepers)}
+        order = replace(SegmentOrder.after(run.state.last, tasks), model=model)
+        records = UserRecords(run.spec.train_config, upload=upload, late=self.last.late)
+        answers = run.carry_out(order, records)
+        run.discard_models()
+        if run.state.last == run.spec.resumed:
+            check_resumed(run, answers, readers=())
+        return answers

@@ -1,0 +1,324 @@
+"""Rounds in which the nodes do exactly what a project's strategy does: one order for each step."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+from weakref import WeakSet, WeakValueDictionary
+
+from flwr.app import RecordDict
+
+from ....server_free.arrays.layouts import Names
+from ....server_free.errors import ModelError, PeerError
+from ....server_free.flower_internals import record_with
+from ....strategies.bridge.arrays.sealed import TrainedModels, Weights, shares_of
+from ....strategies.bridge.project_strategy import ProjectStrategy
+from ....strategies.bridge.refusals import Refusals
+from ....strategies.bridge.rounds import Reply, Rounds, Sent, records_of
+from ....strategies.loop.evaluating import Evaluated, add_evaluation
+from ....strategies.loop.preparation import readmit
+from ....strategies.loop.segments import SegmentLoop
+from ....strategies.values.outcome import Outcome
+from ...secure.server.conduct import unequal
+from .ending import served_model
+from .held_model import HeldModel
+from .known_models import KnownModels
+from .model_store import ModelRef
+from .ordered_steps import OrderedSteps, Silent, Wave
+from .server_steps import STEPS_AT_NODES, check_stepped
+from .summed_models import SummedModels
+
+_Means = WeakValueDictionary[Hashable, ModelRef]
+"""The means of one round, by their shares."""
+
+_ONE_MODEL = "With wait_for, all nodes of a round train the same model once: leave that option out."
+_UNCHANGED = (
+    "wait_for adds a late node's update to several means, which a step or noise at the server "
+    "would count each time: leave that option out."
+)
+_ONCE = (
+    "With secure=True, two sums from the same model could show a single update. Go on from each "
+    "round's mean, or leave secure out."
+)
+_BY_EXAMPLES = "wait_for cannot tell the weight of a node without a reply: leave that option out."
+
+
+@dataclass(frozen=True, slots=True)
+class _Wave:
+    """The messages of one order: each for another node, and all with the same model."""
+
+    model: ModelRef
+    places: dict[int, int]
+    """Node -> the place of its message among all that were sent."""
+
+    def order(self, sent: Sequence[Sent], timeout_s: float, slots: Mapping[int, int]) -> Wave:
+        """Return the order for these messages; ``slots`` is by their places, for a training."""
+        own = records_of({node: sent[place] for node, place in self.places.items()})
+        by_node = {node: slots.get(place, 0) for node, place in self.places.items()}
+        return Wave(self.model, by_node, replace(own, timeout_s=timeout_s))
+
+
+class OrderedRounds(Rounds):
+    """See :class:`.Rounds`; ``initial`` is the content of the initial model."""
+
+    def __init__(
+        self, strategy: ProjectStrategy, loop: SegmentLoop, refusals: Refusals, initial: Any
+    ) -> None:
+        self._strategy = strategy
+        self._run = run = loop.run
+        self._loop = loop
+        self._refusals = refusals
+        self._is_old = strategy.traits.is_old
+        self._steps = OrderedSteps(loop, strategy.traits.name, reuses=not strategy.traits.samples)
+        self._store = self._steps.store
+        self._known = KnownModels(self._store)
+        self._trained: TrainedModels | None = None
+        self._is_complete = True
+        self._stepped: list[ModelRef] = []  # the optimizer's results since the last training
+        self._unchanged: WeakSet[ModelRef] = WeakSet()  # the first model, and all means
+        self._means: _Means = WeakValueDictionary()  # of the latest round
+        self._has_begun = False
+        self._summed = SummedModels(self._store)
+        self._held = HeldModel(initial)
+        if run.state.current is not None:
+            resumed = self._known.content(self._store.add(run.state.current), self._is_old)
+            self._held = HeldModel(resumed, replaces=initial)
+
+    @property
+    def fetched(self) -> set[int]:
+        """The rounds after which the ServerApp has got a model."""
+        return self._store.fetched
+
+    @property
+    def held(self) -> Any:
+        """The content with which the loop goes on."""
+        return self._held.model
+
+    def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
+        """Let exactly these nodes train, each as often as it was asked."""
+        run = self._run
+        if self._trained:
+            self._trained.close()
+        self._trained = None
+        if sent and not self._strategy.optimizer:
+            self._known.follow_first(sent[0].model)
+        self._let_in(sent, timeout_s, trains=True)
+        waves = self._waves(sent, round, trains=True)
+        if sent:
+            self._held = self._held.after_use_of(sent[0].model)
+        self._known.begin_round([wave.model for wave in waves])
+        turn = sorted((node, place) for wave in waves for node, place in wave.places.items())
+        nodes = [node for node, _ in turn]
+        slots = {place: slot for slot, (_, place) in enumerate(turn)}
+
+        if len(waves) > 1 and self._steps.closes_early:
+            deed = "sends different models, or several messages to a node,"
+            self._refusals.refuse(deed, round, _ONE_MODEL)
+        if waves and self._steps.reuses_updates:
+            self._check_unchanged(waves[0].model, round)
+        self._is_complete = False
+        orders = [wave.order(sent, timeout_s, slots) for wave in waves]
+        replied, silent = self._steps.train(round, nodes, orders)
+        if (summed := run.state.result.secure_sums.get(round)) and not summed.skipped:
+            self._summed.add(waves[0].model)
+        forms = {slot: one.form for slot, one in replied.items() if one.form}
+        trained = {slot: replied[slot].records for slot in forms}
+        self._strategy.add_round(round, trained)
+        self._steps.end_training()
+
+        self._means = WeakValueDictionary()
+        order_mean = partial(self._order_mean, round, run.state.names, self._means)
+        models = self._trained = TrainedModels(round, forms, order_mean, self._refusals)
+        return [
+            Reply.of(trained[slots[place]], models, slots[place])
+            if slots.get(place) in trained
+            else self._without_result(one, silent)
+            for place, one in enumerate(sent)
+        ]
+
+    def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
+        """Let exactly these nodes evaluate."""
+        run, round = self._run, self._run.state.last
+        self._let_in(sent, timeout_s, trains=False)
+        records: dict[int, RecordDict] = {}
+        silent = Silent(set(), set())
+        everyone = Evaluated(round, {}, {})
+        for wave in self._waves(sent, round, trains=False):
+            evaluated, of_wave = self._steps.evaluate(wave.order(sent, timeout_s, {}))
+            for node, reported in run.answers.reports.items():
+                if not reported.report.failure:
+                    records[wave.places[node]] = evaluated.replies[node].content
+            silent = silent.union(of_wave)
+            replies, metrics = (
+                everyone.replies | evaluated.replies,
+                everyone.metrics | evaluated.metrics,
+            )
+            everyone = Evaluated(round, replies, metrics)
+        if everyone.replies:
+            add_evaluation(self._strategy, run, everyone)
+        run.roster.check_alive()
+        return [
+            Reply.of(records[place]) if place in records else self._without_result(one, silent)
+            for place, one in enumerate(sent)
+        ]
+
+    def for_project(self, model: Any) -> Any:
+        """Return the loop's own model, so that changes in place count as with a server."""
+        return self._held.instead_of(model)
+
+    def for_loop(self, model: Any) -> Any:
+        """Return the model as it is."""
+        return model
+
+    def aggregated(self, model: Any | None) -> Any | None:
+        """Note the model that the loop goes on with, which may be any."""
+        self._held = self._held.discarding() if model is None else HeldModel(model)
+        return model
+
+    def complete(self, is_done: bool = False) -> None:
+        """Have the round logged and saved, unless that was done; perhaps end the run."""
+        state = self._run.state
+        if self._is_complete and (state.is_over or not is_done):
+            return
+        self._is_complete = True
+        self._held = self._held.confirmed()
+        self._steps.end_round()
+        is_measured = is_done or self._loop.policy.evaluates(state.last, state.plan.num_rounds)
+        if state.last and is_measured and len(self._means) <= 1:  # all go on from one model
+            self._run.apply(Outcome(consensus_distance={state.last: 0.0}))
+        if self._run.checkpointer.is_saving:
+            self._steps.secure(self._ref_of(self._held.model, state.last))
+        if state.is_over:
+            self.finish()
+        elif self._loop.arguments.should_stop or self._loop.arguments.on_round:
+            with suppress(ModelError):  # it may get the nodes' form only when it is sent
+                ref = self._known.ref_of(self._held.model)
+                state.show(record_with(self._known.content(ref, is_old=False)))
+        self._loop.complete(is_done)
+
+    def finish(self) -> None:
+        """Fetch the final model, and let the nodes save it."""
+        run = self._run
+        run.planner.arrivals.wait_for(self._store.absent_holders(), run.spec.settings.join_timeout)
+        ref = self._ref_of(self._held.model, self._run.state.last)
+        self._steps.finish(ref, type(self._strategy).__name__)
+
+    def close(self, final: Any | None) -> None:
+        """End the run with this model, or with the current one."""
+        if final is not None and final is not self._held.replaces:
+            with suppress(ModelError):  # the sites keep the model that they know
+                self._known.ref_of(final)
+                self._held = HeldModel(final, replaces=self._held.replaces)
+        self.complete(is_done=True)
+        self._fetch_kept()
+
+    def save_models(self) -> None:
+        """Fetch the models that are still needed, except for a single site's own."""
+        with suppress(PeerError):  # one that is lost says so when it is used
+            self._store.fetch_kept(without=self._store.single_replies())
+
+    def rescue(self) -> None:
+        """Fetch the models that code of the project has kept, before its error ends the run."""
+        self._fetch_kept()
+        if self._run.state.last:
+            ref = self._known.ref_of(self._held.confirmed().model)
+            self._run.apply(Outcome(served=served_model(self._store, ref)))
+
+    def _without_result(self, sent: Sent, silent: Silent) -> Reply | None:
+        """Return the failure of a message; None if ``wait_for`` has closed its order before."""
+        roster = self._run.roster
+        if self._steps.closes_early and roster.node_of(sent.node_id) in silent.unawaited:
+            return None
+        return Reply.failed(roster, sent.node_id, silent.overdue)
+
+    def _fetch_kept(self) -> None:
+        if self._trained:
+            self._trained.close()
+        self._store.fetch_kept(without=())
+
+    def _let_in(self, sent: Sequence[Sent], timeout_s: float, trains: bool) -> None:
+        """Update the members if messages are for a node that has just come, or that was absent.
+
+        With Flower, a ClientApp that crashes costs one reply, since each message starts a new one.
+        So the order waits for the absent nodes that it is for. It also waits for an absent node
+        whose peer has the only copy of a model, since the others can fetch it only from there.
+        """
+        run = self._run
+        nodes = {run.roster.node_of(one.node_id) for one in sent}
+        wait_s = min(timeout_s, run.spec.settings.join_timeout)
+        has_returned = run.planner.arrivals.wait_for(
+            (nodes - {-1}) | self._store.absent_holders(), wait_s
+        )
+        if trains and (has_returned or -1 in nodes):
+            readmit(run)
+            run.apply(Outcome(plan=run.planner.next_plan(run.spec, run.state)))
+        elif has_returned or run.state.is_over:  # a removed node must not get the final model
+            readmit(run)
+
+    def _waves(self, sent: Sequence[Sent], round: int, trains: bool) -> list[_Wave]:
+        """Divide the messages for live nodes into as few orders as possible."""
+        roster = self._run.roster
+        contents = {id(one.model): one.model for one in sent}
+        refs = {key: self._ref_of(content, round) for key, content in contents.items()}
+        if trains and refs and self._strategy.optimizer:
+            self._check_steps(set(refs.values()), round)
+        settings = self._run.spec.settings
+        if settings.secure if trains else settings.pools_metrics:
+            self._check_summable(set(refs.values()), round, trains)
+        waves: dict[Hashable, list[_Wave]] = {}
+        for node, place in sorted((roster.node_of(one.node_id), p) for p, one in enumerate(sent)):
+            if node in roster.live:
+                ref = refs[id(sent[place].model)]
+                alike = waves.setdefault((ref, sent[place].keys), [])
+                if all(node in wave.places for wave in alike):
+                    alike.append(_Wave(ref, {}))
+                next(wave for wave in alike if node not in wave.places).places[node] = place
+        return [wave for alike in waves.values() for wave in alike]
+
+    def _check_steps(self, sent: set[ModelRef], round: int) -> None:
+        """Stop unless the training goes on from the optimizer's one step, whose moments it gets."""
+        stepped, self._stepped = self._stepped, []
+        is_followed = len(sent) == 1 and stepped in ([], list(sent))
+        if not (is_followed and all(map(self._store.is_at_nodes, sent))):
+            self._refusals.refuse("changes or replaces the averaged model", round, STEPS_AT_NODES)
+
+    def _check_summable(self, sent: set[ModelRef], round: int, trains: bool) -> None:
+        """Stop unless the nodes of a secure sum get one model, and for a training a new one."""
+        if len(sent) > 1:
+            deed, remedy = unequal("models", evaluating=not trains)
+            self._refusals.refuse(deed, round, remedy)
+        if trains and any(ref in self._summed for ref in sent):
+            self._refusals.refuse("lets the nodes train a model a second time", round, _ONCE)
+
+    def _check_unchanged(self, sent: ModelRef, round: int) -> None:
+        """Stop unless a training goes on from a mean, or from a model that was trained before."""
+        if self._has_begun and sent not in self._unchanged:
+            self._refusals.refuse("changes or replaces the averaged model", round, _UNCHANGED)
+        self._has_begun = True
+        self._unchanged.add(sent)
+
+    def _ref_of(self, content: Any, round: int) -> ModelRef:
+        try:
+            return self._known.ref_of(content)
+        except ModelError as error:
+            deed = "goes on with a model that the nodes cannot take"
+            self._refusals.refuse(deed, round, f"The reason: {str(error).rstrip('.')}.")
+
+    def _order_mean(self, round: int, names: Names, means: _Means, weights: Weights) -> Any:
+        if self._strategy.optimizer:
+            check_stepped(self._refusals, round)
+        ordered = self._steps.mean(round, weights, names)
+        if ordered is None:
+            deed = "gives the replies other weights than their examples"
+            self._refusals.refuse(deed, round, _BY_EXAMPLES)
+        key = shares_of(weights)
+        ref = means[key] = means.get(key) or self._store.add_mean(ordered)
+        self._unchanged.add(ref)
+        if self._strategy.optimizer:
+            self._stepped.append(ref)
+        mean = self._known.content(ref, self._is_old)
+        self._held = self._held.after_use_of(mean)
+        return mean

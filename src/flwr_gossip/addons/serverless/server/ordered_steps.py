@@ -1,0 +1,248 @@
+"""The steps of a round that is ordered one by one: train, average, evaluate."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from flwr.app import ConfigRecord, RecordDict
+from msgspec import structs
+
+from ....server_free.arrays.layouts import Names
+from ....server_free.messages import ReplyForm
+from ....server_free.plans import VACANT, with_turn
+from ....server_free.sections.ordered_models import ModelAtNodes
+from ....strategies.loop.evaluating import Evaluated, evaluate_at_nodes
+from ....strategies.loop.preparation import readmit
+from ....strategies.loop.segments import SegmentLoop
+from ....strategies.loop.training_run import TrainingRun
+from ....strategies.nodes.messenger import Answers
+from ....strategies.records.chronicle import absences
+from ....strategies.values.order import (
+    EvaluationOrder,
+    EvaluationTask,
+    SegmentOrder,
+    Task,
+    UserRecords,
+)
+from ....strategies.values.outcome import Contributions, Outcome
+from ...late_sites.server.late_sites import Attendance, LateSites
+from .ending import save_at_nodes, served_model
+from .model_store import ModelRef, ModelStore
+
+
+@dataclass(frozen=True, slots=True)
+class Wave:
+    """The nodes of one order, which all get the same model."""
+
+    model: ModelRef
+    slots: Mapping[int, int]
+    """Node -> the slot that it trains. An evaluation needs only the nodes."""
+    records: UserRecords
+
+
+class TrainedReply(NamedTuple):
+    """The records of a node's reply to a training, and the form of its model if it tells that."""
+
+    records: RecordDict
+    form: ReplyForm | None
+
+
+class Silent(NamedTuple):
+    """The nodes without a reply: those that have missed the timeout, and those not waited for."""
+
+    overdue: set[int]
+    unawaited: set[int]
+
+    def union(self, other: Silent) -> Silent:
+        """Return the nodes of both."""
+        return Silent(self.overdue | other.overdue, self.unawaited | other.unawaited)
+
+
+class RoundReplies(NamedTuple):
+    """Slot -> its training, and the nodes without a reply."""
+
+    by_slot: dict[int, TrainedReply]
+    silent: Silent
+
+
+class OrderedSteps:
+    """Has the steps of one run carried out; ``name`` is that of the strategy.
+
+    With ``wait_for``, late nodes are left out unless it ``reuses`` their updates.
+    """
+
+    def __init__(self, loop: SegmentLoop, name: str, reuses: bool) -> None:
+        self._loop = loop
+        self._run = loop.run
+        self.store = ModelStore(loop.run, name)
+        self._late = LateSites(loop.run, reuses)
+        self._attendance: Attendance | None = None  # of the latest round, if it could close early
+        self._start: ModelAtNodes | None = None
+        self._averaged: frozenset[int] = frozenset()  # the slots in its latest mean
+
+    @property
+    def closes_early(self) -> bool:
+        """True if orders need not wait for all their nodes. A training has then only one wave."""
+        return self._late.share < 1
+
+    @property
+    def reuses_updates(self) -> bool:
+        """True if the updates of late nodes are added to the models of later rounds."""
+        return self.closes_early and self._late.reuses
+
+    def train(self, round: int, nodes: Sequence[int], waves: Sequence[Wave]) -> RoundReplies:
+        """Let the waves train; ``nodes`` has the node of each slot."""
+        run, store = self._run, self.store
+        is_one_order = len(waves) == 1 and self._late.working.busy.isdisjoint(nodes)
+        fused = [store.make_ready(w.model, nodes if is_one_order else (), True) for w in waves]
+        run.apply(Outcome(plan=with_turn(run.state.plan, round, nodes)))
+        order = run.planner.next_order(run.spec, run.state, self._loop.policy)
+        self._attendance, self._averaged = None, frozenset()
+        trained: dict[int, TrainedReply] = {}
+        silent = Silent(set(), set())
+        for wave, averagers in zip(waves, fused, strict=True):
+            answers = self._train_wave(order, wave, averagers, nodes)
+            trained |= {wave.slots[n]: one for n, one in _trained(run, answers).items()}
+            silent = silent.union(_silent(wave, answers))
+        if waves:
+            timely = trained.keys() - (self._attendance.stand_ins if self._attendance else ())
+            averagers = tuple(n if slot in timely else VACANT for slot, n in enumerate(nodes))
+            store.add_round(round, averagers, frozenset(silent.overdue))
+        else:
+            self._loop.carry_out(structs.replace(order, tasks={}), UserRecords(ConfigRecord()))
+        if silent.unawaited and self.closes_early:
+            self._late.announce(round, silent.unawaited)
+        return RoundReplies(dict(sorted(trained.items())), silent)
+
+    def end_training(self) -> None:
+        """Tell the records that the round has its metrics; raise if the run is hopeless."""
+        self._loop.check_nodes()
+        self._loop.end_training()
+        self._loop.check_exchange()
+
+    def mean(self, round: int, weights: Mapping[int, float], names: Names) -> ModelAtNodes | None:
+        """Return the mean of the latest round's replies with these weights, by slot.
+
+        It is None if late nodes cannot be given a weight; see :meth:`.Attendance.completed`.
+        """
+        attendance, chosen = self._attendance, {slot: float(one) for slot, one in weights.items()}
+        complete = attendance.completed(chosen) if attendance else chosen
+        if complete is None:
+            return None
+        self._averaged = frozenset(complete)
+        self._run.apply(Outcome(contributions=(Contributions(weights={round: complete}),)))
+        mean = ModelAtNodes(round=round, weights=complete, names=names)
+        if attendance and attendance.stand_ins:
+            return structs.replace(
+                mean,
+                stand_ins=attendance.stand_ins,
+                start=self._start,
+                catch_up=attendance.catch_up(complete),
+            )
+        return mean
+
+    def evaluate(self, wave: Wave) -> tuple[Evaluated, Silent]:
+        """Return the evaluations of a wave's nodes, and the nodes without a reply."""
+        run, store = self._run, self.store
+        closing = self._late.for_evaluation()
+        busy = self._late.working.busy if closing else frozenset()
+        nodes = self._free_first([node for node in wave.slots if node not in busy])
+        model = store.order(wave.model, nodes, False, store.make_ready(wave.model, nodes, False))
+        sender = store.sender_of(wave.model, nodes)
+        tasks = {node: EvaluationTask(slot=0, collect=node == sender) for node in nodes}
+        order = EvaluationOrder(round=run.state.last, tasks=tasks, model=model)
+        records = replace(wave.records, late=store.last.late, closing=closing)
+        evaluated = evaluate_at_nodes(run, order, records)
+        store.add_answers(wave.model, model, run.answers)
+        silent = _silent(wave, run.answers)
+        if closing:
+            self._note_working(run.answers)
+            self._late.warn_of_evaluation(order.round, silent.unawaited)
+        return evaluated, silent
+
+    def end_round(self) -> None:
+        """Record which updates have stood in for late nodes, and which may do so from now on."""
+        attendance, self._attendance = self._attendance, None
+        if attendance:
+            self._run.apply(attendance.outcome(self._averaged))
+
+    def secure(self, ref: ModelRef) -> None:
+        """Let a resumed run go on with this model."""
+        self._run.apply(Outcome(current=self.store.secured(ref)))
+
+    def finish(self, ref: ModelRef, strategy: str) -> None:
+        """Fetch the final model, and let the nodes save it under the name of the ``strategy``."""
+        run, roster = self._run, self._run.roster
+        readmit(run)
+        run.apply(Outcome(served=served_model(self.store, ref)))
+        self._loop.check_exchange()
+        # Only now: the peers must not take a late node for absent while its update is read.
+        self._check_late()
+        lacking = save_at_nodes(self.store, ref, strategy)
+        self._check_late()  # a late site has saved only after its training has ended
+        self._late.finish()
+        lacking |= self._late.working.busy - roster.live
+        run.apply(Outcome(without_final_model=frozenset(lacking - roster.removed)))
+
+    def _check_late(self) -> None:
+        run = self._run
+        if late := run.carrier.messenger.late:
+            late.check()
+        if failures := run.roster.take_failures():
+            events = absences(run.roster, failures, (), run.state.last + 1)
+            run.apply(Outcome(failures=failures, events=events))
+
+    def _train_wave(
+        self, order: SegmentOrder, wave: Wave, averagers: tuple[int, ...], turn: Sequence[int]
+    ) -> Answers:
+        store, late = self.store, self._late
+        closing = late.for_training(wave.slots, store.is_initial(wave.model))
+        nodes = [node for node in wave.slots if node not in late.working.training]
+        model = store.order(wave.model, self._free_first(nodes), True, averagers)
+        places = late.take_places(nodes) if closing else {}
+        model = structs.replace(model, update_places=places)
+        if self._run.runtime.deployed and not model.is_initial:
+            # Each node needs the model again, to add a late node's update to it.
+            model = structs.replace(model, keepers=model.keepers.union(places))
+        tasks = {node: Task(trains_slot=wave.slots[node]) for node in nodes}
+        own = structs.replace(order, tasks=tasks, model=model)
+        answers = self._loop.carry_out(own, replace(wave.records, closing=closing))
+        store.add_answers(wave.model, model, _timely(answers))
+        if closing:
+            self._note_working(answers)
+            self._attendance = late.attendance(order.first, turn, answers)
+            late.note_left_out(self._attendance)
+            self._start = store.as_start(wave.model)
+        return answers
+
+    def _free_first(self, nodes: Sequence[int]) -> list[int]:
+        """Return the nodes in an order in which no busy one has to pass a model on."""
+        busy = self._late.working.busy
+        return sorted(nodes, key=busy.__contains__)
+
+    def _note_working(self, answers: Answers) -> None:
+        self._late.add(answers.working)
+        self.store.avoid(answers.working.busy)
+
+
+def _trained(run: TrainingRun, answers: Answers) -> dict[int, TrainedReply]:
+    """Return the nodes whose trainings have ended, also those that began in an earlier round."""
+    by_node = run.metrics_by_round(answers.replies.values()).get(answers.last, {})
+    return {
+        node: TrainedReply(one, answers.reports[node].report.form) for node, one in by_node.items()
+    }
+
+
+def _timely(answers: Answers) -> Answers:
+    """Return the answers without the reports on earlier orders."""
+    asked = set(answers.asked)
+    return replace(answers, reports={n: one for n, one in answers.reports.items() if n in asked})
+
+
+def _silent(wave: Wave, answers: Answers) -> Silent:
+    """Return the wave's nodes without a reply. One that was not asked is at an older order."""
+    silent, working = wave.slots.keys() - answers.replies.keys(), answers.working
+    overdue = silent.intersection(answers.asked) - working.late - working.busy
+    return Silent(overdue, silent - overdue)

@@ -1,0 +1,259 @@
+"""The plan and the options with which ``serverless`` runs a project's strategy."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from logging import INFO
+from typing import Any
+
+from ....server_free.algorithms import DSGD
+from ....server_free.algorithms.server_optimizers import FedAdagrad
+from ....server_free.arrays.weighting import EQUAL, EXAMPLES
+from ....server_free.compression import Codec
+from ....server_free.compression.codec import AUTO
+from ....server_free.errors import PlanError
+from ....server_free.options import refuse
+from ....server_free.plans import Plan
+from ....server_free.schedules import SMALLEST_GROUP, Chosen, batch_size
+from ....server_free.support.logs import log
+from ....server_free.topologies import Topology, from_spec
+from ....strategies.bridge.project_strategy import ProjectStrategy
+from ....strategies.bridge.refusals import Refusals
+from ....strategies.bridge.rounds import Rounds
+from ....strategies.bridge.traits import Setting, Traits, is_central_dp, unwrapped
+from ....strategies.gossip import Gossip
+from ....strategies.loop.segments import SegmentLoop
+from ....strategies.settings import Options, Settings
+from ....strategies.strategy import Decentralized
+from ....strategies.teleportation import Teleportation
+from ...privacy.server.central_dp import CentralDp
+from .ordered_rounds import OrderedRounds
+from .server_steps import (
+    STEPS_AT_NODES,
+    check_no_moments,
+    check_stepped,
+    server_optimizer,
+    without_steps,
+)
+
+_COMPLETE = "complete"
+_MANY_NODES = 32
+_SPARSE = "base-graph:3"
+
+
+class Serverless(ProjectStrategy):
+    """One run of a project's strategy, whose result is that of a run with a server.
+
+    Attributes
+    ----------
+    central_dp : CentralDp, optional
+        Flower's wrapper around that strategy, if the nodes take over its clipping and its noise.
+    """
+
+    def __init__(
+        self, project: Any, setting: Setting, topology: str | Topology, options: Options
+    ) -> None:
+        traits = Traits.of(unwrapped(project), setting)
+        self.central_dp = CentralDp.of(project, traits) if is_central_dp(project) else None
+        if self.central_dp:
+            options = self.central_dp.options(options)
+            self._noise = self.central_dp.noise
+        optimizer = server_optimizer(traits)
+        for name in options.keys() & {"algorithm", "momentum"} if optimizer else ():
+            raise PlanError(
+                f"serverless(...) got {name}, but {traits.name} has an optimizer of its own: "
+                f"leave {name} out, or use FedAvg."
+            )
+        # A node that may lie about its model may also lie about its examples.
+        has_rule = options.get("robust") or options.get("mixer")
+        weighting = EQUAL if has_rule and not optimizer else EXAMPLES
+        # Flower's adaptive optimizers keep the initial arrays and their order; all others follow.
+        keeps_arrays = isinstance(optimizer, FedAdagrad)
+        given = self._completed(traits, {"weighting": weighting, **options}, keeps_arrays)
+        self.planned_by = _why_planned(topology, Settings.of(given))
+        is_planned = _why_planned(topology, replace(Settings.of(given), rehearsal=False))
+        _check_wait_for(Settings.of(given), traits, is_planned, bool(optimizer))
+        self._orders_each_step = not is_planned and _decides(traits, given)
+        # A subclass may use the optimizer's state, but only the nodes can keep it in a checkpoint.
+        needs_nodes = self.planned_by or options.get("checkpoint") or options.get("resume")
+        self.optimizer = optimizer if needs_nodes or not traits.overridden else None
+        if self.optimizer:
+            check_no_moments(traits)
+            given["algorithm"] = self.optimizer
+        super().__init__(traits, given)
+        self._planner = Gossip(topology, **given)
+        self.topology = self._planner.topology
+        self._earlier: Plan | None = None
+
+    @property
+    def is_seeded(self) -> bool:
+        """True if a seed draws the nodes instead of Flower's code."""
+        return _is_seeded(self._options)
+
+    def plan(self, num_nodes: int, num_rounds: int) -> Plan:
+        """Return a plan of chosen nodes, or that of Gossip or Teleportation if it is known."""
+        if self._is_ordered():
+            slots = min(max(1, self.traits.num_trained(num_nodes)), num_nodes)
+            schedule = Chosen(num_nodes, slots)
+            topology = from_spec(_COMPLETE, slots)
+            return Plan(topology, schedule, num_rounds, algorithm=self.settings.method)
+        plan = self._inner(num_nodes).plan(num_nodes, num_rounds)
+        is_drawn = self.is_seeded or self.traits.setting.has_network or self.settings.rehearsal
+        if self._earlier:
+            is_drawn = not isinstance(self._earlier.schedule, Chosen)
+        if plan.has_idle_nodes and not is_drawn:
+            return replace(plan, schedule=Chosen(num_nodes, plan.num_slots))
+        return plan
+
+    def orders_models(self, plan: Plan) -> bool:
+        """Return whether the nodes do exactly what the strategy does in a run with this plan."""
+        return isinstance(plan.schedule, Chosen) and not self.planned_by
+
+    def ordered_rounds(self, loop: SegmentLoop, refusals: Refusals, initial: Any) -> Rounds | None:
+        """Return the rounds of such a run; None if a plan says how the models are mixed."""
+        if not loop.run.spec.orders_models:
+            return None
+        rounds = OrderedRounds(self, loop, refusals, initial)
+        loop.run.runtime.time.before_waiting(rounds.save_models)
+        return rounds
+
+    def standing_in(self, refusals: Refusals) -> AbstractContextManager[None]:
+        """Return a block in which the strategy only averages, if the nodes take its steps."""
+        return without_steps(self.traits, refusals) if self.optimizer else nullcontext()
+
+    def check_round(self, refusals: Refusals, round: int) -> None:
+        """Stop if the project has changed its optimizer or its differential privacy."""
+        if self.optimizer and server_optimizer(self.traits) != self.optimizer:
+            refusals.refuse("changes the settings of its optimizer", round, STEPS_AT_NODES)
+        if self.central_dp and self.central_dp.has_changed:
+            remedy = "Keep the noise multiplier, the clipping norm and the inner strategy fixed."
+            refusals.refuse("changes its differential privacy settings", round, remedy)
+
+    def check_mean(self, refusals: Refusals, round: int) -> None:
+        """Stop if code asks for a mean without the step that the nodes take on each."""
+        if self.optimizer:
+            check_stepped(refusals, round)
+
+    def admits(self, plan: Plan) -> bool:
+        """Return whether new nodes join; by default they do, unless other options rule it out."""
+        if "admit_new_nodes" in self._options:
+            return self.settings.admit_new_nodes
+        topology = (
+            {} if plan.has_idle_nodes or self.orders_models(plan) else {"topology": plan.topology}
+        )
+        try:
+            refuse({**self.settings.changed(), **topology, "admit_new_nodes": True})
+        except PlanError:
+            return False
+        return True
+
+    def describe(self) -> str:
+        """Return one line about the strategy and the topology."""
+        name = self.traits.name
+        if noise := self._noise:
+            name += f" with noise {noise.multiplier:g} and clipping {noise.clipping_norm:g}"
+        return f"{name} without a server, topology: {self.topology}"
+
+    def log_plan(self, plan: Plan) -> None:
+        """Say how the nodes work, and with many of them what a sparser topology would save."""
+        count = plan.num_nodes
+        if self.orders_models(plan):
+            log(INFO, "The nodes do what %s decides in each round.", self.traits.name)
+        else:
+            text = "The nodes mix their models by a fixed plan: %s."
+            log(INFO, text, self._inner(count).describe())
+            if plan.has_idle_nodes and self.traits.setting.has_network and not self.is_seeded:
+                text = "With %s on a simulated network, a seed draws the nodes instead of %s."
+                log(INFO, text, self.planned_by, self.traits.name)
+        if self.central_dp:
+            self.central_dp.log(plan.num_slots, self.settings)
+        is_dense = plan.topology.spec == _COMPLETE and not plan.has_idle_nodes
+        if is_dense and count > _MANY_NODES and not (self.optimizer or self.settings.secure):
+            sparse = from_spec(_SPARSE, count)
+            rounds = range(1, (sparse.period or 1) + 1)
+            most = max(len(sparse.weights(node, t)) - 1 for t in rounds for node in range(count))
+            text = (
+                "Each node exchanges with %d others in every round. With serverless(strategy, "
+                "topology=%r) these are at most %d, which saves %.0f %% of the transfers; the "
+                "result is then no longer exactly that of %s."
+            )
+            saved = 100 * (1 - most / (count - 1))
+            log(INFO, text, count - 1, _SPARSE, most, int(saved), self.traits.name)
+
+    def _follow(self, earlier: Plan) -> None:
+        self._earlier = earlier
+        if not isinstance(earlier.schedule, Chosen):
+            self.planned_by = self.planned_by or "a checkpoint that was written in segments"
+            _check_wait_for(self.settings, self.traits, self.planned_by, has_steps=False)
+
+    def _is_ordered(self) -> bool:
+        """Return whether the strategy gives an order for each step, and no plan does."""
+        if self.planned_by or self._earlier:
+            return not self.planned_by
+        return _decides(self.traits, self._options)
+
+    def _inner(self, num_nodes: int) -> Decentralized:
+        """Return the strategy that plans the run.
+
+        Nobody can know in advance which nodes the project's own code selects. So all nodes hold
+        the model then, and those that it leaves out do not train. A secure run refuses such code.
+        """
+        num_active = self.traits.num_trained(num_nodes)
+        if self.settings.secure and self.traits.samples and num_nodes >= SMALLEST_GROUP:
+            size = batch_size(num_active, num_nodes)
+            return Teleportation(size, self.topology, **self._options)
+        holds_all = not self._earlier.has_idle_nodes if self._earlier else self.traits.selects
+        if holds_all or not 0 < num_active < num_nodes:
+            return self._planner
+        if self.settings.overlap:
+            fraction = "fraction_fit" if self.traits.is_old else "fraction_train"
+            raise PlanError(
+                f"overlap is True, but with its {fraction}, {self.traits.name} trains "
+                f"{num_active} of {num_nodes} nodes in a round. Overlap needs all nodes to train: "
+                f"set {fraction}=1.0, or leave overlap out."
+            )
+        options: Options = {**self._options, "wait_for": 1.0}  # only a rehearsal can have it here
+        return Teleportation(num_active, self.topology, **options)
+
+
+def _is_seeded(options: Options) -> bool:
+    """Return whether the options ask for a seed, or for fixed batches, which need one."""
+    return "seed" in options or options.get("secure", False)
+
+
+def _decides(traits: Traits, options: Options) -> bool:
+    """Return whether the rounds of a strategy cannot be known in advance."""
+    is_drawn_anew = traits.samples and not (_is_seeded(options) and traits.num_trained(1 << 30))
+    has_code = traits.steers_training or traits.steers_evaluation
+    return has_code or is_drawn_anew or traits.may_discard or options.get("wait_for", 1) < 1
+
+
+def _check_wait_for(settings: Settings, traits: Traits, planned_by: str, has_steps: bool) -> None:
+    """Raise ``PlanError`` if ``wait_for`` cannot work with the strategy, or with a plan."""
+    option = f"wait_for is {settings.wait_for!r}"
+    if settings.wait_for < 1 and has_steps:
+        raise PlanError(
+            f"{option}, but the momentum of {traits.name} makes the old updates of late nodes "
+            "unstable: leave wait_for out, or use FedAvg."
+        )
+    if settings.wait_for < 1 and planned_by:
+        raise PlanError(f"{option}, which does not work with {planned_by}: leave one of them out.")
+
+
+def _why_planned(topology: str | Topology, settings: Settings) -> str:
+    """Return what gives the nodes other models than a mean that all have; "" if nothing does."""
+    spec = topology if isinstance(topology, str) else topology.spec
+    causes = {
+        f"the topology {spec!r}": spec != _COMPLETE,
+        "the option robust": settings.robust,
+        "the option mixer": settings.mixer,
+        "the option max_staleness": settings.max_staleness,
+        "the option overlap": settings.overlap,
+        "another algorithm than D-SGD": type(settings.method) is not DSGD,
+        f"the codec {settings.codec!r}": settings.codec != AUTO
+        and Codec(settings.codec).feeds_back,
+        f"weighting={EQUAL!r}": settings.weighting != EXAMPLES,
+        "a rehearsal": settings.rehearsal,
+    }
+    return next((cause for cause, applies in causes.items() if applies), "")

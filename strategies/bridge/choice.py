@@ -1,0 +1,57 @@
+"""Chooses the facade for the API of a project's strategy."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from flwr.serverapp.strategy import Strategy
+
+from ...server_free.errors import PlanError
+from ...server_free.flower_internals import is_flowers
+from ...server_free.topologies import Topology
+from ..settings import Options
+from ..strategy import Decentralized
+from .facade import Facade
+from .message_api import MessageApiStrategy
+
+
+def adapt(planner: Decentralized, strategy: Any | None) -> Any:
+    """Return what runs a project's ``strategy`` with the plan of Gossip or Teleportation.
+
+    Without a strategy, Flower's old server has called the ``planner`` itself.
+    """
+    if strategy is None:
+        from .old_api import take_place_of
+
+        return take_place_of(planner)
+    options: Any = dict(planner.settings.changed())
+    if not planner._sizes.is_due:  # the user has chosen, if only the default
+        options["weighting"] = planner.settings.weighting
+    return facade_for(strategy, "auto", options, planner)
+
+
+def facade_for(
+    strategy: Any, topology: str | Topology, options: Options, planner: Decentralized | None = None
+) -> Any:
+    label = type(planner).__name__ if planner else "serverless"
+    if isinstance(strategy, Facade) and strategy._label == label == "serverless":
+        raise PlanError("strategy is serverless already: call serverless(...) only once.")
+    if isinstance(strategy, Facade | Decentralized):
+        name = strategy._label if isinstance(strategy, Facade) else type(strategy).__name__
+        raise PlanError(f"{name} needs no server as it is: start it without {label}(...).")
+    if isinstance(strategy, Strategy):
+        return MessageApiStrategy(strategy, topology, options, planner)
+    # A proxy's start is that of the strategy inside it, which never calls the proxy.
+    started = getattr(getattr(strategy, "start", None), "__self__", None)
+    if isinstance(started, Strategy):
+        return MessageApiStrategy(started, topology, options, planner)
+    # Flower's old server takes any object with these methods, such as a wrapper.
+    has_methods = not isinstance(strategy, type) and hasattr(strategy, "aggregate_fit")
+    if is_flowers(strategy, "Strategy") or has_methods:
+        from .old_api import facade_of
+
+        return facade_of(strategy, topology, options, planner)
+    raise PlanError(
+        f"strategy is {strategy!r:.80}, allowed is an object of one of Flower's strategies: "
+        f"{label}({'strategy=' if planner else ''}FedAvg(...))."
+    )

@@ -1,0 +1,363 @@
+"""A decentralized run that advances when the project's strategy asks for the next round."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from logging import INFO, WARNING
+from typing import Any
+from unittest.mock import patch
+
+from flwr.app import ConfigRecord, MetricRecord
+from flwr.serverapp import Grid
+
+from ...server_free.errors import GossipError, PlanError
+from ...server_free.flower_internals import QuietRounds
+from ...server_free.plans import VACANT
+from ...server_free.schedules import Teleport
+from ...server_free.support.logs import counted, log, size_text, warn_once
+from ..assembly import RunKind, open_run, secure_rounds, secure_sampling
+from ..loop.segments import SegmentLoop
+from ..loop.stop_requests import stop_requests
+from ..loop.training_run import TrainingRun
+from ..results import GossipResult
+from ..values.outcome import Outcome
+from .arrays.deferred import content_in
+from .arrays.stand_ins import Method, own_methods, sealed_arrays_in_flower
+from .planned_rounds import PlannedRounds, policy_for
+from .project_strategy import ProjectStrategy
+from .refusals import Refusals
+from .rounds import Reply, Rounds, Sampling, Sent
+
+_ABANDONED = "the Server has ended with an error of its own; see the ServerApp's log."
+
+
+@dataclass
+class DrivenRun:
+    """One run of a :class:`.ProjectStrategy` strategy."""
+
+    strategy: ProjectStrategy
+    result: GossipResult = field(init=False)
+    run: TrainingRun = field(init=False)
+    rounds: Rounds = field(init=False)
+    is_open: bool = False
+    """False after the run, and if it has nothing to train: a rehearsal, or a complete run."""
+    has_ended: bool = False
+    """True after an error."""
+    round: int = 0
+    """The last one whose replies the strategy has got."""
+    _loop: SegmentLoop = field(init=False)
+    _num_rounds: int = 0
+    _unevaluated: int | None = None
+    """The round of the checkpoint, if its evaluation is part of the next segment."""
+    _offered: list[int] | None = None
+    """The latest answer of :meth:`node_ids`."""
+    _secure: dict[bool, Sampling] = field(default_factory=dict)
+    """By whether it is for evaluations; only for the steps whose results are secure sums."""
+
+    def __post_init__(self) -> None:
+        self.refusals = Refusals(self.strategy.traits.name)
+        self._stack = ExitStack()
+        self._run_stack = ExitStack()
+        self._quiet = QuietRounds(0)
+
+    def open(
+        self,
+        grid: Grid,
+        initial: Any,
+        methods: Mapping[tuple[type, str], Method],
+        train_by_round: Callable[[int], ConfigRecord] | None = None,
+        **start: Any,
+    ) -> None:
+        """Begin the run with the arguments of ``start``; ``initial`` is the loop's first model.
+
+        ``methods`` replace those of Flower's classes for the strategy object. ``train_by_round``
+        returns the configs of a search.
+        """
+        strategy, traits = self.strategy, self.strategy.traits
+        arguments = self._stack.enter_context(strategy._starting(grid, **start))
+        # The strategy gives a slow node the whole timeout, but neighbours wait a quarter of ours.
+        given_s = arguments.timeout_s
+        arguments = replace(arguments, timeout_s=4 * given_s, given_timeout_s=given_s)
+        self.arguments = arguments
+        self._num_rounds = arguments.num_rounds
+        self._stack.enter_context(self._run_stack)
+        resumed = arguments.resuming.state
+        self._quiet = QuietRounds(resumed.last if resumed else 0)
+        self._stack.callback(self._quiet.end)
+
+        def saved_model() -> Any:
+            return resumed and content_in(resumed.result.arrays, traits.is_old)
+
+        if finished := strategy._finished_result(grid, arguments, saved_model):
+            self.result = finished
+            self._begin_own_state(saved_model)
+            return
+        roster = arguments.roster(grid, strategy.settings, traits.least_nodes)
+        if strategy.settings.rehearsal:
+            self.result = strategy._execute(roster, arguments)
+            return
+        strategy.search_first(roster, replace(arguments, train_by_round=train_by_round))
+        plan = strategy._plan_of(roster, arguments)
+        strategy.log_plan(plan)
+        policy, is_ordered = policy_for(strategy, plan, arguments), strategy.orders_models(plan)
+        kind = RunKind(
+            counts_idle=False,
+            orders_models=is_ordered,
+            least_nodes=traits.least_for_training,
+            admits=strategy.admits(plan),
+            follows_search=strategy.searches,
+        )
+        enter = self._run_stack.enter_context
+        run = self.run = enter(open_run(strategy, roster, plan, arguments, policy, kind))
+        self.result, self.round = run.state.result, run.state.last
+        sampling = partial(secure_sampling, run, traits, strategy.imposes_nodes, self.refusals)
+        if strategy.settings.secure:
+            self._secure[False] = sampling(evaluating=False)
+        if strategy.settings.pools_metrics:
+            self._secure[True] = sampling(evaluating=True)
+        is_stop_requested = enter(stop_requests(run.runtime, arguments.recording.written))
+        enter(sealed_arrays_in_flower(traits.is_old))
+        enter(own_methods(traits.strategy, methods))
+        enter(strategy.standing_in(self.refusals))
+        loop = self._loop = SegmentLoop(
+            strategy,
+            run,
+            arguments,
+            policy,
+            lambda _: self.rounds.finish(),
+            is_stop_requested,
+            lambda: self.rounds.save_models(),
+            vars(traits.strategy),
+        )
+        rounds = strategy.ordered_rounds(loop, self.refusals, initial)
+        if rounds is None:
+            rounds = planned = PlannedRounds(strategy, loop, self.refusals)
+            self._unevaluated = planned.unevaluated
+        self.rounds = rounds
+        self._begin_own_state(lambda: rounds.held)
+        if strategy.settings.secure:
+            self.rounds = secure_rounds(rounds, run, traits, self.refusals)
+        self.is_open = True
+
+    def _begin_own_state(self, current: Callable[[], Any]) -> None:
+        """Restore what the project's code has remembered, before any of it runs again."""
+        self.arguments.resuming.restore_code(current)
+        if self.arguments.resuming.state and self.strategy.traits.setting.has_own_server:
+            text = "The checkpoint lacks the state of the app's own Server or ClientManager."
+            log(WARNING, "%s", text)
+
+    def enter(self, block: AbstractContextManager[None]) -> None:
+        """Enter a block that lasts until the run ends, also by an error."""
+        self._stack.enter_context(block)
+
+    def skip_earlier_log(self) -> None:
+        """Leave out what Flower's loop is about to log of the rounds before the checkpoint."""
+        self._quiet.begin()
+
+    @contextmanager
+    def guarded(self) -> Iterator[None]:
+        """End the run if the block fails, or if code in it has caught a reason to stop."""
+        try:
+            yield
+            self.refusals.check()
+        except BaseException as error:
+            cause = self.refusals.cause_of(error, self.round)
+            self._abort(cause)
+            raise cause from cause.__cause__
+
+    def end_with(self, grid: Grid, is_driven: Callable[[], bool]) -> None:
+        """Let the run fail when the grid is closed, if its loop has been left by an error.
+
+        The old API tells a strategy nothing of an error outside its methods. A loop that still
+        ``is_driven``, as when a signal handler closes the grid, must not lose its run meanwhile.
+        """
+        close = getattr(grid, "close", None)
+        if close is None:
+            return
+
+        def abort_and_close() -> None:
+            try:
+                if not is_driven():
+                    self._abort(sys.exception() or GossipError(_ABANDONED))
+            finally:
+                close()
+
+        self._stack.enter_context(patch.object(grid, "close", abort_and_close))
+
+    def _abort(self, cause: BaseException) -> None:
+        was_open, self.is_open, self.has_ended = self.is_open, False, True
+        try:
+            if was_open and not isinstance(cause, GossipError | KeyboardInterrupt):
+                with suppress(GossipError):  # a model that is lost says so when it is read
+                    self.rounds.rescue()
+        finally:
+            self._stack.__exit__(type(cause), cause, cause.__traceback__)
+
+    def is_due(self, round: int, evaluating: bool = False) -> bool:
+        """Return whether the strategy's code is to run for a round, or for its evaluation.
+
+        It does not for the rounds that a checkpoint has in full, nor for those after an early stop.
+        Asking about a new round completes the previous one, since that may stop the run.
+        """
+        self.refusals.check()
+        if not self.is_open:
+            return False
+        if 0 < self.run.spec.resumed >= round:
+            return round == self._unevaluated
+        if round:
+            self._quiet.end()  # a loop of the project may log no header
+        state = self.run.state
+        if round > state.last:
+            self._end_last_round()
+        if round > state.plan.num_rounds:
+            return False
+        if not evaluating or round == 0:
+            return True
+        return self._loop.policy.evaluates(round, state.plan.num_rounds)
+
+    def _end_last_round(self) -> None:
+        self.rounds.complete()  # this may end the run
+        if not self.run.state.is_over and not self._loop.prepare():
+            self.rounds.complete(is_done=True)
+
+    def reach(self, round: int) -> None:
+        """Let the run last until ``round``, if a loop of the project goes on beyond its end.
+
+        Raises ``PlanError`` if a plan has fixed that end.
+        """
+        if round <= self._num_rounds:
+            return
+        if not (self.is_open and self.run.spec.orders_models and self.strategy.traits.has_own_loop):
+            raise PlanError(
+                f"{self.strategy.traits.name} trains in round {round}, but num_rounds is "
+                f"{self._num_rounds}; pass the real number of rounds to start."
+            )
+        self._extend_to(round)
+
+    def insert_round(self) -> None:
+        """Make room for a training that the strategy starts within one of Flower's rounds.
+
+        It is a round of its own, so anything that goes by the number of a round rules it out.
+        """
+        settings, arguments = self.strategy.settings, self.arguments
+        obstacle = f"{self.strategy.traits.name} trains more than once in a round"
+        given = {
+            "checkpoint": not self.run.checkpointer.gives_up(obstacle),
+            "evaluate_every": (settings.evaluate_every or 1) > 1,
+            "should_stop": arguments.should_stop,
+            "on_round": arguments.on_round,
+        }
+        cause = next((name for name, value in given.items() if value), "")
+        if cause or not self.run.spec.orders_models:
+            cause = cause or self.strategy.planned_by
+            remedy = f"With {cause}, send all train messages of a round together."
+            self.refusals.refuse("lets nodes train a second time", self.round, remedy)
+        text = "%s trains more than once in a round. The run folder counts each time as a round."
+        warn_once(arguments.warned, "inserted", text, self.strategy.traits.name)
+        self._extend_to(self._num_rounds + 1)
+
+    def _extend_to(self, round: int) -> None:
+        plan = self.run.state.plan
+        if plan.num_rounds == self._num_rounds:  # else the run was stopped
+            self.run.apply(Outcome(plan=replace(plan, num_rounds=round)))
+        self._num_rounds = round
+
+    def node_ids(self, online: Sequence[int]) -> list[int]:
+        """Return the nodes to offer to the strategy, given those that Flower has, in that order.
+
+        Absent members are among them if the strategy would otherwise wait for them forever, or if
+        a plan says who trains.
+        """
+        run, roster = self.run, self.run.roster
+        members = {one.node_id: node for node, one in enumerate(roster.members)}
+        admits = run.spec.orders_models and run.planner.arrivals.admits
+        offered = [id for id in online if members.get(id) not in roster.removed]
+        offered = [id for id in offered if admits or id in members]
+        present = set(offered)
+        away = sorted(members.keys() - present, key=lambda id: members[id] in roster.removed)
+        wanted = self.strategy.traits.least_nodes if self.strategy.traits.extends_fedavg else 0
+        if not run.spec.orders_models:
+            wanted = max(wanted, len(members) - len(roster.removed))
+        self._offered = run.runtime.time.offered(offered + away[: max(0, wanted - len(offered))])
+        return list(self._offered)
+
+    def drawn(self, round: int, count: int, evaluating: bool) -> list[int] | None:
+        """Return the nodes that a seed draws instead of ``count`` that Flower's code has drawn."""
+        run, plan = self.run, self.run.state.plan
+        if self.strategy.imposes_nodes and not evaluating:
+            self._warn_of_sample(count, sum(node != VACANT for node in plan.active(round)))
+        if secure := self._secure.get(evaluating):
+            return secure.drawn(round, self._offered or ())
+        if evaluating:
+            return None
+        if self.strategy.imposes_nodes or isinstance(plan.schedule, Teleport):
+            active = plan.active(round)
+        elif self.strategy.is_seeded and 0 < count < plan.num_nodes:
+            schedule = Teleport(plan.num_nodes, count, run.spec.settings.seed)
+            live = plan.live_in(round) or range(plan.num_nodes)
+            node_ids = run.runtime.time.offered([run.roster.members[node].node_id for node in live])
+            active = schedule.active(round, tuple(map(run.roster.node_of, node_ids)))
+        else:
+            return None
+        return [run.roster.members[node].node_id for node in active if node != VACANT]
+
+    def _warn_of_sample(self, count: int, active: int) -> None:
+        if count not in (active, self.run.state.plan.num_slots, len(self._offered or ())):
+            text = "%s samples %s, but %s decides who trains, and activates %d."
+            details = self.strategy.traits.name, counted(count, "node"), self.strategy.label, active
+            warn_once(self.arguments.warned, "sample", text, *details)
+
+    def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
+        """Return the replies to the messages of a round."""
+        if round <= self.round and round != self._unevaluated:
+            remedy = "Send all train messages of a round together; a node may get several."
+            self.refusals.refuse("lets nodes train a second time", round, remedy)
+        self.round = round
+        self.strategy.check_round(self.refusals, round)
+        if secure := self._secure.get(False):
+            secure.check(round, sent, self._offered)
+        return self.rounds.train(round, sent, timeout_s)
+
+    def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
+        """Return the replies to the messages of an evaluation after the current round."""
+        if secure := self._secure.get(True):
+            secure.check(self.round, sent, self._offered)
+        return self.rounds.evaluate(sent, timeout_s)
+
+    def add_server_metrics(self, round: int, metrics: MetricRecord) -> None:
+        """Record the metrics of the strategy's own evaluation of the mean model."""
+        self.run.apply(Outcome(server_metrics={round: metrics}))
+
+    def end_round(self, round: int) -> None:
+        """Log and save the segment if it ends with this round, for which all code has run."""
+        # A loop of the project may still go on, or return another model than the last.
+        has_own_end = self.strategy.traits.has_own_loop
+        if self.is_open and round == self.round and not (has_own_end and self.run.state.is_over):
+            self.rounds.complete()
+
+    def close(self, final: Any | None = None) -> GossipResult:
+        """End the run after the current round, perhaps with a ``final`` model of the strategy."""
+        with self.guarded():
+            if self.is_open:
+                self.rounds.close(final)
+                self.is_open = False
+                is_stopped = self._loop.is_stop_requested()
+                self._run_stack.close()
+                _log_fetches(self.strategy.traits.name, self.run, self.rounds.fetched)
+                if not is_stopped:
+                    self.strategy._compare(self.run, self.arguments)
+            self._stack.close()
+            self.result = self.strategy.with_search(self.result)
+            self.arguments.log.end(self.result, self.arguments.recording.written)
+        return self.result
+
+
+def _log_fetches(name: str, run: TrainingRun, rounds: set[int]) -> None:
+    if count := len(rounds - {0, run.state.last}):
+        size = size_text(count * run.spec.model_bytes)
+        text = "The code of %s needed the mean model after %s before the last: %s to the server."
+        log(INFO, text, name, counted(count, "round"), size)

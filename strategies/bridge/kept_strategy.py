@@ -1,0 +1,169 @@
+"""Gossip and Teleportation around a project's own strategy, or under Flower's old server.
+
+The project's strategy writes the configs, aggregates the metrics and may read the mean. It does not
+choose the nodes or the weights.
+"""
+
+from __future__ import annotations
+
+from copy import copy
+from dataclasses import fields, replace
+from logging import WARNING
+from typing import Any
+
+from ...server_free.arrays.weighting import EQUAL, SizeCheck
+from ...server_free.errors import PlanError
+from ...server_free.plans import Plan
+from ...server_free.support.logs import log
+from ...server_free.topologies import Topology
+from ..loop.contract import HOOKS, is_replaced
+from ..loop.start_arguments import StartArguments
+from ..loop.steering import ConfigureRound
+from ..nodes.roster import Roster
+from ..results import GossipResult, SearchResult
+from ..seams import PLANNER
+from ..settings import Options
+from ..strategy import Decentralized
+from ..teleportation import Teleportation
+from .project_strategy import ProjectStrategy
+from .traits import Setting, Traits, is_central_dp, unwrapped
+
+_INSTEAD = "Use serverless(strategy) in its place."
+
+
+class KeptStrategy(ProjectStrategy):
+    """One run of a project's strategy, with the plan of a ``planner`` such as ``Gossip``."""
+
+    imposes_nodes = True
+    without_plan = _INSTEAD
+
+    def __init__(
+        self, project: Any, setting: Setting, planner: Decentralized, options: Options
+    ) -> None:
+        traits = Traits.of(unwrapped(project), setting)
+        _check(project, traits, planner)
+        self._planner = copy(planner)  # a resume or a search settles what the user has left open
+        self._written = planner  # the object whose attributes its configure_round may change
+        self._found: SearchResult | None = None
+        self._names_weights = "weighting" not in options and "mixer" not in options
+        given: Options = {"weighting": EQUAL, "admit_new_nodes": False, **options}
+        super().__init__(traits, self._completed(traits, given))
+        self.planned_by = self.label
+        self.topology: str | Topology = vars(planner).get("topology", "auto")
+        self.searches = planner._own_search() is not None
+        self._sizes = SizeCheck(
+            planner._sizes.is_due and not self._names_weights, planner._sizes.remedy
+        )
+
+    @property
+    def _own_rounds(self) -> ConfigureRound | None:
+        return self._written._own_rounds
+
+    def _users_code(self) -> tuple[object, dict[str, object]]:
+        return self.traits.strategy, {PLANNER: self._written} if self._own_rounds else {}
+
+    def _inner(self, num_nodes: int) -> Decentralized:
+        if not self.traits.samples:
+            return self._planner
+        return self._planner._sampling(min(max(1, self.traits.num_trained(num_nodes)), num_nodes))
+
+    def plan(self, num_nodes: int, num_rounds: int) -> Plan:
+        """Return the planner's plan."""
+        return self._inner(num_nodes).plan(num_nodes, num_rounds)
+
+    def describe(self) -> str:
+        """Return one line about the active nodes, the topology and the project's strategy."""
+        name = self.traits.name
+        if self.traits.samples and self._planner._sampling(1) is not self._planner:
+            return f"as many active nodes as {name} samples, topology: {self.topology}"
+        return f"{self._planner.describe()}, with {name}"
+
+    def log_plan(self, plan: Plan) -> None:
+        """Say what the planner makes of the nodes."""
+        self._inner(plan.num_nodes)._log_plan(plan)
+
+    def summary(self) -> None:
+        """Log the options, and warn that the project's weights are not kept."""
+        super().summary()
+        if self._names_weights:
+            text = (
+                "With %s, all nodes count alike. To weight them by their examples, as FedAvg does, "
+                "write %s; weighting='equal' ends this warning."
+            )
+            log(WARNING, text, self.label, self._sizes.remedy)
+
+    def _follow(self, earlier: Plan) -> None:
+        self._planner._follow(earlier)
+
+    def _why_not_resumable(self) -> str:
+        return self._planner._why_not_resumable() or super()._why_not_resumable()
+
+    def search_first(self, roster: Roster, arguments: StartArguments) -> None:
+        """Run the planner's search, if it has one, and plan with the number that it finds."""
+        search = self._planner._own_search()
+        if search is None:
+            return
+        name = self.traits.name
+        asks_nodes = bool(self.traits.evaluates and roster.evaluating)
+        text = (
+            f"The search runs first, and {name} then trains with the best number of active nodes. "
+            "State that the clients keep between rounds, such as a scheduler's, carries over."
+        )
+        if self.traits.selects or "configure_evaluate" in self.traits.overridden:
+            text += f" The search uses all nodes, and lacks what methods of {name} add to configs."
+        if arguments.evaluate_fn and not asks_nodes:
+            text += " evaluate_fn gets the candidates' models too."
+        log(WARNING, "%s To avoid that, run again with the num_active that it finds.", text)
+        search = copy(search)
+        search.settings = replace(self.settings, fraction_evaluate=float(asks_nodes))
+        search._reports_as_sent, search._drops_by_default = True, self._drops_by_default
+        given = replace(
+            arguments,
+            evaluate_every=arguments.num_rounds,
+            # It may keep a history or the best model, so it sees candidates only if it must.
+            evaluate_fn=None if asks_nodes else arguments.evaluate_fn,
+            should_stop=None,
+            on_round=None,
+        )
+        self._found = search._execute(roster, given)
+        self._planner = Teleportation(self._found.num_active, search.topology, **self._options)
+
+    def with_search(self, result: GossipResult) -> GossipResult:
+        """Return the result with the trials of the search, and with its traffic and time."""
+        found = self._found
+        if found is None:
+            return result
+        seconds = result.simulated_seconds
+        values = {one.name: getattr(result, one.name) for one in fields(result)}
+        values["traffic"] += found.traffic
+        values["simulated_seconds"] = seconds and seconds + (found.simulated_seconds or 0.0)
+        return replace(found, slots=range(found.num_active), **values)
+
+
+def _check(project: Any, traits: Traits, planner: Decentralized) -> None:
+    """Raise ``PlanError`` for what the two cannot do together."""
+    name = type(planner).__name__
+    planner._refuse_conflicts()
+    if traits.has_optimizer:
+        raise PlanError(
+            f"{traits.name} has a server optimizer, which needs one exact average, so {name} "
+            f"cannot keep it. {_INSTEAD} Or give {name} a FedAvg, and momentum=0.9."
+        )
+    if is_central_dp(project):
+        raise PlanError(
+            f"{name} cannot keep the central noise of {type(project).__name__}. {_INSTEAD}"
+        )
+    if planner.settings.wait_for < 1:
+        raise PlanError(
+            f"wait_for is {planner.settings.wait_for!r}, which {name} supports only by itself, in "
+            "its own start(...). Leave it out, or use serverless(strategy, wait_for=...)."
+        )
+    if getattr(planner, "learning_rates", ()):
+        raise PlanError(
+            f"learning_rates is given, but {traits.name} writes the configs: leave it out."
+        )
+    for method in (one for one in (*HOOKS, "start") if is_replaced(type(planner), one)):
+        raise PlanError(
+            f"{name} overrides {method}, but Flower calls that of {traits.name}: move the code to "
+            f"a subclass of FedAvg, and pass it as {name}(strategy=...)."
+        )

@@ -1,0 +1,528 @@
+"""Runs a strategy of Flower's old API, which a ``Server`` or a workflow calls."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from logging import WARNING
+from threading import get_ident
+from typing import Any
+from unittest.mock import patch
+
+from flwr.app import ArrayRecord, ConfigRecord, MessageType, MetricRecord, RecordDict
+
+from ...server_free.errors import GossipError, PlanError
+from ...server_free.flower_internals import (
+    OldCaller,
+    WorkflowCaller,
+    content_of,
+    is_flowers,
+    is_serving,
+    old,
+    old_caller,
+    old_evaluation,
+)
+from ...server_free.flower_internals.record_contents import WatchedValues
+from ...server_free.messages import OLD_METRICS, OLD_RESULT
+from ...server_free.needs_server import SECAGG_WORKFLOW
+from ...server_free.support.logs import log
+from ...server_free.topologies import Topology
+from ..loop.training_run import Checkpointer
+from ..results import GossipResult
+from ..settings import Options
+from ..strategy import Decentralized
+from ..values.order import Header
+from .arrays.stand_ins import Method
+from .driven_run import DrivenRun
+from .facade import Facade
+from .project_strategy import OF_THE_STRATEGY
+from .rounds import Reply, Sent
+from .traits import Setting, is_central_dp
+
+_TIMEOUT_S = 12 * 3600.0
+"""Without a ``round_timeout``, Flower waits until its message expires."""
+
+_KEYS = ("arrays", "config")
+_NUMPY = "numpy.ndarray"
+
+_OPEN_FIRST_MODEL = (
+    "The strategy has no initial_parameters, so Flower takes the first model from one site's "
+    "get_parameters, without a mask or noise, and all sites get it. No epsilon covers that. If "
+    "this model depends on the site's data, give the strategy initial_parameters."
+)
+
+_OK = old.Status(old.Code.OK, "Success")
+
+
+class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
+    """The result of ``serverless`` for a strategy of the old API.
+
+    Flower's server calls its methods. After the run, ``gossip_result`` is a :class:`.GossipResult`.
+    """
+
+    _run: _Run | None = None
+    gossip_result: GossipResult | None = None
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self._strategy)  # a Server of the project may use isinstance
+
+    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
+        state = {"gossip_result": self.gossip_result}
+        return facade_of, (self._strategy, *self._arguments, self._planner), state
+
+    def initialize_parameters(self, client_manager: Any) -> Any:
+        """Return the strategy's initial parameters; without any, Flower asks a client."""
+        caller = _caller(self._label)
+        if isinstance(caller, WorkflowCaller):
+            _check_workflow(caller, self)
+        parameters = self._strategy.initialize_parameters(client_manager=client_manager)
+        _, options = self._arguments
+        is_protected = options.get("secure") or options.get("max_epsilon")
+        if parameters is None and (is_protected or is_central_dp(self._strategy)):
+            log(WARNING, _OPEN_FIRST_MODEL)
+        return parameters
+
+    def evaluate(self, server_round: int, parameters: Any) -> Any:
+        """Return the strategy's evaluation of the model."""
+        run = self._running(parameters)
+        with run.driven.guarded():
+            return run.evaluate(server_round, run.caller.model(parameters))
+
+    def configure_fit(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
+        """Train a round, and return clients that have their results at hand."""
+        run = self._running(parameters)
+        with run.driven.guarded():
+            return run.ask(server_round, parameters, client_manager, evaluating=False)
+
+    def aggregate_fit(self, server_round: int, results: Any, failures: Any) -> Any:
+        """Return the next model and the strategy's metrics."""
+        run = self._running(None)
+        with run.driven.guarded():
+            return run.aggregate_fit(server_round, _as_sent(results), _in_order(failures))
+
+    def configure_evaluate(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
+        """Evaluate at the nodes, and return clients that have their results at hand."""
+        run = self._running(parameters)
+        with run.driven.guarded():
+            asked = run.ask(server_round, parameters, client_manager, evaluating=True)
+            if not asked:
+                run.driven.end_round(server_round)
+        return asked
+
+    def aggregate_evaluate(self, server_round: int, results: Any, failures: Any) -> Any:
+        """Return the strategy's loss and metrics."""
+        run = self._running(None)
+        with run.driven.guarded():
+            return run.aggregate_evaluate(server_round, _as_sent(results), _in_order(failures))
+
+    def _running(self, parameters: Any) -> _Run:
+        """Return the run of the loop that calls. Its first call with a model begins that run."""
+        caller = _caller(self._label)
+        run = self._run
+        if run is not None and run.caller.owner is caller.owner and not run.driven.has_ended:
+            return run
+        server, config, grid = caller.server, caller.config, caller.grid
+        has_own_manager = type(server.client_manager()) is not old.SimpleClientManager
+        setting = Setting(
+            has_own_server=has_own_manager
+            or type(server) is not old.Server
+            or server.strategy is not self,
+            has_own_manager=has_own_manager,
+            has_network=getattr(grid, "network", None) is not None,
+        )
+        run = _Run(DrivenRun(self._next_run(setting)), caller, config.round_timeout or _TIMEOUT_S)
+        object.__setattr__(self, "_run", run)
+        with run.driven.guarded():
+            run.open(parameters or server.parameters, config.num_rounds, partial(self._close, run))
+        return run
+
+    def _close(self, run: _Run) -> None:
+        object.__setattr__(self, "_run", None)
+        object.__setattr__(self, "gossip_result", run.close())
+        if self._planner:  # without a strategy of its own, the project has only that object
+            self._planner.gossip_result = self.gossip_result
+
+
+def facade_of(
+    strategy: Any, topology: str | Topology, options: Options, planner: Decentralized | None = None
+) -> OldApiStrategy:
+    """Return the facade, whose class has the strategy's name: a ``Server`` may decide by that."""
+    kind = type(strategy)
+    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    named: type[OldApiStrategy] = type(kind.__name__, (OldApiStrategy,), names)
+    return named(strategy, topology, options, planner)
+
+
+def take_place_of(planner: Decentralized) -> OldApiStrategy:
+    """Give the loop that has called ``planner`` a strategy of its own API, and return that.
+
+    The two APIs have methods of the same name, so one object cannot serve both.
+    """
+    name = type(planner).__name__
+    caller = _caller(name)
+    if caller.owner.strategy is not planner:
+        raise PlanError(
+            f"the strategy is a {type(caller.owner.strategy).__name__} around {name}. Write it "
+            f"the other way round: {name}(strategy=...) takes the outermost strategy."
+        )
+    options: Any = {**planner.settings.changed(), "weighting": planner.settings.weighting}
+    share = options.pop("fraction_evaluate", 1.0)
+    if share:
+        options["evaluate_every"] = planner._evaluate_every(caller.config.num_rounds)
+    for option in options.keys() & OF_THE_STRATEGY:
+        raise PlanError(
+            f"{option} is for Flower's Message API. With its old one, leave it out, and write "
+            f"{name}(strategy=FedAvg(...)) with the functions that aggregate your metrics."
+        )
+    minimums = {f"min_{kind}_clients": 1 for kind in ("fit", "evaluate", "available")}
+    facade = facade_of(old.FedAvg(fraction_evaluate=share, **minimums), "auto", options, planner)
+    caller.owner.strategy = facade
+    return facade
+
+
+def _caller(label: str) -> OldCaller:
+    found = old_caller()
+    if found is None:
+        raise PlanError(
+            f"{label}(...) needs a ServerApp with server_fn or DefaultWorkflow(); start_server, "
+            "start_simulation and other loops cannot run it. `flwr-gossip convert FOLDER` writes "
+            "such an app. In place of Flower's SecAgg+, write serverless(strategy, secure=True)."
+        )
+    return found
+
+
+def _check_workflow(caller: WorkflowCaller, facade: OldApiStrategy) -> None:
+    """Raise ``PlanError`` unless the workflow does nothing but call this strategy."""
+    label = facade._label
+    for name, step in caller.own_steps().items():
+        if is_flowers(step, "SecAggPlusWorkflow"):
+            raise PlanError(f"{name} is a {type(step).__name__}. {SECAGG_WORKFLOW}")
+        raise PlanError(
+            f"{name} is {getattr(step, '__name__', type(step).__name__)}, whose messages would go "
+            f"through the server. With {label}(...), leave {name} out of DefaultWorkflow(...). "
+            "If that step does secure aggregation, write serverless(strategy, secure=True)."
+        )
+    if caller.config.num_rounds < 1:  # only a step of the workflow can end the run
+        raise PlanError(f"num_rounds is {caller.config.num_rounds}, allowed is 1 or more.")
+    if caller.server.strategy is not facade:
+        raise PlanError(
+            f"the strategy of the LegacyContext is a {type(caller.server.strategy).__name__} "
+            f"around {label}(...). Put {label}(...) around the outermost strategy."
+        )
+
+
+@dataclass(frozen=True)
+class _Answered:
+    """Stands for the ``proxy`` of a client whose reply has arrived already."""
+
+    proxy: Any
+    place: int
+    result: Any  # or the reason why it has none
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.proxy, name)
+
+    def fit(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the result, or raise the client's error."""
+        if isinstance(self.result, str):
+            raise _Failure(self.result, self.place)
+        return self.result
+
+    evaluate = fit
+
+
+class _Failure(GossipError):
+    """The failure of the client that has this ``place`` among those that were asked."""
+
+    def __init__(self, reason: str, place: int = 0) -> None:
+        super().__init__(reason)
+        self.place = place
+
+
+class _Sent:
+    """Stands for the instructions that a client has got already."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        raise PlanError(
+            f"a wrapper or a Server uses {name} of an instruction that serverless(...) has sent "
+            "already. Put serverless(...) around the outermost strategy."
+        )
+
+    def __setattr__(self, name: str, value: object) -> None:
+        getattr(self, name)
+
+
+def _as_sent(results: list[tuple[_Answered, Any]]) -> list[tuple[Any, Any]]:
+    """Return the results with the strategy's proxies, in the order of the nodes."""
+    return [(one.proxy, result) for one, result in sorted(results, key=lambda pair: pair[0].place)]
+
+
+def _in_order(failures: list[Any]) -> list[Any]:
+    """Return the failures in the order of the nodes, with the class that Flower's proxies raise."""
+    failures = sorted(failures, key=lambda one: getattr(one, "place", 0))
+    return [ValueError(*one.args) if isinstance(one, _Failure) else one for one in failures]
+
+
+@dataclass
+class _Run:
+    """Translates between the calls of Flower's loop and the run."""
+
+    driven: DrivenRun
+    caller: OldCaller
+    timeout_s: float
+
+    @property
+    def server(self) -> Any:
+        """The ``Server`` that keeps the loop's model."""
+        return self.caller.server
+
+    @property
+    def grid(self) -> Any:
+        """The grid of the loop."""
+        return self.caller.grid
+
+    @property
+    def strategy(self) -> Any:
+        """The project's strategy."""
+        return self.driven.strategy.traits.strategy
+
+    @property
+    def _checkpointer(self) -> Checkpointer:
+        return self.driven.run.checkpointer
+
+    def open(self, parameters: Any, num_rounds: int, close: Callable[[], None]) -> None:
+        """Begin the run, and have the loop ``close`` it at its end."""
+        driven, strategy = self.driven, self.strategy
+        overridden = driven.strategy.traits.overridden
+        evaluates = getattr(strategy, "evaluate_fn", None) or "evaluate" in overridden
+        methods: dict[tuple[type, str], Method] = {
+            (old.FedAvg, "configure_fit"): partial(self._drawn, False),
+            (old.FedAvg, "configure_evaluate"): partial(self._drawn, True),
+        }
+        searches = driven.strategy.searches
+        driven.open(
+            self.grid,
+            parameters.tensors,
+            methods,
+            partial(self._config, "on_fit_config_fn") if searches else None,
+            initial_arrays=ArrayRecord(old.parameters_to_ndarrays(parameters)),
+            num_rounds=num_rounds,
+            timeout=self.timeout_s,
+            train_config=self._config("on_fit_config_fn", 1),
+            evaluate_config=self._config("on_evaluate_config_fn", num_rounds if searches else 1),
+            evaluate_fn=self._evaluate_record if evaluates else None,
+        )
+        if not driven.is_open and driven.result.arrays:  # the run to resume was complete
+            self.server.parameters = _parameters(driven.result.arrays)
+        driven.arguments.resuming.restore_history(self.caller.history)
+        driven.skip_earlier_log()
+        driven.enter(self.caller.running(parameters, close))
+        driven.end_with(self.grid, partial(is_serving, get_ident()))
+
+    def close(self) -> GossipResult:
+        """End the run, and leave its final model in the server."""
+        is_trained = self.driven.is_open and self.driven.run.state.last
+        has_own = self.driven.strategy.traits.setting.has_own_server and is_trained
+        result = self.driven.close(self.server.parameters.tensors or None if has_own else None)
+        if is_trained and not has_own:
+            self.server.parameters = _parameters(result.arrays)
+        return result
+
+    def evaluate(self, round: int, parameters: Any) -> Any:
+        """Return the strategy's evaluation of the model, and record it."""
+        if not self.driven.is_due(round, evaluating=True):
+            return None
+        given = self._handed(parameters)
+        found = self.strategy.evaluate(round, parameters=given)
+        if given is not parameters:
+            self.driven.rounds.for_loop(given.tensors)  # a change would be lost
+        elif round == self.driven.round and parameters is self.server.parameters:
+            self.driven.rounds.aggregated(parameters.tensors)  # it may have other tensors now
+        if found is not None:
+            self.driven.add_server_metrics(round, MetricRecord(old_evaluation(*found)))
+            self._checkpointer.remember_history(round, "loss_centralized", found[0])
+            self._checkpointer.remember_history(round, "metrics_centralized", found[1])
+        return found
+
+    def ask(self, round: int, parameters: Any, manager: Any, evaluating: bool) -> list[Any]:
+        """Train or evaluate as the strategy configures it; return the clients that were asked."""
+        driven = self.driven
+        driven.reach(round)
+        if not driven.is_due(round, evaluating):
+            return []
+        proxies, sent = self._configured(round, parameters, manager, evaluating)
+        if evaluating:
+            replies = driven.evaluate(sent, self.timeout_s) if sent else []
+        else:
+            replies = driven.train(round, sent, self.timeout_s)
+        # Flower's order is that of its threads. That of the nodes is the same in each run.
+        nodes = [driven.run.roster.node_of(one.node_id) for one in sent]
+        turn = sorted(zip(nodes, proxies, replies, strict=True), key=lambda one: one[0])
+        asked = [
+            _Answered(proxy, place, _result(reply))
+            for place, (_, proxy, reply) in enumerate(turn)
+            if reply
+        ]
+        if not (asked or evaluating):  # the server does not aggregate such a round
+            self.server.parameters = self._next_model(None) or self.server.parameters
+        return [(client, _Sent()) for client in asked]
+
+    def aggregate_fit(self, round: int, results: list[Any], failures: list[Any]) -> Any:
+        """Return the next model for Flower's server, and the strategy's metrics."""
+        parameters, metrics = self.strategy.aggregate_fit(round, results, failures)
+        self.driven.rounds.check_metrics(metrics, evaluating=False)
+        self._checkpointer.remember_history(round, "metrics_distributed_fit", metrics)
+        return self._next_model(parameters), metrics
+
+    def aggregate_evaluate(self, round: int, results: list[Any], failures: list[Any]) -> Any:
+        """Return the strategy's loss and metrics, and end the round."""
+        found = self.strategy.aggregate_evaluate(round, results, failures)
+        self.driven.rounds.check_metrics(found, evaluating=True)
+        if found and found[0] is not None:  # else Flower's server drops the metrics too
+            self._checkpointer.remember_history(round, "loss_distributed", found[0])
+            self._checkpointer.remember_history(round, "metrics_distributed", found[1])
+        self.driven.end_round(round)
+        return found
+
+    def _next_model(self, parameters: Any) -> Any:
+        rounds = self.driven.rounds
+        tensors = rounds.aggregated(parameters.tensors if parameters else None)
+        if tensors is None:
+            return None
+        if parameters and tensors is parameters.tensors:
+            return parameters
+        has_own = self.driven.strategy.traits.setting.has_own_server  # which may keep it
+        return old.Parameters(rounds.for_project(tensors) if has_own else tensors, _NUMPY)
+
+    def _handed(self, parameters: Any) -> Any:
+        tensors = self.driven.rounds.for_project(parameters.tensors)
+        return parameters if tensors is parameters.tensors else old.Parameters(tensors, _NUMPY)
+
+    def _configured(
+        self, round: int, parameters: Any, manager: Any, evaluating: bool
+    ) -> tuple[list[Any], list[Sent]]:
+        """Return the clients that the strategy chooses, and what it sends to each."""
+        driven, online = self.driven, self.grid.get_node_ids
+        method = self.strategy.configure_evaluate if evaluating else self.strategy.configure_fit
+        # The manager asks the grid before each of its answers.
+        with (
+            patch.object(self.grid, "get_node_ids", lambda: driven.node_ids(list(online()))),
+            driven.run.runtime.time.waiting_in(self.server.client_manager()),
+            nullcontext() if evaluating else self._sampling(round),
+        ):
+            given = self._handed(parameters)
+            pairs = list(method(server_round=round, parameters=given, client_manager=manager) or [])
+        header = Header(MessageType.EVALUATE if evaluating else MessageType.TRAIN, str(round))
+        contents = {id(ins.parameters.tensors): ins.parameters.tensors for _, ins in pairs}
+        models = {key: driven.rounds.for_loop(one) for key, one in contents.items()}
+        sent = [
+            Sent(
+                node_id=proxy.node_id,
+                model=models[id(ins.parameters.tensors)],
+                records=RecordDict({_KEYS[1]: ConfigRecord(dict(ins.config))}),
+                header=header,
+                keys=_KEYS,
+            )
+            for proxy, ins in pairs
+        ]
+        return [proxy for proxy, _ in pairs], sent
+
+    def _sampling(self, round: int) -> AbstractContextManager[object]:
+        """Let Flower's manager sample the active nodes of a round, if a plan has them."""
+        strategy, manager = self.driven.strategy, self.server.client_manager()
+        if not strategy.imposes_nodes or strategy.traits.setting.has_own_manager:
+            return nullcontext()
+
+        def sample(num_clients: int, min_num_clients: object = None, criterion: Any = None) -> Any:
+            active = self._proxies(round, num_clients, evaluating=False) or []
+            return [proxy for proxy in active if criterion is None or criterion.select(proxy)]
+
+        return patch.object(manager, "sample", sample)
+
+    def _proxies(self, round: int, count: int, evaluating: bool) -> list[Any] | None:
+        """Return the clients that replace a sample of ``count``, if any do."""
+        proxies = {one.node_id: one for one in self.server.client_manager().all().values()}
+        node_ids = self.driven.drawn(round, count, evaluating)
+        return None if node_ids is None else [proxies[id] for id in node_ids if id in proxies]
+
+    def _drawn(
+        self,
+        evaluating: bool,
+        original: Method,
+        strategy: Any,
+        server_round: int,
+        parameters: Any,
+        client_manager: Any,
+    ) -> Any:
+        """Return Flower's instructions; for other clients, if a seed draws from all of them."""
+        pairs = original(strategy, server_round, parameters, client_manager)
+        is_from_all = client_manager is self.server.client_manager()
+        traits = self.driven.strategy.traits
+        if not (pairs and is_from_all) or traits.setting.has_own_manager:
+            return pairs
+        counting = "num_evaluation_clients" if evaluating else "num_fit_clients"
+        if self.driven.strategy.settings.secure and counting in traits.overridden:
+            return pairs  # batches have a fixed size, and would silently ignore that method
+        proxies = self._proxies(server_round, len(pairs), evaluating)
+        return pairs if proxies is None else [(proxy, pairs[0][1]) for proxy in proxies]
+
+    def _config(self, name: str, round: int) -> ConfigRecord:
+        """Return a config for the trainings that do not pass the strategy's methods."""
+        strategy = self.strategy
+        if not self.driven.strategy.trains_by_itself:
+            return ConfigRecord()
+        function = getattr(strategy, name, None)
+        mu = {"proximal_mu": strategy.proximal_mu} if isinstance(strategy, old.FedProx) else {}
+        return ConfigRecord({**(function(round) if function else {}), **mu})
+
+    def _evaluate_record(self, round: int, arrays: ArrayRecord) -> MetricRecord | None:
+        found = self.strategy.evaluate(round, _parameters(arrays))
+        return None if found is None else MetricRecord(old_evaluation(*found))
+
+
+class _WatchedEvaluateRes(old.EvaluateRes):  # type: ignore[misc, name-defined]
+    """A result after a secure sum, whose loss is watched like its metrics."""
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "loss" and isinstance(self.metrics, WatchedValues):
+            self.metrics.note(name)
+        return super().__getattribute__(name)
+
+
+class _WatchedFitRes(old.FitRes):  # type: ignore[misc, name-defined]
+    """The same for a training, and for its number of examples."""
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "num_examples" and isinstance(self.metrics, WatchedValues):
+            self.metrics.note(name)
+        return super().__getattribute__(name)
+
+
+def _result(reply: Reply) -> Any:
+    """Return the result in a reply, or what is wrong with it."""
+    if reply.records is None:
+        return reply.failure
+    records: Any = reply.records
+    fields, metrics = (
+        content_of(records.get(k, ConfigRecord())) for k in (OLD_RESULT, OLD_METRICS)
+    )
+    fields = dict(dict.items(fields))  # this does not count as reading them
+    evaluated, trained = _WatchedEvaluateRes, _WatchedFitRes
+    if not isinstance(metrics, WatchedValues):
+        evaluated, trained = old.EvaluateRes, old.FitRes
+        metrics = dict(metrics)
+    count, loss = fields.get("num_examples"), fields.get("loss", 0.0 if reply.trained else None)
+    if not isinstance(count, int | float) or not isinstance(loss, int | float):
+        return "its reply has no number of examples or no loss: the ClientApp needs a client_fn"
+    if reply.trained is None:
+        return evaluated(_OK, loss, count, metrics)
+    return trained(_OK, old.Parameters(reply.trained.tensors, _NUMPY), count, metrics)
+
+
+def _parameters(arrays: ArrayRecord) -> Any:
+    return old.Parameters([array.data for array in arrays.values()], _NUMPY)

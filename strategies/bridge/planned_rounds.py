@@ -1,0 +1,392 @@
+"""Rounds in which the plan says how models are mixed, whatever a project's strategy does.
+
+That is so for one of Flower's own classes without a callback, whose rounds are known in advance
+and run in long segments. It is also so if an option such as a sparse topology gives each node a
+model of its own. The strategy then still chooses nodes and configs, but not the mean.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from logging import WARNING
+from math import isclose
+from typing import Any, NoReturn
+
+from flwr.app import ArrayRecord, ConfigRecord, RecordDict
+
+from ...server_free.arrays.weighting import EQUAL
+from ...server_free.errors import PeerError
+from ...server_free.flower_internals import metrics_of
+from ...server_free.messages import ReplyForm
+from ...server_free.plans import VACANT, Plan, with_turn
+from ...server_free.schedules import Chosen
+from ...server_free.support.logs import log, warn_once
+from ..loop.evaluating import Evaluated, add_evaluation, evaluate_at_nodes
+from ..loop.fetching import mix_again
+from ..loop.preparation import readmit
+from ..loop.segments import SegmentLoop
+from ..loop.start_arguments import StartArguments
+from ..loop.training_run import TrainingRun
+from ..values.order import Policy, UserRecords
+from ..values.outcome import Outcome
+from .arrays.deferred import content_in, deferred, has_numbers_of, is_unread, record_of
+from .arrays.sealed import TrainedModels, Weights
+from .project_strategy import ProjectStrategy
+from .refusals import Refusals
+from .rounds import Reply, Rounds, Sent, records_of
+
+
+class PlannedMeans:
+    """Hands out the mean of the nodes' models, and checks that the strategy leaves it as it is."""
+
+    def __init__(self, run: TrainingRun, strategy: ProjectStrategy, refusals: Refusals) -> None:
+        self._run = run
+        self._strategy = strategy
+        self._refusals = refusals
+        self.round = run.state.last  # the last one whose replies the strategy has got
+        self.fetched: set[int] = set()
+        self._handed: list[weakref.ref[Any]] = []
+        self._read: list[tuple[Any, ArrayRecord]] = []  # each with what it was
+
+    def mean(self, for_loop: bool = False) -> Any:
+        """Return the content of the mean model. Flower's own loops only pass it on."""
+        content = deferred(self, partial(self._lend, self.round), self._strategy.traits.is_old)
+        if not for_loop:
+            self._handed.append(weakref.ref(content))
+        return content
+
+    def mean_of(self, examples: Weights, weights: Weights) -> Any:
+        """Return the mean, if the strategy has given all replies their own weights."""
+        self._strategy.check_mean(self._refusals, self.round)
+        examples = {place: count for place, count in examples.items() if count}
+        if len(weights) < len(examples):
+            self.refuse(f"averages only {len(weights)} of {len(examples)} replies")
+        is_alike = isclose(min(weights.values()), max(weights.values()))
+        if is_alike and self._strategy.settings.weighting == EQUAL:
+            return self.mean()
+        scale = sum(examples.values()) / sum(weights.values())
+        if not all(isclose(scale * w, examples.get(p, 0.0)) for p, w in weights.items()):
+            self.refuse("changes the weights of the replies")
+        return self.mean()
+
+    def check(self, content: Any) -> None:
+        """Stop unless ``content`` is the mean model; after a checkpoint, the loop has none yet."""
+        if is_unread(content) or 0 < self._run.spec.resumed == self.round:
+            return
+        if not has_numbers_of(record_of(content), self._record(self.round)):
+            self.refuse("changes or replaces the averaged model")
+
+    def next_round(self, round: int) -> None:
+        """Fetch the mean if the strategy has kept it, since the nodes are about to replace it.
+
+        Stop if it has changed the mean in place, since a server would go on from that.
+        """
+        # An empty one was converted with keep_input=False.
+        if any(lent and not has_numbers_of(record_of(lent), mean) for lent, mean in self._read):
+            self.refuse("changes or replaces the averaged model")
+        self.fetch_kept()
+        self._handed, self._read, self.round = [], [], round
+
+    def fetch_kept(self) -> None:
+        """Load the means to which code of the project still refers."""
+        for content in (reference() for reference in self._handed):
+            if content is not None:
+                _ = content.data
+
+    def refuse(self, deed: str) -> NoReturn:
+        """End the run, because the plan cannot follow what the strategy does."""
+        cause, advice = self._strategy.planned_by, self._strategy.without_plan
+        remedy = f"With {cause}, the nodes mix their models by a fixed rule. {advice}"
+        self._refusals.refuse(deed, self.round, remedy)
+
+    def _lend(self, round: int) -> Any:
+        record = self._record(round)
+        lent = content_in(record, self._strategy.traits.is_old)
+        self._read.append((lent, record_of(lent)))
+        return lent
+
+    def _record(self, round: int) -> ArrayRecord:
+        run, result = self._run, self._run.state.result
+        if round == run.state.last and result.served_round < round:
+            mix_again(run, with_mean=True)
+        if result.served_round != round:
+            raise PeerError(
+                f"{self._strategy.traits.name} needs the mean model of round {round}, but no node "
+                f"has delivered it. The newest one is from round {result.served_round}."
+            )
+        self.fetched.add(round)
+        is_old = self._strategy.traits.is_old
+        return record_of(content_in(result.arrays, is_old)) if is_old else result.arrays
+
+
+class PlannedRounds(Rounds):
+    """See :class:`.Rounds`. A segment may have many rounds, whose replies are then kept."""
+
+    def __init__(self, strategy: ProjectStrategy, loop: SegmentLoop, refusals: Refusals) -> None:
+        self._strategy = strategy
+        self._run = run = loop.run
+        self._loop = loop
+        self._refusals = refusals
+        self._means = PlannedMeans(run, strategy, refusals)
+        self._policy = loop.policy.round_by_round() if run.runtime.sequential else loop.policy
+        self._config = loop.arguments.train  # the latest one for the training
+        self._is_complete = True
+        self._is_saved = False  # the nodes were asked to save the final model
+        self._replies: dict[tuple[int, bool], dict[int, RecordDict]] = {}
+        self._forms: dict[int, ReplyForm] = {}
+        self._trained: TrainedModels | None = None
+        self._warned: set[str] = set()
+
+    @property
+    def fetched(self) -> set[int]:
+        """The rounds after which the ServerApp has got a model."""
+        return self._means.fetched
+
+    @property
+    def unevaluated(self) -> int | None:
+        """The last round that was trained, if the nodes evaluate it in the next segment."""
+        run, last = self._run, self._run.state.last
+        return last if run.evaluations.last_complete(run.state, self._policy, last) < last else None
+
+    def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
+        """Return the replies of a round, which is trained now unless a segment has done so."""
+        written = self._by_node(sent)
+        if round == self._run.spec.resumed:  # its evaluation starts a segment, which needs a config
+            self._keep_config(written)
+            return [None] * len(sent)
+        if self._trained:
+            self._trained.close()
+        self._means.next_round(round)
+        idle = self._idle(round, written)
+        written = {node: one for node, one in written.items() if one.node_id not in idle}
+        if round > self._run.state.last:
+            self._choose(round, written)
+            self._advance(written)
+        records = self._replies.pop((round, False), {})
+        records = {node: one for node, one in records.items() if node in self._forms}
+        key = self._strategy.settings.weighted_by_key
+        examples = {node: metrics_of(one).get(key, 1.0) for node, one in records.items()}
+        forms = {node: self._forms[node] for node in records}
+        mean_of = partial(self._means.mean_of, examples)
+        self._trained = TrainedModels(round, forms, mean_of, self._refusals)
+        replies = _replies_to(self._run, sent, records, self._trained)
+        return [None if one.node_id in idle else it for one, it in zip(sent, replies, strict=True)]
+
+    def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
+        """Return the replies of an evaluation after the current round."""
+        run, state, round = self._run, self._run.state, self._means.round
+        written = self._by_node(sent)
+        if not self._policy.waits_for_metrics:
+            if round == state.last and not state.is_over:
+                self.complete()
+            if round == state.last and not state.is_over and not self._loop.prepare():
+                self.complete(is_done=True)
+            if round == state.last and not state.is_over:
+                self._advance({})  # the nodes evaluate a model before they train it
+            if round < state.last:
+                return _replies_to(run, sent, self._replies.pop((round, True), {}))
+        if state.is_over:
+            readmit(run)  # a removed node must not get the final model
+        slots = run.evaluations.evaluators.candidates(
+            state.plan, round, range(state.plan.num_slots)
+        )
+        able = sorted(slots.keys() & run.roster.evaluating & written.keys())
+        evaluated = _evaluate(run, {node: slots[node] for node in able}, written)
+        self._is_saved = state.is_over
+        if able:
+            add_evaluation(self._strategy, run, evaluated)
+        run.roster.check_alive()
+        return _replies_to(run, sent, _with_metrics(evaluated))
+
+    def for_project(self, model: Any) -> Any:
+        """Return the mean in a content of its own, so that it is known whether code keeps it."""
+        self._means.check(model)
+        return self._means.mean()
+
+    def for_loop(self, model: Any) -> Any:
+        """Return the mean without a reference that would count as the project's."""
+        self._means.check(model)
+        return self._means.mean(for_loop=True)
+
+    def aggregated(self, model: Any | None) -> Any | None:
+        """Return the mean, also if the strategy has discarded the round."""
+        if model is not None:
+            return self.for_loop(model)
+        if self._trained and self._trained.forms:
+            text = "%s discards round %d, but with %s the nodes have mixed it. Such rounds count."
+            details = self._strategy.traits.name, self._means.round, self._strategy.planned_by
+            warn_once(self._warned, "discarded", text, *details)
+        return self._means.mean(for_loop=True)
+
+    def complete(self, is_done: bool = False) -> None:
+        """Have the segment logged and saved if the strategy has seen all its rounds."""
+        state = self._run.state
+        is_due = not self._is_complete and self._means.round == state.last
+        if is_due or (is_done and not (self._is_complete and state.is_over)):
+            self._is_complete = True
+            if state.is_over:
+                self.finish()
+            self._loop.complete(is_done)
+
+    def finish(self) -> None:
+        """Let the nodes save the final model, unless an evaluation has done so."""
+        if not self._is_saved:
+            self._is_saved = True
+            readmit(self._run)
+            _evaluate(self._run, {}, {})
+
+    def close(self, final: Any | None) -> None:
+        """End the run. The sites keep the last mean, whichever model the strategy returns."""
+        self.complete(is_done=True)
+        if self._trained:
+            self._trained.close()
+        self._means.next_round(self._means.round)
+
+    def rescue(self) -> None:
+        """Fetch the mean if code of the project has kept it, before its error ends the run."""
+        self._means.fetch_kept()
+
+    def _by_node(self, sent: Sequence[Sent]) -> dict[int, Sent]:
+        for model in {id(one.model): one.model for one in sent}.values():
+            self._means.check(model)
+        if len({one.node_id for one in sent}) < len(sent):
+            self._means.refuse("asks a node more than once")
+        by_node = {self._run.roster.node_of(one.node_id): one for one in sent}
+        return {node: one for node, one in by_node.items() if node >= 0}
+
+    def _idle(self, round: int, written: Mapping[int, Sent]) -> set[int]:
+        """Return the ids of the idle nodes if the strategy writes to them and to all active ones.
+
+        Any other choice of its own would let only the overlap train, so that stops the run.
+        """
+        if not self._strategy.imposes_nodes:
+            return set()
+        active = set(self._run.state.plan.active(round))
+        if not written.keys() >= active & self._run.roster.live:
+            return set()
+        return {one.node_id for node, one in written.items() if node not in active}
+
+    def _choose(self, round: int, written: Mapping[int, Sent]) -> None:
+        """Make the plan of a round fit the nodes that the strategy has written to."""
+        run, plan = self._run, self._run.state.plan
+        if isinstance(plan.schedule, Chosen):
+            live = plan.live_in(round) or range(plan.num_nodes)
+            nodes = [node for node in written if node in live]
+            if len(nodes) > plan.num_slots:
+                text = "%s samples %d nodes, but with %s only the first %d can train."
+                cause = self._strategy.planned_by
+                details = self._strategy.traits.name, len(nodes), cause, plan.num_slots
+                warn_once(self._warned, "slots", text, *details)
+            run.apply(Outcome(plan=with_turn(plan, round, nodes[: plan.num_slots])))
+        elif plan.has_idle_nodes:
+            if self._policy.by_round and not written.keys() <= set(plan.active(round)) - {VACANT}:
+                deed = "replaces nodes that Flower's code has sampled by others"
+                self._means.refuse("chooses idle nodes" if self._strategy.imposes_nodes else deed)
+        elif len(written) < plan.num_nodes:
+            self._policy = self._policy.round_by_round()
+
+    def _advance(self, written: Mapping[int, Sent]) -> None:
+        """Train the next segment, and keep the replies of its rounds."""
+        # If the mean is needed regularly, it comes with the replies, which saves two orders.
+        run, last = self._run, self._run.state.last
+        every = 1 if self._policy.by_round else self._policy.evaluate_every or 1
+        is_needed = last > 0 and {last, last - every} - {0} <= self.fetched
+        policy = replace(self._policy, fetches_mean=is_needed and not run.runtime.sequential)
+        if policy.by_round:
+            policy = replace(policy, pauses=policy.fetches_mean)
+        if self._loop.arguments.on_round and _loses_only_round_trips(run):
+            policy = replace(policy, length=policy.length or 1)  # it runs in Flower's loop
+        evaluations = self._loop.train(policy, lambda _: self._records(written))
+        self._is_complete = False
+        trained = self._strategy.take_trained()
+        self._add_forms({node for records in trained.values() for node in records})
+        for round, records in trained.items():
+            self._replies[round, False] = records
+        for evaluated in evaluations:
+            self._replies[evaluated.round, True] = _with_metrics(evaluated)
+
+    def _add_forms(self, nodes: set[int]) -> None:
+        """Note the forms of these nodes' replies.
+
+        Only a final reply has a form. A node that died before its first one gets another node's.
+        """
+        reports = self._strategy.reports
+        self._forms |= {node: one.form for node, one in reports.items() if one.form}
+        if usual := next(iter(self._forms.values()), None):
+            self._forms = dict.fromkeys(nodes - reports.keys(), usual) | self._forms
+
+    def _records(self, written: Mapping[int, Sent]) -> UserRecords:
+        """Return the records for a segment, which may go on beyond the round that was written."""
+        if self._policy.by_round:
+            return records_of(written)
+        self._keep_config(written)
+        return UserRecords(self._config)
+
+    def _keep_config(self, written: Mapping[int, Sent]) -> None:
+        if one := next(iter(written.values()), None):  # Flower's classes write the same to all
+            self._config = one.records.config_records.get(one.keys[1], ConfigRecord())
+
+
+def policy_for(strategy: ProjectStrategy, plan: Plan, arguments: StartArguments) -> Policy:
+    """Return the policy with the longest segments in which no code of the project runs."""
+    traits, settings = strategy.traits, strategy.settings
+    if traits.steers_training or isinstance(plan.schedule, Chosen) or not plan.is_known_ahead:
+        if settings.max_staleness:
+            text = "max_staleness gains nothing, since %s has a say in each round."
+            log(WARNING, text, traits.name)
+        # That code may also begin to evaluate in a later round.
+        return Policy(evaluate_every=settings.evaluate_every or 1).round_by_round()
+    # Within a segment, all nodes evaluate, and only those that train next have the model.
+    # A secure sum of metrics needs an order of its own, too.
+    needs_order = plan.has_idle_nodes or settings.secure
+    waits = traits.steers_evaluation or (traits.evaluates and needs_order)
+    return Policy(
+        length=settings.rounds_per_message,
+        evaluate_every=arguments.evaluate_every,
+        pauses=waits,
+        waits_for_metrics=waits,
+    )
+
+
+def _loses_only_round_trips(run: TrainingRun) -> bool:
+    """Return whether an order for each round costs no more than its way to the peers and back."""
+    settings = run.spec.settings
+    return run.runtime.all_live and not (settings.overlap or settings.max_staleness)
+
+
+def _replies_to(
+    run: TrainingRun,
+    sent: Sequence[Sent],
+    records: Mapping[int, RecordDict],
+    models: TrainedModels | None = None,
+) -> list[Reply | None]:
+    replies: list[Reply | None] = []
+    for one in sent:
+        node = run.roster.node_of(one.node_id)
+        is_unasked = node in run.roster.live and node not in run.answers.reports
+        if node in records:
+            replies.append(Reply.of(records[node], models, node))
+        elif run.runtime.network and models and is_unasked:
+            replies.append(None)
+        else:
+            replies.append(Reply.failed(run.roster, one.node_id))
+    return replies
+
+
+def _evaluate(
+    run: TrainingRun, evaluators: Mapping[int, int], written: Mapping[int, Sent]
+) -> Evaluated:
+    """Let the ``evaluators``, node -> slot, evaluate; after the last round, nodes also save."""
+    offered, holder = run.collected.offered, run.collected.holder
+    spec, state, name = run.spec, run.state, run.carrier.strategy
+    order = run.planner.evaluation_order(spec, state, evaluators, offered, holder, name)
+    return evaluate_at_nodes(run, order, records_of({node: written[node] for node in evaluators}))
+
+
+def _with_metrics(evaluated: Evaluated) -> dict[int, RecordDict]:
+    """Return node -> the contents of its reply, if that has metrics."""
+    contents = {node: one.content for node, one in evaluated.replies.items() if not one.has_error()}
+    return {node: content for node, content in contents.items() if metrics_of(content)}

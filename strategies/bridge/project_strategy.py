@@ -1,0 +1,188 @@
+"""The decentralized strategy that does the work of a project's own."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, cast
+
+from flwr.app import Message, MetricRecord, RecordDict
+
+from ...server_free.algorithms.algorithm import Algorithm
+from ...server_free.arrays.layouts import DROP
+from ...server_free.errors import PlanError
+from ...server_free.messages import Report
+from ...server_free.plans import Plan, num_first_nodes
+from ...server_free.schedules import Chosen, Schedule
+from ...server_free.sections.secure_sums import OwnAggregation
+from ..loop.segments import SegmentLoop
+from ..loop.start_arguments import StartArguments
+from ..nodes.replies import ByRound
+from ..nodes.roster import Roster
+from ..results import GossipResult
+from ..settings import Options
+from ..strategy import Decentralized
+from .refusals import Refusals
+from .rounds import Rounds
+from .traits import Traits
+
+_KEYS = ("weighted_by_key", "arrayrecord_key", "configrecord_key")
+
+OF_THE_STRATEGY = (
+    *_KEYS,
+    "fraction_evaluate",
+    "train_metrics_aggr_fn",
+    "evaluate_metrics_aggr_fn",
+)
+
+
+class ProjectStrategy(Decentralized):
+    """The plan and the options for one run of a project's strategy.
+
+    Attributes
+    ----------
+    planned_by : str
+        What decides on the mixing instead of the strategy; "" if it can order any mean.
+    searches : bool
+        True if a search for the number of active nodes precedes the run.
+    """
+
+    label = "serverless"
+    """The name that the user has written around the strategy."""
+
+    imposes_nodes = False
+    """True if the plan says who trains, whichever nodes the strategy samples."""
+
+    without_plan = "Leave that out."
+    """The advice for a strategy that does something which a plan cannot follow."""
+    optimizer: Algorithm | None = None
+    """The strategy's server optimizer, if the nodes take its steps."""
+
+    planned_by = ""
+    searches = False
+    _reports_as_sent = True
+    _replaces_server = True
+
+    def __init__(self, traits: Traits, options: Options) -> None:
+        super().__init__(**options)
+        self.traits = traits
+        self.reports: dict[int, Report] = {}  # by node, on the latest segment
+        self._trained: ByRound = {}  # until the project's strategy gets them
+        self._options = options
+
+    def _completed(self, traits: Traits, options: Options, keeps_arrays: bool = False) -> Options:
+        """Return the options with those that the project's strategy decides on."""
+        for name in options.keys() & OF_THE_STRATEGY:
+            raise PlanError(
+                f"{self.label}(...) got {name}, but the strategy decides that: leave it out, and "
+                f"set it in {traits.name}(...)."
+            )
+        given: Any = dict(options)
+        if not (options.get("unreturned") or keeps_arrays):
+            given["unreturned"] = DROP
+            self._drops_by_default = True
+        given["fraction_evaluate"] = float(traits.evaluates)
+        if traits.extends_fedavg and not traits.is_old:
+            given |= {name: getattr(traits.strategy, name) for name in _KEYS}
+        return cast(Options, given)
+
+    @abstractmethod
+    def _inner(self, num_nodes: int) -> Decentralized:
+        """Return the strategy that plans the run."""
+
+    @abstractmethod
+    def log_plan(self, plan: Plan) -> None:
+        """Say how the nodes work."""
+
+    @property
+    def is_seeded(self) -> bool:
+        """True if a seed draws the nodes instead of Flower's code."""
+        return False
+
+    @property
+    def _chooses_nodes(self) -> bool:
+        return not self.imposes_nodes
+
+    @property
+    def trains_by_itself(self) -> bool:
+        """True if some trainings, such as a rehearsal's, do not pass the project's strategy."""
+        return self.searches or self.settings.rehearsal or self.settings.compare != "none"
+
+    def rehearsal_plan(self, num_nodes: int, num_rounds: int) -> Plan:
+        """Return the plan in which Gossip or Teleportation rehearses."""
+        return self._inner(num_nodes).rehearsal_plan(num_nodes, num_rounds)
+
+    def orders_models(self, plan: Plan) -> bool:
+        """Return whether the nodes do exactly what the strategy does in a run with this plan."""
+        return False
+
+    def ordered_rounds(self, loop: SegmentLoop, refusals: Refusals, initial: Any) -> Rounds | None:
+        """Return the rounds of such a run; None if a plan says how the models are mixed."""
+        return None
+
+    def admits(self, plan: Plan) -> bool:
+        """Return whether new nodes join."""
+        return self.settings.admit_new_nodes
+
+    def standing_in(self, refusals: Refusals) -> AbstractContextManager[None]:
+        """Return a block in which the project's strategy leaves its steps to the nodes."""
+        return nullcontext()
+
+    def check_round(self, refusals: Refusals, round: int) -> None:
+        """Stop if the project has changed settings that the nodes have taken over."""
+
+    def check_mean(self, refusals: Refusals, round: int) -> None:
+        """Stop if the nodes cannot give the code that asks for a mean a plain one."""
+
+    def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
+        """Keep the nodes' records of each round for the project's strategy, and record them."""
+        run = self._current
+        self.reports = {node: one.report for node, one in run.answers.reports.items()}
+        return None, self._add_train_metrics(run.metrics_by_round(replies))
+
+    def take_trained(self) -> ByRound:
+        """Return the records of the rounds since the last call.
+
+        They include those of a node that has reported a round, and died before its reply.
+        """
+        trained, self._trained = self._trained, {}
+        return trained
+
+    def add_round(self, round: int, records: dict[int, RecordDict]) -> None:
+        """Record the train metrics of one round, whose records the project's strategy has."""
+        if records:
+            super()._add_train_metrics({round: records})
+
+    def _add_train_metrics(self, trained: ByRound) -> MetricRecord | None:
+        for round, records in trained.items():
+            self._trained.setdefault(round, {}).update(records)
+        return super()._add_train_metrics(trained)
+
+    def search_first(self, roster: Roster, arguments: StartArguments) -> None:
+        """Search for the number of active nodes, if the plan needs that."""
+
+    def with_search(self, result: GossipResult) -> GossipResult:
+        """Return the result of the run with that of the search before it."""
+        return result
+
+    def _own_aggregation(self) -> OwnAggregation:
+        return OwnAggregation(
+            self.traits.aggregates_train_metrics, self.traits.aggregates_evaluations
+        )
+
+    def _secure_schedule(self, plan: Plan) -> Schedule:
+        if not isinstance(plan.schedule, Chosen):
+            return plan.schedule
+        count = num_first_nodes(plan)  # the strategy chooses what this schedule would
+        return self._inner(count).plan(count, plan.num_rounds).schedule
+
+    def _evaluate_every(self, num_rounds: int) -> int:
+        return self.settings.evaluate_every or 1
+
+    def _users_code(self) -> tuple[object, dict[str, object]]:
+        return self.traits.strategy, {}
+
+    def _why_not_resumable(self) -> str:
+        has_own = "start" in self.traits.overridden
+        return f"{self.traits.name} has a start of its own" if has_own else ""

@@ -1,0 +1,224 @@
+"""The grid that a strategy of the Message API gets, whose messages drive the run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from math import inf
+from typing import Any, NoReturn
+from uuid import uuid4
+
+from flwr.app import ArrayRecord, ConfigRecord, Error, Message, MessageType, RecordDict
+from flwr.serverapp import Grid
+
+from ...server_free.flower_internals import (
+    ErrorCode,
+    content_of,
+    find_function,
+    set_message_id,
+    unavailable,
+)
+from ...server_free.support.patching import wrapped
+from ..values.order import Header
+from .arrays.deferred import Deferred
+from .arrays.sealed import SealedRecord
+from .arrays.stand_ins import Method
+from .driven_run import DrivenRun
+from .rounds import Reply, Sent
+
+
+class StrategyGrid:
+    """Turns train and evaluate messages into rounds, and passes all others on to ``grid``."""
+
+    records_itself = True
+
+    def __init__(self, run: DrivenRun, grid: Grid) -> None:
+        self._driven = run
+        self._grid = grid
+        self._expected = 0  # the round whose train messages Flower's loop is about to send
+        self.latest_round = 0  # the last one that was asked for, even if it was not due
+        self._has_flowers_loop = False
+        self._rounds_before = 0  # those that Flower's running loop does not count
+        self._sampling = 0  # the round for whose training the strategy is choosing nodes
+        self._pulled: dict[str, Message] = {}  # replies that wait for pull_messages
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._grid, name)
+
+    def begin_loop(self) -> None:
+        """Note that Flower's own loop runs the rounds."""
+        self._has_flowers_loop = True
+        driven = self._driven
+        self._rounds_before = driven.round - driven.run.spec.resumed
+        if self._rounds_before and not driven.run.spec.orders_models:
+            remedy = f"With {driven.strategy.planned_by}, a run has only one."
+            remedy += f" {driven.strategy.without_plan}"
+            driven.refusals.refuse("begins a second loop", driven.round + 1, remedy)
+
+    def round_of(self, server_round: int) -> int:
+        """Return the run's round for a ``server_round``, which each loop counts from 1."""
+        return self._rounds_before + server_round
+
+    def expect(self, round: int) -> None:
+        """Note that the next messages are those of a round, even if there are none."""
+        self._expected = round
+
+    @contextmanager
+    def sampling(self, round: int) -> Iterator[None]:
+        """Let Flower's ``sample_nodes`` return the active nodes of a round, if a plan has them."""
+        function = find_function("sample_nodes", ["grid", "min_available_nodes", "sample_size"])
+        is_imposed = self._driven.strategy.imposes_nodes
+        self._sampling = round
+        try:
+            with wrapped(function, _sample_nodes) if function and is_imposed else nullcontext():
+                yield
+        finally:
+            self._sampling = 0
+
+    def get_node_ids(self) -> list[int]:
+        """Return the nodes that the strategy can choose from."""
+        return self._driven.node_ids(list(self._grid.get_node_ids()))
+
+    def send_and_receive(
+        self, messages: Iterable[Message], *, timeout: float | None = None
+    ) -> list[Message]:
+        """Return the replies that have come in time."""
+        messages = list(messages)
+        others = [one for one in messages if not _kind(one)]
+        replies = [reply for _, reply in self._answered(messages, timeout) if reply]
+        if others:
+            replies += self._checked(self._grid.send_and_receive(others, timeout=timeout))
+        return replies
+
+    def push_messages(self, messages: Iterable[Message]) -> list[str]:
+        """Run a round at once. Each of its messages gets a reply, so that no loop waits in vain.
+
+        From 1.43 on, Flower's own loop pushes its messages and polls for the replies.
+        """
+        messages = list(messages)
+        others = [one for one in messages if not _kind(one)]
+        ids = list(self._grid.push_messages(others)) if others else []
+        for message, reply in self._answered(messages, None):
+            ids.append(message.metadata.message_id)
+            self._pulled[ids[-1]] = reply or unavailable(message)
+        return ids
+
+    def pull_messages(
+        self,
+        reply_to_message_ids: Iterable[str] | None = None,
+        *,
+        message_ids: Iterable[str] | None = None,
+    ) -> list[Message]:
+        """Return the replies to these messages, by default to all; each only once."""
+        wanted = message_ids if reply_to_message_ids is None else reply_to_message_ids
+        ids = list(self._pulled if wanted is None else wanted)
+        others = [one for one in ids if one not in self._pulled]
+        replies = [self._pulled.pop(one) for one in ids if one in self._pulled]
+        if wanted is None and not replies:
+            return self._checked(self._grid.pull_messages())  # type: ignore[call-arg]
+        return replies + self._checked(self._grid.pull_messages(others) if others else ())
+
+    def _checked(self, replies: Iterable[Message]) -> list[Message]:
+        """Return the replies to messages that were passed on, unless these were a training."""
+        replies = list(replies)
+        for reply in replies:
+            is_train = reply.metadata.message_type.partition(".")[0] == MessageType.TRAIN
+            if is_train and reply.has_content() and reply.content.array_records:
+                self._refuse_without_model()
+        return replies
+
+    def _refuse_without_model(self) -> NoReturn:
+        remedy = "The nodes train a model that is sent to them: add an ArrayRecord."
+        self._driven.refusals.refuse("sends no model", self._driven.round + 1, remedy)
+
+    def _answered(
+        self, messages: list[Message], timeout: float | None
+    ) -> list[tuple[Message, Message | None]]:
+        """Return each message for a training or an evaluation with its reply, if it has one."""
+        driven = self._driven
+        train = [one for one in messages if _kind(one) == MessageType.TRAIN]
+        evaluate = [one for one in messages if _kind(one) == MessageType.EVALUATE]
+        replies: list[Reply | None] = []
+        # Flower's loop sends only evaluations that are due, so any other is the strategy's own.
+        is_own = self._has_flowers_loop and driven.is_open and driven.run.spec.orders_models
+        if evaluate and (driven.is_due(driven.round, evaluating=True) or is_own):
+            replies += driven.evaluate(self._sent(evaluate), _deadline(evaluate, timeout))
+        else:
+            replies += [None] * len(evaluate)
+        round = self._expected or driven.round + 1
+        is_round = bool(train or self._expected)
+        if train and self._has_flowers_loop and not self._expected:
+            driven.insert_round()
+            self._rounds_before += 1
+        self._expected = 0
+        if is_round:
+            driven.reach(round)
+            self.latest_round = round
+        if is_round and driven.is_due(round):
+            replies += driven.train(round, self._sent(train), _deadline(train, timeout))
+        else:
+            replies += [None] * len(train)
+        for message in (*evaluate, *train):
+            set_message_id(message, uuid4().hex)
+        pairs = zip((*evaluate, *train), replies, strict=True)
+        return [(message, _reply_to(message, reply)) for message, reply in pairs]
+
+    def _sent(self, messages: list[Message]) -> list[Sent]:
+        settings, sent = self._driven.strategy.settings, []
+        for message in messages:
+            content, metadata = message.content, message.metadata
+            key = model_key(content, settings.arrayrecord_key)
+            if key is None:
+                self._refuse_without_model()
+            records = RecordDict({name: one for name, one in content.items() if name != key})
+            configs = [name for name, one in records.items() if isinstance(one, ConfigRecord)]
+            is_usual = settings.configrecord_key in configs or not configs
+            keys = key, settings.configrecord_key if is_usual else configs[0]
+            header = Header(metadata.message_type, metadata.group_id)
+            model = content_of(content[key])  # type: ignore[arg-type]
+            sent.append(Sent(metadata.dst_node_id, model, records, header, keys))
+        return sent
+
+
+def _sample_nodes(
+    original: Method, /, grid: Any, min_available_nodes: int, sample_size: int
+) -> Any:
+    sampled, offered = original(grid, min_available_nodes, sample_size)
+    if isinstance(grid, StrategyGrid) and grid._sampling:
+        sampled = grid._driven.drawn(grid._sampling, sample_size, evaluating=False)
+    return sampled, offered
+
+
+def model_key(content: RecordDict, usual: str) -> str | None:
+    """Return the key of the model among the records of a message; None if it has no arrays."""
+    records = {key: one for key, one in content.items() if isinstance(one, ArrayRecord)}
+    means = [key for key, one in records.items() if isinstance(content_of(one), Deferred)]
+    return usual if usual in records else next(iter(means or records), None)
+
+
+def _kind(message: Message) -> str:
+    """Return "train" or "evaluate"; "" for a message that has nothing to do with the model."""
+    kind, _, action = message.metadata.message_type.partition(".")
+    if kind == MessageType.TRAIN and not action:
+        return kind
+    # Projects also name actions such as "train.statistics" that only ask the nodes something.
+    has_model = model_key(message.content, "") is not None
+    return kind if has_model and kind in (MessageType.TRAIN, MessageType.EVALUATE) else ""
+
+
+def _deadline(messages: list[Message], timeout: float | None) -> float:
+    """Return the seconds to wait. Flower drops a reply once its message has expired."""
+    longest = max((one.metadata.ttl for one in messages), default=1.0)
+    return min(inf if timeout is None else timeout, longest)
+
+
+def _reply_to(message: Message, reply: Reply | None) -> Message | None:
+    if reply is None or reply.is_late:
+        return None
+    if reply.records is None:
+        error = Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reply.failure)
+        return Message(error, reply_to=message)
+    if reply.trained is None:
+        return Message(reply.records, reply_to=message)
+    model = {reply.trained.key: SealedRecord.of(reply.trained.tensors)}
+    return Message(RecordDict(model | dict(reply.records.items())), reply_to=message)

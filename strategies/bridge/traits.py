@@ -1,0 +1,220 @@
+"""The facts about a strategy object that hold by construction: its class and its callbacks."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Any
+
+from flwr.serverapp.strategy import FedAvg, FedProx, Strategy
+
+from ...server_free.errors import PlanError
+from ...server_free.flower_internals import old
+from ...server_free.needs_server import FIXED_CLIPPING, base_advice
+
+_HARMLESS = {"summary", "initialize_parameters"}
+"""Methods of Flower's strategies that a class may override without a say in any round."""
+
+_AVERAGING = {"FedAvg", "FedProx", "FaultTolerantFedAvg"}
+_OPTIMIZERS = {"FedAvgM", "FedAdam", "FedYogi", "FedAdagrad"}
+
+_SAMPLING = {"configure_train", "_construct_messages", "configure_fit", "num_fit_clients"}
+
+_TRAIN_METRICS = ("train_metrics_aggr_fn", "fit_metrics_aggregation_fn")
+_TRAIN_CALLBACKS = (*_TRAIN_METRICS, "on_fit_config_fn")
+_EVALUATE_METRICS = ("evaluate_metrics_aggr_fn", "evaluate_metrics_aggregation_fn")
+_EVALUATE_CALLBACKS = (*_EVALUATE_METRICS, "on_evaluate_config_fn", "evaluate_fn")
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """The surroundings in which a strategy is started."""
+
+    has_callbacks: bool = False
+    """True if ``start`` has got ``evaluate_fn`` or ``should_stop``."""
+    has_own_server: bool = False
+    """True if the ``Server`` or the ``ClientManager`` is a class of the project."""
+    has_own_manager: bool = False
+    has_network: bool = False
+    """True on a simulated network."""
+
+
+@dataclass(frozen=True, slots=True)
+class Traits:
+    """Reads a strategy object of either API.
+
+    Attributes
+    ----------
+    base : type
+        The class of Flower that the strategy is or extends.
+    overridden : frozenset of str
+        The methods of that class that the project has replaced.
+    """
+
+    strategy: Any
+    base: type[Any]
+    overridden: frozenset[str]
+    setting: Setting
+
+    @staticmethod
+    def of(strategy: Any, setting: Setting) -> Traits:
+        """Return the traits; raise ``PlanError`` for Flower's classes that need a server."""
+        kind = type(strategy)
+        for one in filter(_is_flowers, kind.__mro__):
+            if advice := base_advice(one.__name__, is_extended=kind is not one):
+                prefix = "" if kind is one else f"{kind.__name__} extends {one.__name__}. "
+                raise PlanError(prefix + advice)
+        base = next(filter(_is_flowers, kind.__mro__), None) or old.Strategy
+        methods = {n for n in dir(base) if not n.startswith("__") and callable(getattr(base, n))}
+        replaced = {
+            n for n in methods if n in vars(strategy) or getattr(kind, n, None) != getattr(base, n)
+        }
+        return Traits(strategy, base, frozenset(replaced - _HARMLESS), setting)
+
+    @property
+    def name(self) -> str:
+        """The name of the strategy's class."""
+        return type(self.strategy).__name__
+
+    @property
+    def is_old(self) -> bool:
+        """True for a strategy of Flower's old API."""
+        return not isinstance(self.strategy, Strategy)
+
+    @property
+    def extends_fedavg(self) -> bool:
+        """True for Flower's classes that average, and for their subclasses."""
+        return self.base.__name__ in _AVERAGING | _OPTIMIZERS
+
+    @property
+    def has_optimizer(self) -> bool:
+        """True if Flower's class takes a step of a server optimizer after each mean."""
+        name = self.base.__name__
+        return name in _OPTIMIZERS and (name != "FedAvgM" or bool(self.strategy.server_opt))
+
+    @property
+    def averaging(self) -> Any:
+        """The class of Flower whose methods do such a strategy's work, without its optimizer."""
+        kinds: list[Any] = [FedProx, FedAvg]
+        if self.is_old:
+            kinds = [old.FedProx, old.FaultTolerantFedAvg, old.FedAvg]
+        return next(kind for kind in kinds if isinstance(self.strategy, kind))
+
+    @property
+    def evaluates(self) -> bool:
+        """True if the strategy may ask nodes to evaluate."""
+        if not self.extends_fedavg or "configure_evaluate" in self.overridden:
+            return True
+        return bool(self.strategy.fraction_evaluate > 0)
+
+    @property
+    def selects(self) -> bool:
+        """True if code of the project has a say in which nodes train."""
+        has_own = bool(self.overridden & _SAMPLING) or self.setting.has_own_manager
+        return has_own or not self.extends_fedavg
+
+    @property
+    def samples(self) -> bool:
+        """True if Flower's code lets only a part of the nodes train."""
+        name = "fraction_fit" if self.is_old else "fraction_train"
+        return self.extends_fedavg and getattr(self.strategy, name) < 1
+
+    @property
+    def samples_evaluators(self) -> bool:
+        """True if Flower's code lets only a part of the nodes evaluate."""
+        return self.extends_fedavg and 0 < self.strategy.fraction_evaluate < 1
+
+    @property
+    def has_own_loop(self) -> bool:
+        """True if code of the project may decide on the number of rounds, and on the result."""
+        return "start" in self.overridden or self.setting.has_own_server
+
+    @property
+    def steers_training(self) -> bool:
+        """True if code of the project runs in each round."""
+        return self.may_average or self._has_any(_TRAIN_CALLBACKS)
+
+    @property
+    def steers_evaluation(self) -> bool:
+        """True if code of the project runs in each evaluation, or if that samples nodes."""
+        if self.setting.has_callbacks or self._has_any(_EVALUATE_CALLBACKS):
+            return True
+        return self.samples_evaluators
+
+    @property
+    def may_average(self) -> bool:
+        """True if code of the project may give the replies their weights."""
+        # A subclass without a method of its own may still have a property.
+        is_flowers = type(self.strategy) is self.base and self.extends_fedavg
+        return bool(self.overridden) or self.setting.has_own_server or not is_flowers
+
+    @property
+    def aggregates_train_metrics(self) -> bool:
+        """True if the project has given the strategy a function for the train metrics."""
+        return self._has_any(_TRAIN_METRICS)
+
+    @property
+    def aggregates_evaluations(self) -> bool:
+        """True if the project has a function or a method for the metrics of evaluations."""
+        return "aggregate_evaluate" in self.overridden or self._has_any(_EVALUATE_METRICS)
+
+    @property
+    def may_change_mean(self) -> bool:
+        """True if the strategy's next model may be another one than the mean of the replies."""
+        has_own = self.overridden & {"aggregate_train", "aggregate_fit"}
+        return bool(has_own) or self.base.__name__ not in _AVERAGING
+
+    @property
+    def may_discard(self) -> bool:
+        """True if Flower's own code discards rounds with failures."""
+        is_strict = not getattr(self.strategy, "accept_failures", True)
+        return is_strict or self.base.__name__ == "FaultTolerantFedAvg"
+
+    @property
+    def least_nodes(self) -> int:
+        """The number of nodes without which Flower's code would wait; 0 if that is unknown."""
+        return max(self.least_for_training, self._minimum("evaluate") if self.evaluates else 0)
+
+    @property
+    def least_for_training(self) -> int:
+        """The same for a training alone."""
+        return max(self._minimum("available"), self._minimum("fit" if self.is_old else "train"))
+
+    def num_trained(self, num_nodes: int) -> int:
+        """Return how many of the nodes Flower's code samples for a round; all if it is unknown."""
+        strategy = self.strategy
+        if not self.extends_fedavg:
+            return num_nodes
+        if self.is_old:
+            return int(self.base.num_fit_clients(strategy, num_nodes)[0])
+        return max(int(num_nodes * strategy.fraction_train), int(strategy.min_train_nodes))
+
+    def num_evaluating(self, num_nodes: int) -> int:
+        """Return how many of the nodes a subclass of FedAvg samples for an evaluation."""
+        strategy = self.strategy
+        if self.is_old:
+            return int(self.base.num_evaluation_clients(strategy, num_nodes)[0])
+        return max(int(num_nodes * strategy.fraction_evaluate), int(strategy.min_evaluate_nodes))
+
+    def _minimum(self, kind: str) -> int:
+        unit = "clients" if self.is_old else "nodes"
+        return int(getattr(self.strategy, f"min_{kind}_{unit}", 0)) if self.extends_fedavg else 0
+
+    def _has_any(self, callbacks: tuple[str, ...]) -> bool:
+        found = (getattr(self.strategy, name, None) for name in callbacks)
+        return any(one is not None and not _is_flowers(one) for one in found)
+
+
+def _is_flowers(thing: Any) -> bool:
+    return str(getattr(thing, "__module__", "")).startswith("flwr.")
+
+
+def is_central_dp(strategy: Any) -> bool:
+    """Return True for an object of one of Flower's four classes, and not of a subclass."""
+    kind = type(strategy)
+    return kind.__module__.startswith("flwr.") and bool(re.fullmatch(FIXED_CLIPPING, kind.__name__))
+
+
+def unwrapped(strategy: Any) -> Any:
+    """Return the strategy whose methods run."""
+    return strategy.strategy if is_central_dp(strategy) else strategy

@@ -1,0 +1,213 @@
+"""Orders, which say what the nodes do next, and the policy by which they are given."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import msgspec
+from flwr.app import ArrayRecord, ConfigRecord, RecordDict
+from msgspec.structs import replace
+
+from ...server_free.messages import MeanTeam, Sharing
+from ...server_free.sections.early_close import Closing
+from ...server_free.sections.ordered_models import ModelOrder
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Policy:
+    """The rules for the next order. Whoever drives a run may give other ones for each segment."""
+
+    length: int | None = None
+    """Rounds of a segment; None leaves that to the :class:`.SegmentScheduler`."""
+    stands: bool = False
+    """True if an order may have spare rounds, since the ServerApp can end its segment early."""
+    by_round: bool = False
+    """True if code of the user configures each round, so that each has an order of its own."""
+    evaluate_every: int | None = None
+    """The nodes evaluate after the multiples of this number, and after the last round."""
+    pauses: bool = False
+    """True if segments end where the nodes evaluate, since the ServerApp has work to do then."""
+    waits_for_metrics: bool = False
+    """True if an evaluation has an order of its own, and is not part of the next segment."""
+    fetches_mean: bool = False
+    """True if the ServerApp gets the mean model in each pause, and not only at the end."""
+
+    def round_by_round(self) -> Policy:
+        """Return the policy with an order for each training and each evaluation."""
+        return dataclasses.replace(self, by_round=True, pauses=False, waits_for_metrics=True)
+
+    def evaluates(self, round: int, num_rounds: int) -> bool:
+        """Return whether the models of ``round`` are evaluated."""
+        if round == num_rounds:
+            return True
+        return self.evaluate_every is not None and round % self.evaluate_every == 0
+
+    def pauses_after(self, round: int, num_rounds: int) -> bool:
+        """Return whether the ServerApp needs models or metrics of ``round`` before it goes on."""
+        return round == num_rounds or (self.pauses and self.evaluates(round, num_rounds))
+
+
+class Task(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The work of one node besides its rounds; the fields are those of :class:`.SegmentRequest`.
+
+    It is no part of that class, since checkpoints store it: they must open in every later release,
+    while a request changes with the protocol.
+    """
+
+    evaluate_after: list[int] = []
+    evaluate_idle: list[int] = []
+    sketch_after: list[int] = []
+    slot: int = -1
+    sketch: bool = False
+    collect: bool = False
+    offer: bool = False
+    average: list[int] = []
+    closes: bool = False
+    team: MeanTeam | None = None
+    sits_out: bool = False
+    trains_slot: int = -1
+    survey: bool = False
+
+
+class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="segment"):
+    """Tells nodes to train in the rounds ``first`` to ``last``, and to do their tasks.
+
+    If last < first, they only register the run with their peers, probe the peers of others, and do
+    their tasks. Nodes that are absent when the order is carried out are skipped.
+    """
+
+    first: int
+    last: int
+    tasks: dict[int, Task]
+    """Node -> its task, for all nodes that get the order."""
+    evaluated: list[int] = []
+    """The rounds whose mixed models the nodes evaluate within the segment."""
+    pauses: bool = False
+    """True if the ServerApp needs models or metrics of the last round before the next order."""
+    signs_final_model: bool = False
+    """True if nodes that are away at the end can get the final model from others later."""
+    probed: frozenset[int] = frozenset()
+    """The nodes with a new peer, which the others probe."""
+    expected_s: float = 0.0
+    """The expected wall time until all replies are there; 0 if it is unknown."""
+    model: ModelOrder | None = None
+    """The model of the training or of the tasks, if the plan does not decide on it."""
+    id: str = ""
+    """If set, the nodes save their rounds under it. A run that adopts them gives it again."""
+    contents: str = ""
+    """With an id, the digest of all that decides what the nodes train."""
+    live: tuple[int, ...] = ()
+    """With an id, the live nodes of the plan in its rounds."""
+    sharing: Sharing | None = None
+    """With an id, the division of work. A resumed run keeps it, since some sums exist already."""
+
+    @staticmethod
+    def after(round: int, tasks: dict[int, Task], probed: Collection[int] = ()) -> SegmentOrder:
+        """Return an order for tasks after ``round``, without further rounds."""
+        return SegmentOrder(first=round + 1, last=round, tasks=tasks, probed=frozenset(probed))
+
+    def segment_in(self, run_no: int) -> str:
+        """Return the name under which the peers know this order in a run; "" without an id."""
+        return f"{self.id}.{run_no}" if self.id else ""
+
+    @property
+    def has_rounds(self) -> bool:
+        """True if the nodes train."""
+        return self.first <= self.last
+
+    def with_all(self) -> SegmentOrder:
+        """Return the order in which no node sits out."""
+        return replace(self, tasks={n: replace(t, sits_out=False) for n, t in self.tasks.items()})
+
+    def only(self, nodes: Collection[int] | None) -> SegmentOrder:
+        """Return the order in which only ``nodes`` train, unless that is None.
+
+        The others tell their readers that they have no model.
+        """
+        if nodes is None:
+            return self
+        tasks = {
+            node: task if node in nodes else replace(task, sits_out=True)
+            for node, task in self.tasks.items()
+        }
+        return replace(self, tasks=tasks)
+
+
+class EvaluationTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A node's work in an evaluation; the fields are those of :class:`.EvaluationRequest`."""
+
+    slot: int
+    evaluate: bool = True
+    collect: bool = False
+    holders: list[int] = []
+    is_offered: bool = False
+
+
+class EvaluationOrder(
+    msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="evaluation"
+):
+    """Tells nodes to evaluate a model after ``round``, and perhaps to save it."""
+
+    round: int
+    tasks: dict[int, EvaluationTask]
+    digest: str = ""
+    """That of the mean model, if the nodes get this one instead of the models of their slots."""
+    is_signed: bool = False
+    """True if that mean is the final model, which the nodes pass on."""
+    save_as: str = ""
+    """The name of the strategy, if nodes save the model."""
+    model: ModelOrder | None = None
+    """The model to evaluate, if the plan does not decide on it."""
+
+    @staticmethod
+    def of_slots(round: int, slots: Mapping[int, int]) -> EvaluationOrder:
+        """Return the order to evaluate the mixed models of ``slots``, node -> slot."""
+        tasks = {node: EvaluationTask(slot=slot) for node, slot in slots.items()}
+        return EvaluationOrder(round=round, tasks=tasks)
+
+    def only(self, nodes: Collection[int] | None) -> EvaluationOrder:
+        """Return the order in which only ``nodes`` evaluate, unless that is None.
+
+        The others still pass on and save the model.
+        """
+        if nodes is None:
+            return self
+        tasks = {
+            node: task if node in nodes else replace(task, evaluate=False)
+            for node, task in self.tasks.items()
+        }
+        return replace(self, tasks=tasks)
+
+
+Order = SegmentOrder | EvaluationOrder
+
+
+class Header(NamedTuple):
+    """The metadata that code of the user has given a message."""
+
+    message_type: str
+    group_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class UserRecords:
+    """The records that the user's functions get with an order. They are not stored."""
+
+    config: ConfigRecord
+    """The config of all nodes that have no records of their own."""
+    by_node: Mapping[int, RecordDict] | None = None
+    """The records that code of the user has written. If given, only these nodes work."""
+    headers: Mapping[int, Header] = field(default_factory=dict)
+    keys: tuple[str, str] | None = None
+    """Those of the model and of the config, if they are not the ones in the settings."""
+    upload: ArrayRecord | None = None
+    """A model that this code has changed, in the form in which nodes exchange it."""
+    timeout_s: float | None = None
+    """The deadline of this code. As in Flower, a node that misses it is asked again next time."""
+    late: frozenset[int] = frozenset()
+    """The nodes that have missed it in the round whose models are read."""
+    closing: Closing | None = None
+    """Given if the order need not wait for all its nodes."""

@@ -1,0 +1,256 @@
+"""Outcomes: the changes that one step makes to a run.
+
+The state of a run is the sum of its outcomes. The checkpoint, the run folder and the log get the
+same outcomes. They never read the run's state, but may keep one of their own.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any, Literal, Protocol
+
+import msgspec
+from flwr.app import ArrayRecord, MetricRecord
+
+from ...server_free.arrays.layouts import Names
+from ...server_free.arrays.parts import Cutting
+from ...server_free.backoff import Backoff
+from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, Report, StaleModel
+from ...server_free.plans import Plan
+from ...server_free.reachability import Unreachable
+from ...server_free.rules import NodeStatus
+from ...server_free.runs.events import Event
+from ...server_free.runs.rows import DevicesRow, Metrics
+from ...server_free.runs.verdict import Verdict
+from ...server_free.sections.ordered_models import ModelAtNodes, Update
+from ..results import GossipResult, LateUpdate, NodeEvaluation, SecureSum, TrafficTotal
+from .order import SegmentOrder
+from .spec import Reshaped
+
+
+class Members(msgspec.Struct, frozen=True, tag="members"):
+    """All nodes that have joined the run, with their ``Plan.joined``, and all that were removed."""
+
+    newcomers: tuple[JoinReply, ...] = ()
+    joined: tuple[int, ...] = ()
+    removed: tuple[int, ...] = ()
+
+
+Classes = tuple[tuple[int, ...], ...]
+"""The nodes that were in any sum, divided by the sums that they were in."""
+
+
+class Participation(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The classes of a run's secure sums so far. Trainings and evaluations sum different things."""
+
+    trainings: Classes = ()
+    evaluations: Classes = ()
+
+
+class Contributions(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The facts about some rounds that the nodes' shares need; see :mod:`..records.shares`."""
+
+    skipped: tuple[tuple[int, int], ...] = ()
+    """Round and node of each turn without a training."""
+    sizes: tuple[tuple[int, int, float], ...] = ()
+    """Round, node and its number of examples from then on, if models are weighted by these."""
+    weights: dict[int, dict[int, float]] = {}
+    """Round -> slot -> its weight in the last mean that a project's strategy has asked for."""
+
+
+HistoryMethod = Literal[
+    "metrics_distributed_fit",
+    "loss_centralized",
+    "metrics_centralized",
+    "loss_distributed",
+    "metrics_distributed",
+]
+
+
+class HistoryEntry(msgspec.Struct, frozen=True, array_like=True):
+    """A loss or the metrics that a strategy of the old API has returned for Flower's history."""
+
+    round: int
+    method: HistoryMethod
+    """That of ``History``, without "add_"."""
+    value: Any
+    """As JSON; see :mod:`.resume.server.history`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServedModel:
+    """The mean of the mixed models of ``slots`` after ``round``, as the ServerApp has got it."""
+
+    round: int
+    slots: tuple[int, ...]
+    digest: str
+    arrays: ArrayRecord
+    sent_bytes: int | None = None
+    """Its size between nodes; a checkpoint does not have that."""
+
+
+@dataclass(frozen=True, slots=True)
+class SimulatedRound:
+    """The totals of a simulated network until the models of a round were mixed."""
+
+    seconds: float
+    bytes_between_clients: int
+    bytes_through_server: int
+    received: Mapping[int, int] = field(default_factory=dict)
+    """Node -> its bytes in the exchange after this round alone."""
+    sent: Mapping[int, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class SegmentEnd:
+    """The state of the nodes when all work on a segment is done."""
+
+    absent: tuple[int, ...]
+    """The nodes that the plan has for the last round, but that are no longer live."""
+    num_live: int = 0
+    has_stored_models: bool = True
+    """False if a peer that ends with the run could not write a model of this segment to disk."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    """The changes of one step. Most fields are those of :class:`.GossipResult`.
+
+    The default of a field says how it is applied. A tuple is appended, a dict replaces the entries
+    with its keys, and any other value replaces the one before, unless it is None.
+    """
+
+    # The run's progress
+    plan: Plan | None = None
+    order: SegmentOrder | None = None
+    """That of the next segment, before any node gets it."""
+    reached: int | None = None
+    """The latest round of a running segment that all its nodes have reported, with its metrics."""
+    last: int | None = None
+    """The last round of the latest segment that was trained."""
+    is_trained: bool | None = None
+    """True once the rounds of a segment have their metrics; its evaluation may follow."""
+    last_complete: int | None = None
+    """Given after that evaluation: the last round with all metrics, which may be an earlier one."""
+    end: SegmentEnd | None = None
+    verdict: Verdict | None = None
+    events: tuple[Event, ...] = ()
+    """The run folder and the checkpoint write them at once, also in the middle of a segment."""
+
+    # Models
+    served: ServedModel | None = None
+    best_slots: range | None = None
+    """Those of the best candidate of a search."""
+    current: ModelAtNodes | None = None
+    """The model with which a project's strategy goes on after the last round."""
+    without_final_model: frozenset[int] | None = None
+    """The late sites that were given up, and those that were to save it but have not got it."""
+    reshaped: Reshaped | None = None
+    needs_initial: bool | None = None
+    """Whether further nodes get the initial model; see :mod:`..planning.initial_model`."""
+    names: Names | None = None
+    """Those of the :class:`.ArrayLayout`."""
+    unreturned: str | None = None
+    """The value for that option if it is left open; see :mod:`..loop.unreturned`."""
+    missing_models: tuple[MissingModel, ...] = ()
+    stale_models: tuple[StaleModel, ...] = ()
+    late_updates: tuple[LateUpdate, ...] = ()
+    updates: Mapping[int, Update] | None = None
+    """Node -> the update that stands in for it if it is late in the next round."""
+    secure_sums: dict[int, SecureSum] = field(default_factory=dict)
+    secure_evaluations: dict[int, SecureSum] = field(default_factory=dict)
+    clipped: dict[int, int] = field(default_factory=dict)
+    codecs: dict[int, str] = field(default_factory=dict)
+    cuttings: dict[int, Cutting] = field(default_factory=dict)
+
+    # Nodes
+    members: Members | None = None
+    returned: tuple[int, ...] = ()
+    failures: tuple[tuple[int, str], ...] = ()
+    failing: Mapping[int, Backoff] | None = None
+    """The nodes whose last training has failed."""
+    first_trained: dict[int, int] = field(default_factory=dict)
+    """Node -> the first round that it has trained; see :mod:`..records.provenance`."""
+    contributions: tuple[Contributions, ...] = ()
+    participation: Participation | None = None
+    """Which nodes were in the same secure sums; given if that has changed."""
+    unreachable: list[Unreachable] | None = None
+    privacy: dict[int, PrivacySpent] = field(default_factory=dict)
+    statuses: dict[int, NodeStatus] = field(default_factory=dict)
+    """For ``configure_round``."""
+
+    # Metrics, by round
+    train_metrics: dict[int, MetricRecord] = field(default_factory=dict)
+    evaluate_metrics: dict[int, MetricRecord] = field(default_factory=dict)
+    server_metrics: dict[int, MetricRecord] = field(default_factory=dict)
+    consensus_distance: dict[int, float] = field(default_factory=dict)
+    mixer_metrics: dict[int, dict[int, Metrics]] = field(default_factory=dict)
+    node_metrics: dict[int, dict[int, Metrics]] = field(default_factory=dict)
+    """Round -> node -> the metrics of which ``evaluate_metrics`` are the mean."""
+    idle_rounds: dict[int, dict[int, int]] = field(default_factory=dict)
+    """Round -> idle node -> the round of the older model that it has evaluated."""
+    unaggregated: tuple[tuple[str, int], ...] = ()
+    """Field of the result and round, if a project's strategy has made nothing of these metrics."""
+    history: tuple[HistoryEntry, ...] = ()
+
+    # Metrics, by node
+    node_evaluations: dict[int, NodeEvaluation | None] = field(default_factory=dict)
+    """None deletes an entry."""
+    cross_site: dict[int, dict[int, Metrics]] = field(default_factory=dict)
+    alone: GossipResult | None = None
+
+    # Costs
+    traffic: TrafficTotal | None = None
+    exchanged: dict[int, int] = field(default_factory=dict)
+    """Round within a segment -> the bytes between clients from the start of the run to its end."""
+    fetched: tuple[tuple[int, int], ...] = ()
+    relayed: tuple[tuple[int, int, int], ...] = ()
+    """Reader, holder and the further bytes."""
+    reports: tuple[tuple[int, Report], ...] = ()
+    """Each node with its validated report, for the figures that the result does not keep."""
+
+    # A simulated network
+    simulated_seconds: float | None = None
+    simulated_rounds: dict[int, SimulatedRound] = field(default_factory=dict)
+    devices: DevicesRow | None = None
+    advice: str | None = None
+    """To switch overlap on or off."""
+
+    def relayed_by_pair(self) -> list[tuple[int, int, int]]:
+        """Return ``relayed`` with one entry for each pair, sorted."""
+        totals: Counter[tuple[int, int]] = Counter()
+        for reader, holder, num_bytes in self.relayed:
+            totals[reader, holder] += num_bytes
+        return [(*pair, num_bytes) for pair, num_bytes in sorted(totals.items()) if num_bytes]
+
+
+_APPENDED = [one.name for one in fields(Outcome) if one.default == ()]
+_UPDATED = [one.name for one in fields(Outcome) if one.default_factory is dict]
+_REPLACED = [one.name for one in fields(Outcome) if one.default is None]
+
+
+def merged(outcomes: Iterable[Outcome]) -> Outcome:
+    """Return one outcome with the effect of all these, in their order."""
+    appended: dict[str, list[Any]] = {name: [] for name in _APPENDED}
+    changes: dict[str, Any] = {name: {} for name in _UPDATED}
+    for outcome in outcomes:
+        given = vars(outcome)
+        for name in _APPENDED:
+            appended[name] += given[name]
+        for name in _UPDATED:
+            changes[name].update(given[name])
+        for name in _REPLACED:
+            if given[name] is not None:
+                changes[name] = given[name]
+    for name, entries in appended.items():
+        changes[name] = tuple(entries)
+    return Outcome(**changes)
+
+
+class RunObserver(Protocol):
+    """Follows a run, to store it or to show it."""
+
+    def add(self, outcome: Outcome) -> None:
+        """Take the outcome of a step."""

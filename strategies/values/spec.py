@@ -1,0 +1,165 @@
+"""The specification of a run: all that is decided before its first order."""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+
+import msgspec
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from flwr.app import ConfigRecord
+
+from ...server_free.arrays.models import Signature, signature
+from ...server_free.arrays.weighting import EXAMPLES
+from ...server_free.compression import Codec, coded_sizes
+from ...server_free.compression.codec import NONE
+from ...server_free.flower_internals import from_record
+from ...server_free.peers.own_keys import make_key
+from ...server_free.sections.secure_sums import UPDATE_BITS, OwnAggregation, Secure, SharedNoise
+from ..settings import Settings
+from .initial import InitialModel
+
+
+def new_training_id() -> str:
+    """Return an id under which the peers have no models yet."""
+    return secrets.token_hex(16)
+
+
+def new_key() -> bytes:
+    """Return the key of a run."""
+    return secrets.token_bytes(32)
+
+
+class Reshaped(msgspec.Struct, frozen=True):
+    """The training that took the place of the first one; see :mod:`..nodes.first_shapes`."""
+
+    training: str
+    shapes: Signature
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class RunSpec:
+    """The settings, the initial model, the ids and the keys of one run."""
+
+    settings: Settings
+    initial: InitialModel
+    train_config: ConfigRecord
+    evaluate_config: ConfigRecord
+    timeout_s: float
+    """Deadline for a round. Clients wait a quarter of it for a neighbour that still trains."""
+
+    training: str
+    """The id under which the peers store the models. A resumed run keeps it."""
+    discarded: str = ""
+    """The id of the training that this one has replaced to take other shapes, if any."""
+    resumed: int = 0
+    """The last round of the earlier run that this one resumes; 0 for a new run."""
+    repeated: int = 0
+    """The round after which this run has repeated an order, or 0; see :mod:`..loop.unreturned`."""
+    adopted: int = 0
+    """The last of the later rounds that sites may have finished for the earlier run, or 0."""
+    run_no: int = 0
+    """The number of earlier runs of this training."""
+    whole_models: bool = False
+    """True if the training never exchanges models in parts."""
+    one_part_each: bool = False
+    """As in :func:`.parts.count`."""
+
+    has_common_model: bool = True
+    """False if the slots' models have nothing in common, so that their mean is of no use."""
+    wants_evaluate_records: bool = False
+    """True if code of the user reads the replies of the evaluate function."""
+    as_sent: bool = False
+    """As in :class:`.RunSetup`."""
+    drops_by_default: bool = False
+    """True if unreturned arrays are dropped only because the user has left that open."""
+    orders_models: bool = False
+    """True if a project's strategy decides who trains which model, and which mean is computed."""
+    least_nodes: int = 0
+    """The number of nodes without which a project's strategy would not begin a round."""
+    noise: SharedNoise | None = None
+    """The noise that the nodes add inside their secure sums."""
+    totals: OwnAggregation = field(default_factory=OwnAggregation)
+    compares_sizes: bool = False
+    """True if a warning is due when nodes of very different sizes count alike."""
+    models_folder: str = ""
+    """The folder in which all nodes of a simulation save their final models, if they do."""
+
+    key: bytes = field(default_factory=new_key, repr=False)
+    """The key from which clients make the tokens for models. It is new for every run."""
+    signing_key: Ed25519PrivateKey = field(default_factory=Ed25519PrivateKey.generate)
+    """Signs the final model."""
+    identity: tuple[bytes, bytes] = field(default_factory=make_key, repr=False)
+    """The key and the certificate with which the ServerApp calls peers."""
+
+    @cached_property
+    def signature(self) -> Signature:
+        """The names, shapes and dtypes of a model between nodes."""
+        return signature(from_record(self.initial.shared))
+
+    @cached_property
+    def model_bytes(self) -> int:
+        """The size of a whole model between nodes, without compression."""
+        return coded_sizes(from_record(self.initial.shared), self.initial.roles, [NONE])[NONE]
+
+    @property
+    def rewound(self) -> int:
+        """The last round whose models the peers keep when they get this run's key."""
+        return max(self.resumed, self.repeated)
+
+    @property
+    def has_final_model(self) -> bool:
+        """True if the run ends with a common model that sites may want to keep."""
+        return self.has_common_model and not self.settings.rehearsal
+
+    @property
+    def allows_parts(self) -> bool:
+        """True if a deployment of this run would exchange large models in parts.
+
+        Nodes that do not wait for each other cannot share the work. Further records and the errors
+        of a codec come with whole models.
+        """
+        settings = self.settings
+        if settings.max_staleness or settings.travelling or Codec(settings.codec).feeds_back:
+            return False
+        return not self.whole_models
+
+    @cached_property
+    def bytes_in_parts(self) -> int:
+        """The size of a model if a deployment averages in parts where it can, else 0."""
+        return self.model_bytes if self.allows_parts and not self.settings.secure else 0
+
+    def secure(self, in_turn: bool) -> Secure | None:
+        """Return the options of its secure sums, if it has any."""
+        settings = self.settings
+        if not settings.secure:
+            return None
+        # Flower's strategies weight metrics by examples, and so does the usual function of a user.
+        by_examples = self.as_sent or settings.weighting == EXAMPLES
+        return Secure(
+            count_key=settings.weighted_by_key,
+            site_metrics=settings.site_metrics,
+            update_bits=UPDATE_BITS[settings.codec],
+            in_turn=in_turn,
+            noise=self.noise,
+            weighs_trainings=by_examples or bool(settings.train_metrics_aggr_fn),
+            weighs_evaluations=by_examples or bool(settings.evaluate_metrics_aggr_fn),
+            totals=self.totals,
+            compares_sizes=self.compares_sizes and settings.pools_metrics,
+        )
+
+    def reshaped(self, reshaped: Reshaped) -> RunSpec:
+        """Return the specification of the training that has the shapes of the first replies."""
+        initial = self.initial.reshaped(reshaped.shapes, self.settings)
+        return self.with_initial(initial, reshaped.training)
+
+    def with_initial(self, initial: InitialModel, training: str) -> RunSpec:
+        """Return the specification of a training that takes the place of this one."""
+        return replace(
+            self,
+            initial=initial,
+            training=training,
+            discarded=self.training,
+            whole_models=not initial.fits_parts,
+        )

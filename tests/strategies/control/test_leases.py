@@ -1,0 +1,739 @@
+"""Runs over real peers in which one message of the grid keeps each ClientApp running."""
+
+from __future__ import annotations
+
+import gc
+import math
+import threading
+import time
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from copy import deepcopy
+from typing import Any
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord, ConfigRecord, Context, Error, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
+
+from common.apps import (
+    TIMEOUT_S,
+    CrashingApp,
+    initial,
+    local_update,
+    over_grpc,
+    peers,
+    quadratic_app,
+    to_vector,
+    unreachable_server,
+)
+from common.reference import dense
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.clients.lease import has_lease, send_interim
+from flwr_gossip.server_free.errors import RosterError
+from flwr_gossip.server_free.flower_internals import ErrorCode
+from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD, JoinReply
+from flwr_gossip.server_free.peers.orders import lines
+from flwr_gossip.server_free.peers.orders.desk import Desk
+from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
+from flwr_gossip.strategies.control import gate, reply_box, terms
+from flwr_gossip.strategies.control.lease import LeaseSite
+from flwr_gossip.strategies.nodes.interims import Interims
+from flwr_gossip.strategies.nodes.joining import assemble
+from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
+
+pytestmark = pytest.mark.usefixtures("running_clock")
+
+JOIN, LEASE, SEGMENT = "join request", "lease request", "segment"
+
+
+class Flower(InProcessGrid):
+    """Notes the kinds of the messages that it carries itself, by node."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.ids = list(self.get_node_ids())
+        self.carried: list[Counter[str]] = [Counter() for _ in self.ids]
+
+    def call(self, message: Message) -> Message:
+        kind = message.content.get(RECORD, {}).get("kind", message.metadata.message_type)
+        self.carried[self.ids.index(message.metadata.dst_node_id)][kind] += 1
+        return super().call(message)
+
+
+@contextmanager
+def deployment(app: ClientApp, num_nodes: int = 2, kind: type[Flower] = Flower) -> Iterator[Any]:
+    with peers(num_nodes) as hosts, kind(app, num_nodes, **over_grpc(hosts)) as grid:
+        grid.hosts = hosts
+        yield grid
+
+
+def train(grid: Any, rounds: int = 2, meanwhile: Any = None, **options: Any) -> GossipResult:
+    """Run Gossip, and call ``meanwhile`` after the first round."""
+
+    def evaluate_fn(round: int, arrays: ArrayRecord) -> None:
+        if round == 1 and meanwhile:
+            meanwhile()
+
+    strategy = Gossip("complete", evaluate_every=1, fraction_evaluate=0.0, **options)
+    return strategy.start(grid, initial("float64"), rounds, TIMEOUT_S, evaluate_fn=evaluate_fn)
+
+
+def assert_exact(result: GossipResult, rounds: int = 2) -> None:
+    assert (result.failures, result.missing_models) == ({}, [])
+    models = dense(result.plan, to_vector(initial("float64")), local_update, rounds)
+    np.testing.assert_allclose(to_vector(result.arrays), models.mean(axis=0), rtol=1e-12)
+
+
+def query(node_id: int, action: str = "", ttl: float | None = None, **config: Any) -> Message:
+    content = RecordDict({"config": ConfigRecord(config)})
+    return Message(content, node_id, f"query.{action}" if action else "query", ttl=ttl)
+
+
+def empty_reply(msg: Message, ctxt: Context) -> Message:
+    return Message(RecordDict(), reply_to=msg)
+
+
+def wait_until(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+
+
+def order_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return a list that gets the size of each order that goes through a peer."""
+    sizes, send = [], lines.Lines.send
+
+    def measured(self: lines.Lines, node: int, *pieces: bytes) -> int:
+        sizes.append(sum(map(len, pieces)))
+        return send(self, node, *pieces)
+
+    monkeypatch.setattr(lines.Lines, "send", measured)
+    return sizes
+
+
+def test_one_message_carries_a_whole_run_and_the_grid_is_restored(caplog) -> None:
+    with deployment(quadratic_app()) as grid:
+        before = dict(vars(grid))
+        result = train(grid, 3)
+        assert vars(grid).keys() == before.keys()
+        assert not grid.pull_messages()
+        assert not grid._running
+    assert grid.carried == [{JOIN: 1, LEASE: 1}] * 2
+    assert_exact(result, 3)
+    assert result.traffic.bytes_through_server > 3 * 2 * 1000
+    assert not [record for record in caplog.records if record.levelname == "WARNING"]
+    assert not [one for one in threading.enumerate() if one.name == "flwr-gossip-leases"]
+
+
+def test_the_initial_arrays_come_with_the_lease_and_are_not_kept(monkeypatch) -> None:
+    sizes, attached = order_sizes(monkeypatch), []
+    app = CrashingApp(mods=[gossip_mod])
+    app.on_message = lambda message: attached.append(message)
+
+    @app.train()
+    def unchanged(msg: Message, ctxt: Context) -> Message:
+        assert not any(INITIAL_RECORD in one.content for one in attached)
+        metrics = MetricRecord({"num-examples": 1})
+        content = RecordDict({"arrays": msg.content["arrays"], "metrics": metrics})
+        return Message(content, reply_to=msg)
+
+    model = np.arange(100_000.0)
+    with peers(1) as hosts, Flower(app, 1, **over_grpc(hosts) | {"max_workers": 2}) as grid:
+        strategy = Gossip("complete", min_available_nodes=1, fraction_evaluate=0.0)
+        result = strategy.start(grid, ArrayRecord([model]), 1, TIMEOUT_S)
+    np.testing.assert_array_equal(result.arrays.to_numpy_ndarrays(), [model])
+    assert 0 < max(sizes) < 10_000
+    assert result.traffic.bytes_through_server > 2 * model.nbytes
+
+
+@pytest.mark.slow_but_first
+@pytest.mark.parametrize("is_chosen", [False, True])
+def test_a_node_that_stays_idle_gets_no_initial_arrays(is_chosen: bool, monkeypatch) -> None:
+    sizes, app = order_sizes(monkeypatch), ClientApp(mods=[gossip_mod])
+
+    @app.train()
+    def unchanged(msg: Message, ctxt: Context) -> Message:
+        metrics = MetricRecord({"num-examples": 1})
+        content = RecordDict({"arrays": msg.content["arrays"], "metrics": metrics})
+        return Message(content, reply_to=msg)
+
+    class Watching(Flower):
+        def call(self, message: Message) -> Message:
+            attached.append(INITIAL_RECORD in message.content)
+            return super().call(message)
+
+    attached: list[bool] = []
+    model = np.arange(10_000.0)
+    strategy: Any = Teleportation(1, "alone", fraction_evaluate=0.0)
+    if is_chosen:
+        strategy = serverless(FedAvg(0.1, fraction_evaluate=0.0, min_train_nodes=1))
+    with deployment(app, kind=Watching) as grid:
+        result = strategy.start(grid, ArrayRecord([model]), 1, TIMEOUT_S)
+    np.testing.assert_array_equal(result.arrays.to_numpy_ndarrays(), [model])
+    in_orders = sum(size > model.nbytes for size in sizes)
+    assert (sum(attached), in_orders) == ((0, 1) if is_chosen else (1, 0))
+
+
+def test_messages_of_the_project_reach_its_functions_with_their_mods_and_context() -> None:
+    app, seen, lifespans = quadratic_app(), [], Counter[str]()
+
+    def marking(msg: Message, ctxt: Context, call_next: Any) -> Message:
+        reply = call_next(msg, ctxt)
+        reply.content["mod"] = MetricRecord({"passed": 1})
+        return reply
+
+    @app.lifespan()
+    def lifespan(ctxt: Context) -> Iterator[None]:
+        lifespans[f"enter {ctxt.node_id}"] += 1
+        yield
+        lifespans[f"exit {ctxt.node_id}"] += 1
+
+    @app.query("count", mods=[marking])
+    def count(msg: Message, ctxt: Context) -> Message:
+        seen.append(msg.metadata)
+        calls = ctxt.state.setdefault("calls", MetricRecord({"n": 0}))
+        calls["n"] += 1
+        return Message(RecordDict({**msg.content, "calls": calls}), reply_to=msg)
+
+    @app.query("fail")
+    def fail(msg: Message, ctxt: Context) -> Message:
+        raise KeyError("no such column")
+
+    def ask() -> None:
+        node_id = grid.ids[1]
+        message = query(node_id, "count", ttl=777.0, text="é")
+        message.metadata.group_id = "census"
+        (reply,) = grid.send_and_receive([message])
+        assert (seen[0].group_id, seen[0].ttl) == ("census", 777.0)
+        assert seen[0].message_id == message.metadata.message_id
+        assert reply.metadata.reply_to_message_id == message.metadata.message_id
+        assert (reply.metadata.src_node_id, reply.metadata.group_id) == (node_id, "census")
+        assert (reply.content["config"]["text"], reply.content["mod"]["passed"]) == ("é", 1)
+        with ThreadPoolExecutor(4) as pool:  # as Flower's old server sends
+            each = pool.map(lambda _: grid.send_and_receive([query(node_id, "count")]), range(8))
+            assert sorted(one.content["calls"]["n"] for (one,) in each) == list(range(2, 10))
+        (failed,) = grid.send_and_receive([query(node_id, "fail")])
+        assert failed.error.code == ErrorCode.CLIENT_APP_RAISED_EXCEPTION
+        assert failed.error.reason == "<class 'KeyError'>:<''no such column''>"
+        (expired,) = grid.send_and_receive([query(node_id, "count", ttl=1e-9)])
+        assert expired.error.code == ErrorCode.MESSAGE_UNAVAILABLE
+
+    with deployment(app) as grid:
+        assert_exact(train(grid, meanwhile=ask))
+        assert set(lifespans.values()) == {2}  # for joining, and for the lease
+        (later,) = grid.send_and_receive([query(grid.ids[1], "count")])
+    assert later.content["calls"]["n"] == 10
+    assert grid.carried[1] == {JOIN: 1, LEASE: 1, "query.count": 1}
+
+
+def test_a_reply_can_be_pulled_after_the_run() -> None:
+    app, may_reply, ids = quadratic_app(), threading.Event(), []
+
+    @app.query()
+    def slow(msg: Message, ctxt: Context) -> Message:
+        assert may_reply.wait(TIMEOUT_S)
+        return Message(msg.content, reply_to=msg)
+
+    def push() -> None:
+        ids.extend(grid.push_messages([query(grid.ids[0], number=n) for n in range(2)]))
+
+    with deployment(app) as grid:
+        train(grid, 1, push)
+        may_reply.set()
+        replies: list[Message] = []
+        for _ in PendingMessages(grid).poll(TIMEOUT_S):
+            replies += grid.pull_messages(ids)
+            if len(replies) == 2:
+                break
+        assert "pull_messages" not in vars(grid)
+    numbers = {one.metadata.reply_to_message_id: one.content["config"]["number"] for one in replies}
+    assert numbers == {ids[0]: 0, ids[1]: 1}
+
+
+def test_interim_replies_come_before_the_reply_and_only_over_a_lease() -> None:
+    app, is_heard = quadratic_app(), threading.Event()
+
+    @app.query()
+    def talk(msg: Message, ctxt: Context) -> Message:
+        sent = [has_lease(msg.metadata), send_interim(msg.metadata, msg.content)]
+        assert is_heard.wait(TIMEOUT_S)
+        return Message(RecordDict({"config": ConfigRecord({"sent": sent})}), reply_to=msg)
+
+    def ask() -> list[Any]:
+        pending, heard = PendingMessages(grid), []
+        pending.push([query(grid.ids[0], sent="early")])
+        for replies in pending.poll(TIMEOUT_S):
+            heard += [*pending.take_interim(), *replies]
+            if heard:
+                is_heard.set()
+            if not pending.messages:
+                break
+        assert {one.metadata.src_node_id for one in heard} == {grid.ids[0]}
+        return [one.content["config"]["sent"] for one in heard]
+
+    live: list[Any] = []
+    with deployment(app) as grid:
+        train(grid, 1, lambda: live.extend(ask()))
+        assert live == ["early", [True, True]]
+        assert ask() == [[False, False]]
+
+
+def test_unread_interim_replies_are_bounded_and_have_no_gap() -> None:
+    box = reply_box.ReplyBox()
+    with InProcessGrid(quadratic_app(), 1) as grid:
+        ours, theirs = asked = [query(*grid.get_node_ids()) for _ in range(2)]
+        ids = list(grid.push_messages(asked))
+        for message in asked:
+            box.add(message, is_of_project=message is theirs)
+        reply = Message(RecordDict(), reply_to=ours)
+        for _ in range(9):
+            box.put_interim(reply, reply_box.MAX_INTERIM_BYTES // 4)
+        assert box.take_interim(ids) == [reply] * 3
+        box.put_interim(reply, 1)
+        box.put_interim(Message(RecordDict(), reply_to=theirs), 1)
+        for message in asked:
+            box.put(Message(RecordDict(), reply_to=message))
+    assert len(box.take(ids)) == 2
+    assert box.take_interim(ids) == []
+
+
+@pytest.mark.slow
+def test_a_client_keeps_no_message_alive() -> None:
+    app, kept = quadratic_app(), []
+
+    @app.query()
+    def look(msg: Message, ctxt: Context) -> Message:
+        gc.collect()
+        alive = sum(one() is not None for one in kept)
+        reply = Message(RecordDict({"metrics": MetricRecord({"alive": alive})}), reply_to=msg)
+        kept.extend(map(weakref.ref, (msg, reply)))
+        return reply
+
+    def ask() -> None:
+        replies = grid.send_and_receive([query(grid.ids[0]) for _ in range(3)])
+        assert [one.content["metrics"]["alive"] for one in replies] == [0, 0, 0]
+
+    with deployment(app) as grid:
+        train(grid, 1, ask)
+
+
+@pytest.mark.parametrize(
+    ("options", "lease_s", "num_leases"), [({"rounds_per_message": 2}, 600.0, 2), ({}, 0.0, 3)]
+)
+@pytest.mark.slow_but_first
+def test_leases_end_together_between_two_rounds(options, lease_s, num_leases, monkeypatch) -> None:
+    monkeypatch.setattr(terms, "LEASE_S", lease_s)
+    with deployment(quadratic_app()) as grid:
+        result = train(grid, 3, **options)
+    assert grid.carried == [{JOIN: 1, LEASE: num_leases}] * 2
+    assert_exact(result, 3)
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, ZeroDivisionError])
+def test_leases_end_when_start_raises(error: type[BaseException]) -> None:
+    def fail() -> None:
+        raise error
+
+    with deployment(quadratic_app()) as grid:
+        with pytest.raises(error):
+            train(grid, meanwhile=fail)
+        assert not grid._running
+        assert "push_messages" not in vars(grid)
+
+
+@pytest.mark.slow
+def test_flower_carries_the_orders_of_a_node_that_cannot_be_called(caplog) -> None:
+    with deployment(quadratic_app()) as grid, unreachable_server(grid.hosts[1:]):
+        result = train(grid, 3, rounds_per_message=1)
+    assert grid.carried[0] == {JOIN: 1, LEASE: 3}
+    assert grid.carried[1][LEASE] == 1
+    assert grid.carried[1][SEGMENT] >= 3
+    assert_exact(result, 3)
+    (warning,) = (one.getMessage() for one in caplog.records if one.levelname == "WARNING")
+    assert warning.startswith("The ServerApp cannot call the peer of node 1 (partition-id 1): at ")
+    assert "start 'flwr-gossip relay'" in warning
+
+
+@pytest.mark.slow
+def test_a_node_that_could_not_be_called_is_tried_again_after_a_lease(monkeypatch) -> None:
+    monkeypatch.setattr(terms, "LEASE_S", 0.0)
+    with deployment(quadratic_app()) as grid, ExitStack() as outage:
+        outage.enter_context(unreachable_server(grid.hosts[1:]))
+        assert_exact(train(grid, meanwhile=outage.close))
+    assert grid.carried[1] == {JOIN: 1, LEASE: 2, SEGMENT: 1}
+
+
+@pytest.mark.slow
+def test_a_client_ends_its_lease_when_the_server_falls_silent(monkeypatch) -> None:
+    """The line breaks during a message, whose reply then goes through Flower. None runs twice."""
+    app, asked = quadratic_app(), []
+    monkeypatch.setattr(terms.Terms, "silence_s", 1.5)
+    opened: list[lines.Lines] = []
+    invite = lines.Lines.invite
+    monkeypatch.setattr(lines.Lines, "invite", lambda *a: opened.append(a[0]) or invite(*a))
+
+    @app.query()
+    def cut(msg: Message, ctxt: Context) -> Message:
+        asked.append(msg.content["config"]["number"])
+        opened[0]._loop.suspend()  # until the next invitation
+        return Message(msg.content, reply_to=msg)
+
+    def ask() -> None:
+        replies = grid.send_and_receive([query(grid.ids[0], number=n) for n in range(2)])
+        assert [one.content["config"]["number"] for one in replies] == [0, 1]
+
+    with deployment(app) as grid:
+        assert_exact(train(grid, meanwhile=ask))
+    assert asked == [0, 1]
+    assert grid.carried[0] == {JOIN: 1, LEASE: 2, "query": 1}
+
+
+@pytest.mark.slow
+def test_a_segment_that_flower_carries_after_a_cut_has_the_timeout_of_all_its_rounds(
+    monkeypatch, caplog
+) -> None:
+    caplog.set_level("INFO", "flwr")
+    deadline, waits = Interims.deadline, []
+
+    def noting(self: Interims, timeout_s: float, last: int, silent: Any) -> float:
+        due = deadline(self, timeout_s, last, silent)
+        if last == 4 and silent:
+            waits.append(round((due - time.monotonic()) / timeout_s))
+        return due
+
+    def cut(round: int, arrays: ArrayRecord) -> None:
+        if round == 2:
+            with monkeypatch.context() as patch:
+                patch.setattr(Desk, "silent_s", math.inf)
+                wait_until(lambda: caplog.text.count("ended early: the ServerApp has been") == 2)
+
+    monkeypatch.setattr(Interims, "deadline", noting)
+    with deployment(quadratic_app()) as grid:
+        strategy = Gossip("complete", evaluate_every=2, fraction_evaluate=0.0, rounds_per_message=4)
+        result = strategy.start(grid, initial("float64"), 4, 1000, evaluate_fn=cut)
+    assert_exact(result, 4)
+    assert [one[SEGMENT] for one in grid.carried] == [1, 1]
+    assert waits[0] == 2
+
+
+@pytest.mark.slow_but_first
+def test_leases_that_are_due_end_while_the_code_of_the_project_waits(monkeypatch) -> None:
+    def wait_for_the_supernodes() -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(terms, "UNUSED_S", 0.0)
+            wait_until(lambda: not grid._running)
+
+    monkeypatch.setattr(terms, "LEASE_S", 0.0)
+    with deployment(quadratic_app()) as grid:
+        assert_exact(train(grid, meanwhile=wait_for_the_supernodes))
+    assert grid.carried == [{JOIN: 1, LEASE: 2}] * 2
+
+
+@pytest.mark.parametrize("host", ["a..b", "x" * 64])
+def test_a_site_with_an_impossible_name_is_down(host: str) -> None:
+    reply = JoinReply(
+        partition=0,
+        num_partitions=1,
+        name="",
+        peer=f"{host}:1",
+        host="",
+        process=0,
+        simulated=False,
+    )
+    assert LeaseSite("node 0", reply).is_down(1.0)
+
+
+class Mortal(Flower):
+    """Has Flower's replies to a ClientApp that dies, and a list of nodes that are offline."""
+
+    offline: tuple[int, ...] = ()
+
+    def get_node_ids(self) -> list[int]:
+        return [one for one in super().get_node_ids() if one not in self.offline]
+
+    def call(self, message: Message) -> Message:
+        node_id = message.metadata.dst_node_id
+        saved = deepcopy(self._contexts.get(node_id))
+        try:
+            return super().call(message)
+        except SystemExit:
+            self._contexts[node_id] = saved
+            return Message(Error(ErrorCode.CLIENT_APP_CRASHED, "it died"), reply_to=message)
+
+
+def test_a_crash_costs_one_message_and_the_node_gets_a_new_lease() -> None:
+    app = quadratic_app()
+    app.query()(empty_reply)
+
+    @app.query("die")
+    def die(msg: Message, ctxt: Context) -> Message:
+        raise SystemExit
+
+    def ask() -> None:
+        crashed, next_one = grid.send_and_receive([query(grid.ids[0], "die"), query(grid.ids[0])])
+        assert (crashed.error.code, crashed.error.reason) == (8, "it died")
+        assert next_one.has_content()
+
+    with deployment(app, kind=Mortal) as grid:
+        assert_exact(train(grid, meanwhile=ask))
+    assert grid.carried == [{JOIN: 1, LEASE: 2, "query": 1}, {JOIN: 1, LEASE: 1}]
+
+
+@pytest.mark.slow_but_first
+def test_a_node_that_crashes_outside_a_training_gets_its_private_layers_again(caplog) -> None:
+    app, seen = ClientApp(mods=[gossip_mod]), []
+
+    @app.train()
+    def add_one(msg: Message, ctxt: Context) -> Message:
+        arrays = [one + 1 for one in msg.content["arrays"].to_numpy_ndarrays()]
+        if ctxt.node_id == grid.ids[0]:
+            seen.append(arrays[1].tolist())
+        records = {"arrays": ArrayRecord(arrays), "metrics": MetricRecord({"num-examples": 1})}
+        return Message(RecordDict(records), reply_to=msg)
+
+    @app.query()
+    def die(msg: Message, ctxt: Context) -> Message:
+        raise SystemExit
+
+    def crash(round: int, arrays: ArrayRecord) -> None:
+        if round == 1:
+            grid.send_and_receive([query(grid.ids[0])])
+
+    with deployment(app, kind=Mortal) as grid:
+        strategy = Gossip("complete", evaluate_every=1, fraction_evaluate=0.0, private=["1"])
+        model = ArrayRecord([np.zeros(3), np.zeros(1)])
+        result = strategy.start(grid, model, 3, TIMEOUT_S, evaluate_fn=crash)
+    assert seen == [[1.0], [1.0], [2.0]]
+    assert not result.failures
+    assert caplog.text.count("The ClientApp of node 0 (partition-id 0) has died. Flower saves") == 1
+
+
+@pytest.mark.slow
+def test_messages_to_a_supernode_that_goes_offline_get_an_error() -> None:
+    app = quadratic_app()
+
+    class Leaving(Mortal):
+        def _pull(self, wanted: Any) -> list[Message]:
+            replies = super()._pull(wanted)
+            return [one for one in replies if one.metadata.src_node_id not in self.offline]
+
+    @app.query()
+    def leave(msg: Message, ctxt: Context) -> Message:
+        grid.offline = (ctxt.node_id,)
+        raise SystemExit  # a ClientApp follows its SuperNode
+
+    def ask() -> None:
+        replies = grid.send_and_receive([query(grid.ids[0]), query(grid.ids[0])])
+        assert [one.error.code for one in replies] == [ErrorCode.NODE_UNAVAILABLE] * 2
+
+    with deployment(app, kind=Leaving) as grid:
+        train(grid, 1, ask)
+
+
+@pytest.mark.slow
+def test_a_node_returns_although_flower_has_lost_the_message_of_its_lease(monkeypatch) -> None:
+    monkeypatch.setattr(terms.Terms, "longest_wait_s", 0.1)
+    monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment.START_S", 0.1)
+    monkeypatch.setattr("flwr_gossip.strategies.nodes.messenger._GRACE_S", 0.1)
+
+    class Lossy(Flower):
+        lost = ""
+
+        def _push(self, messages: Any) -> list[str]:
+            ids = []
+            for message in messages:
+                is_lease = message.content[RECORD]["kind"] == LEASE
+                if is_lease and message.metadata.dst_node_id == self.ids[1] and not self.lost:
+                    self.lost = message.metadata.message_id
+                else:
+                    super()._push([message])
+                ids.append(message.metadata.message_id)
+            return ids
+
+    def is_back(round: int, result: GossipResult) -> bool:
+        return grid.carried[1][LEASE] > 0
+
+    with deployment(quadratic_app(), kind=Lossy) as grid:
+        strategy = Gossip("complete", peer_timeout=1.0, rounds_per_message=2, fraction_evaluate=0.0)
+        result = strategy.start(grid, initial("float64"), 500, TIMEOUT_S, should_stop=is_back)
+    assert list(result.failures) == [1]
+    assert result.plan.active(result.plan.num_rounds) == (0, 1)
+
+
+@pytest.mark.slow
+def test_new_leases_do_not_wait_for_a_machine_that_has_died(monkeypatch, caplog) -> None:
+    """Flower has not noticed it yet, so the node is online and never replies."""
+    monkeypatch.setattr("flwr_gossip.strategies.control.leases._LOOK_S", 0.05)
+    monkeypatch.setattr("flwr_gossip.strategies.nodes.messenger._GRACE_S", 0.1)
+
+    class Dying(Flower):
+        is_dead = False
+
+        def _pull(self, wanted: Any) -> list[Message]:
+            lost = self.ids[1] if self.is_dead else None
+            return [one for one in super()._pull(wanted) if one.metadata.src_node_id != lost]
+
+    def die(round: int, result: GossipResult) -> None:
+        if round == 1:
+            grid.is_dead = True
+            grid.hosts[1].stop()
+
+    with deployment(quadratic_app(), kind=Dying) as grid:
+        strategy = Gossip("complete", peer_timeout=1.0, rounds_per_message=1, fraction_evaluate=0.0)
+        result = strategy.start(grid, initial("float64"), 2, TIMEOUT_S, on_round=die)
+    assert "node 1's peer at" in result.failures[1][0]
+    assert "released" not in caplog.text
+
+
+@pytest.mark.parametrize("max_workers", [1, 2])
+@pytest.mark.slow_but_first
+def test_a_grid_with_fewer_workers_than_nodes_has_no_leases(max_workers: int) -> None:
+    with peers(3) as hosts:
+        options = over_grpc(hosts) | {"max_workers": max_workers}
+        with Flower(quadratic_app(), 3, **options) as grid:
+            strategy = Teleportation(1, "alone", rounds_per_message=1, fraction_evaluate=0.0)
+            result = strategy.start(grid, initial("float64"), 2, TIMEOUT_S)
+    assert not any(LEASE in one for one in grid.carried)
+    assert_exact(result)
+
+
+def test_a_simulation_has_no_leases() -> None:
+    def look() -> None:
+        assert "push_messages" not in vars(grid)
+
+    with Flower(quadratic_app(), 2, max_workers=2) as grid:
+        assert_exact(train(grid, meanwhile=look))
+    assert not any(LEASE in one for one in grid.carried)
+
+
+@pytest.mark.slow
+def test_two_runs_that_hold_one_site_each_take_turns(monkeypatch, caplog) -> None:
+    monkeypatch.setattr(gate, "PATIENCE_S", 0.2)
+    supernodes = [threading.Lock(), threading.Lock()]
+    has_half = [threading.Event(), threading.Event()]
+    have_joined = threading.Barrier(4)
+
+    class Shared(Flower):
+        first = 0  # the node at which this run comes first
+
+        def call(self, message: Message) -> Message:
+            node = self.ids.index(message.metadata.dst_node_id)
+            is_lease = message.content[RECORD]["kind"] == LEASE
+            if is_lease and not self.carried[node][LEASE]:
+                have_joined.wait(TIMEOUT_S)
+                assert node == self.first or has_half[node].wait(TIMEOUT_S)
+            with supernodes[node]:
+                if is_lease:
+                    has_half[node].set()
+                return super().call(message)
+
+    with ExitStack() as stack:
+        hosts = stack.enter_context(peers(2))
+        grids = [stack.enter_context(Shared(quadratic_app(), 2, **over_grpc(hosts))) for _ in "ab"]
+        grids[1].first = 1
+        with ThreadPoolExecutor(2) as pool:
+            for result in pool.map(train, grids):
+                assert_exact(result)
+    assert "The other nodes are released, and asked again." in caplog.text
+    assert "without waiting for" not in caplog.text
+
+
+@pytest.mark.slow
+def test_a_second_run_gets_its_turn_between_the_leases_of_the_first() -> None:
+    supernodes = [ThreadPoolExecutor(1) for _ in range(2)]  # one message at a time, oldest first
+    second: list[Future[GossipResult]] = []
+
+    class Shared(Flower):
+        def call(self, message: Message) -> Message:
+            node = self.ids.index(message.metadata.dst_node_id)
+            return supernodes[node].submit(super().call, message).result()
+
+    def is_second_done(round: int, result: GossipResult) -> bool:
+        if round == 1:
+            second.append(pool.submit(train, grids[1]))
+        return second[0].done()
+
+    with ExitStack() as stack:
+        for one in supernodes:
+            stack.enter_context(one)
+        hosts = stack.enter_context(peers(2))
+        grids = [stack.enter_context(Shared(quadratic_app(), 2, **over_grpc(hosts))) for _ in "ab"]
+        pool = stack.enter_context(ThreadPoolExecutor(1))
+        strategy = Gossip("complete", rounds_per_message=1, evaluate_every=1, fraction_evaluate=0.0)
+        first = strategy.start(
+            grids[0], initial("float64"), 200, TIMEOUT_S, should_stop=is_second_done
+        )
+    assert 1 < first.plan.num_rounds < 200
+    assert_exact(first, first.plan.num_rounds)
+    assert_exact(second[0].result())
+
+
+def test_the_wait_for_a_lease_counts_toward_no_timeout(monkeypatch) -> None:
+    pushed, push = [], PendingMessages.push
+    monkeypatch.setattr(PendingMessages, "push", lambda *a: pushed.extend(a[1]) or push(*a))
+
+    class Busy(Flower):
+        def call(self, message: Message) -> Message:
+            if message.content[RECORD]["kind"] == LEASE:
+                early.extend(one for one in pushed if one.content[RECORD]["kind"] == SEGMENT)
+                pushed.clear()
+            return super().call(message)
+
+    def forget() -> None:
+        pushed.clear()
+
+    early: list[Message] = []
+    with deployment(quadratic_app(), kind=Busy) as grid:
+        assert_exact(train(grid, meanwhile=forget, rounds_per_message=1))
+    assert grid.carried == [{JOIN: 1, LEASE: 2}] * 2
+    assert not early
+
+
+def test_a_new_run_waits_longer_for_nodes_that_are_connected_but_busy(monkeypatch) -> None:
+    now = [0.0]
+
+    class SuperLink:
+        """Its nodes answer after a lease of another run. Each request to it takes 100 s."""
+
+        def __init__(self, grid: InProcessGrid, busy_s: float) -> None:
+            self.grid, self.until = grid, now[0] + busy_s
+            self.push_messages, self.get_node_ids = grid.push_messages, grid.get_node_ids
+
+        def pull_messages(self, message_ids: list[str]) -> Any:
+            now[0] += 100.0
+            return self.grid.pull_messages(message_ids) if now[0] > self.until else []
+
+    monkeypatch.setattr(time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(time, "sleep", lambda seconds: None)
+    with InProcessGrid(quadratic_app(), 2) as grid:
+        assert len(assemble(SuperLink(grid, terms.LEASE_S), 2, timeout_s=300.0)) == 2
+        with pytest.raises(RosterError, match="connected but silent"):
+            assemble(SuperLink(grid, 1200.0), 2, timeout_s=300.0)
+
+
+def test_the_gate_releases_less_and_less_often_and_gives_up_in_the_end() -> None:
+    one = gate.Gate({1, 2}, longest_s=900.0, deadline=8000.0)
+    assert one.step(8000.0, num_begun=0, num_missing=2) is gate.GateStep.GIVE_UP
+    assert one.step(5000.0, num_begun=0, num_missing=2) is gate.GateStep.WAIT
+    steps = {now: one.step(6000.0 + now, 1, 1) for now in range(901)}
+    releases = [now for now, step in steps.items() if step is gate.GateStep.RELEASE]
+    for number, pause in enumerate(np.diff([0, *releases])):
+        assert 20 * 2**number <= pause <= 40 * 2**number + 2
+    assert len(releases) >= 4
+    assert [now for now, step in steps.items() if step is gate.GateStep.GIVE_UP] == [900]
+    assert one.step(7000.0, 2, 0) is gate.GateStep.OPEN
+
+
+def test_the_turn_of_another_run_does_not_use_up_the_patience_of_the_gate() -> None:
+    one = gate.Gate({1, 2}, longest_s=150.0, deadline=8000.0)
+    assert one.step(0.0, num_begun=1, num_missing=1) is gate.GateStep.WAIT
+    assert one.step(40.0, num_begun=1, num_missing=1) is gate.GateStep.RELEASE
+    assert one.step(40.5, num_begun=0, num_missing=2) is gate.GateStep.WAIT
+    assert one.step(640.0, num_begun=1, num_missing=1) is gate.GateStep.WAIT
