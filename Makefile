@@ -22,9 +22,8 @@ ARGS ?=
 
 # compare_choice runs the projects in benchmarks/compare_apps/.
 BENCHMARKS := codecs compare_choice deployment edge_crossover edge_scale exact_average faults \
-    fuzz_peer fuzz_relay hospitals hostile import_time in_process late_updates own_rounds peer_throughput \
-    relay robust segment_round shared_noise simulator site_memory slow_site soak stragglers \
-    topology_scale typical_app typical_simulation
+    fuzz_peer fuzz_relay hospitals hostile in_process late_updates own_rounds peer_throughput relay \
+    robust segment_round shared_noise site_memory slow_site soak typical_app
 
 # More processes than two cores, since many tests wait. tests/conftest.py groups and orders them.
 PYTEST := -m pytest -q --durations=10 -n 4 --dist loadgroup --no-loadscope-reorder
