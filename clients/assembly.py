@@ -25,12 +25,12 @@ from ..server_free.messages import (
     UPLOAD_RECORD,
     Arrived,
     ExchangeOptions,
-    WorkRequest,
 )
 from ..server_free.peers.client.connect import PeerClient, connect
 from ..server_free.peers.types import INITIAL, FetchTimeouts
 from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
+from ..server_free.requests import WorkRequest
 from ..server_free.sections.secure_sums import MIN_GROUP_KEY
 from ..server_free.support.logs import RateLimitedLog
 from ..server_free.support.versions import has_addon
@@ -50,7 +50,7 @@ from .exchange.validator import ModelValidator
 from .exchange.whole_models import WholeModels
 from .lease.pauses import pausing
 from .local_training import LocalTrainer
-from .seams import Budget, Group, StateSaver, Train
+from .seams import Budget, Group, StateSaver, TrainCall
 from .session import Session, check_unchanged, context_of, own_peer, probe
 from .steps import Participant
 from .user.adapters import plain_training
@@ -96,7 +96,7 @@ def open_session(request: WorkRequest, msg: Message, ctxt: Context) -> Iterator[
             ctxt,
         )
         algorithm = for_clients(plan.algorithm, run.options.roles)
-        probed = probe(link, request.probe) if request.probe else Probed()
+        probed = probe(link, request.routes.probe) if request.routes.probe else Probed()
         yield Session(run, link, exchange, algorithm, local, probed, overlaps)
 
 
@@ -128,7 +128,7 @@ def participant(
     """Return the node that runs rounds in this session; a ``max_epsilon`` of 0 is no limit."""
     call, budget = _counted_training(session, code, max_epsilon)
     trainer = LocalTrainer(code, call, budget, session.exchange.check, earlier)
-    return Participant(session, code, trainer, node_group(session, code))
+    return Participant(session, code, trainer, node_group(session, code), [budget])
 
 
 def node_group(session: Session, code: UserCode) -> Group | None:
@@ -152,7 +152,9 @@ def state_saver(ctxt: Context, has_checkpoint: bool) -> StateSaver:
     return SavedState(ctxt)
 
 
-def _counted_training(session: Session, code: UserCode, max_epsilon: float) -> tuple[Train, Budget]:
+def _counted_training(
+    session: Session, code: UserCode, max_epsilon: float
+) -> tuple[TrainCall, Budget]:
     """Return the call of the train function, and the budget that it uses up; 0 is no maximum.
 
     Only a training shows whether it has noise, so each is watched if the add-on is installed.

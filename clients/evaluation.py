@@ -11,8 +11,9 @@ from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from ..server_free.arrays.layouts import ArrayLayout
 from ..server_free.arrays.models import Model
 from ..server_free.flower_internals import from_record, to_record
-from ..server_free.messages import GIVEN_RECORD, EvaluationRequest, Findings
+from ..server_free.messages import GIVEN_RECORD, Findings
 from ..server_free.peers.late_models import final_metadata
+from ..server_free.requests import EvaluationRequest
 from .assembly import node_group, open_session
 from .instructions import user_config
 from .last_model import save_final_model

@@ -6,13 +6,8 @@ from dataclasses import dataclass
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 
-from ..server_free.messages import (
-    EVALUATION_RECORD,
-    GIVEN_RECORD,
-    RECORD,
-    Request,
-    SegmentRequest,
-)
+from ..server_free.messages import EVALUATION_RECORD, GIVEN_RECORD, RECORD
+from ..server_free.requests import Request, SegmentRequest
 from .user.records import record_of, records_of, users_records
 
 

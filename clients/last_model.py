@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from ..server_free.arrays.models import Model, content_digest, short
 from ..server_free.errors import one_line
 from ..server_free.flower_internals import message_with
-from ..server_free.messages import EvaluationRequest, SegmentRequest
 from ..server_free.peers.client.connect import PeerClient
 from ..server_free.peers.late_models import AwaitedModel, awaited_path
+from ..server_free.requests import EvaluationRequest, SegmentRequest
 from ..server_free.runs.saved_models import ModelInfo, save_model, scarcity_text
 from ..server_free.support.logs import log
 from .assembly import open_session
@@ -41,8 +41,10 @@ def save_final_model(
         path = save_model(folder, request.node, layout.arranged(code.whole(model)), info)
         if digest == request.digest:  # else the own peer goes on asking for the common model
             awaited_path(folder, request.run.training, request.node).unlink(missing_ok=True)
-        if request.run.discarded:  # this node may have been absent since its first segment
-            awaited_path(folder, request.run.discarded, request.node).unlink(missing_ok=True)
+        if request.run.attempt.discarded:  # this node may have been absent since its first segment
+            awaited_path(folder, request.run.attempt.discarded, request.node).unlink(
+                missing_ok=True
+            )
         scarcity = scarcity_text(path)
     except Exception as error:  # any error: a full disk, for instance, must not fail the run
         log(WARNING, "gossip: the final model could not be saved: %s", one_line(error))
@@ -60,9 +62,11 @@ def await_final_model(link: PeerClient, request: SegmentRequest, run_id: int) ->
     """Let the own peer get the final model in case this node is away when the run ends."""
     folder = Path(link.info.save_models)
     try:
-        AwaitedModel(link.context, str(run_id), request.final_key).write(folder)
-        if request.run.discarded:
-            awaited_path(folder, request.run.discarded, request.node).unlink(missing_ok=True)
+        AwaitedModel(link.context, str(run_id), request.save.final_key).write(folder)
+        if request.run.attempt.discarded:
+            awaited_path(folder, request.run.attempt.discarded, request.node).unlink(
+                missing_ok=True
+            )
     except OSError as error:
         text = "gossip: if this node is offline when the run ends, it gets no final model: %s"
         log(WARNING, text, one_line(error))
@@ -74,24 +78,23 @@ def provide_for_final_model(
     """After the last segment of a run, have the final model saved if no further order comes."""
     link = session.link
     is_cut_short = 0 < link.context.last < request.last
-    if not (request.save_as and link.info.save_models and work.rounds) or is_cut_short:
+    if not (request.save.save_as and link.info.save_models and work.rounds) or is_cut_short:
         return
     progress = work.rounds[-1].progress
     if work.fault or not progress.completed or progress.awaits_shapes:
         return
     own = EvaluationRequest(
-        run=replace(request.run, layout=progress.layout, voters=()),
+        run=replace(
+            request.run, layout=progress.layout, nodes=replace(request.run.nodes, voters=())
+        ),
         node=request.node,
         checkpoint=request.checkpoint,
-        cut=request.cut,
-        unread_by=request.unread_by,
-        relayed=request.relayed,
-        relays=request.relays,
+        routes=replace(request.routes, probe=[]),
         round=request.last,
         slot=-1,
-        holders=[request.mean_holder],
+        holders=[request.save.mean_holder],
         evaluate=False,
-        save_as=request.save_as,
+        save_as=request.save.save_as,
     )
     if_server_is_silent(code.metadata, partial(_save_mean, own, code))
 

@@ -22,7 +22,7 @@ from ..server_free.sections.secure_sums import SharedNoise
 from .exchange import HalfStep, frozen_arrays
 from .instructions import Instructions
 from .outcomes import Fault, Metrics, TrainingOutcome, TrainReply
-from .seams import Budget, Train
+from .seams import Budget, TrainCall
 from .user.adapters import views_of
 from .user.first_reply import NO_START, Calls, without_arrays
 from .user.records import form_of, join, records_of
@@ -80,7 +80,7 @@ class LocalTrainer:
     """Runs the trainings of one node; ``check`` raises ``ModelError`` for an invalid model."""
 
     code: UserCode
-    call: Train
+    call: TrainCall
     budget: Budget
     check: Callable[[Model, str], None]
     earlier: Calls  # those of a first segment that has begun again; each is used once
@@ -93,7 +93,7 @@ class LocalTrainer:
         There is no model after a failure, without examples, or without a privacy budget for the
         round. The start then takes its place, which reveals nothing new about this node's data.
         """
-        if told.request.sits_out or self.budget.is_used_up():
+        if told.request.train.sits_out or self.budget.is_used_up():
             return None, TrainingOutcome()
         if start.is_stand_in and (told.given is None or start.round > told.request.first):
             return None, TrainingOutcome(fault=Fault(NO_START))
@@ -189,8 +189,8 @@ class LocalTrainer:
         return TrainingOutcome(
             call_s=reply.call_s,
             metrics=metrics,
-            records=adapter.records(content, content.keys()) if run.wants_train_records else {},
-            form=form_of(content, run.options.travelling) if run.as_sent else None,
+            records=adapter.records(content, content.keys()) if run.wishes.train_records else {},
+            form=form_of(content, run.options.travelling) if run.wishes.as_sent else None,
             examples=examples,
             shared=_shared(metrics, run.plan.mixer.shares) if run.plan.mixer else {},
         )

@@ -31,20 +31,19 @@ from ..server_free.messages import (
     RECORD,
     SERVER,
     STAMP_RECORD,
-    EvaluationRequest,
     JoinReply,
     JoinRequest,
     Payload,
-    Report,
     Stamp,
     read,
-    read_request,
 )
 from ..server_free.needs_server import CLIPPING_MOD, why_unsupported
 from ..server_free.peers.client.connect import check_relays
 from ..server_free.peers.client.connect import describe as describe_peer
 from ..server_free.peers.own_keys import fingerprint_of
 from ..server_free.peers.types import WIRE_VERSION
+from ..server_free.reports import Report
+from ..server_free.requests import EvaluationRequest, read_request
 from ..server_free.support.logs import log
 from ..server_free.support.repeats import without_repeats
 from ..server_free.support.versions import mixed_versions

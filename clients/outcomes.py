@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+import msgspec
 from flwr.app import Error, RecordDict
 
 from ..server_free.arrays.layouts import ArrayLayout, Names
@@ -27,7 +28,6 @@ from ..server_free.peers.types import Traffic
 from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
 from ..server_free.sections.secure_sums import SumReport
-from ..server_free.sections.site_progress import SiteProgress
 from .exchange import Published
 
 Metrics = dict[str, Any]
@@ -189,5 +189,5 @@ class Work:
     privacy: PrivacySpent | None = None
     seconds: float = 0.0
     failed_round: int = 0  # the round that the fault has ended before its publication, if any
-    progress: SiteProgress | None = None  # for a survey
-    state_warning: str = ""
+    remaining: int = 0  # the rounds of the run after this work
+    sections: Mapping[str, msgspec.Struct] = field(default_factory=dict)  # by add-on

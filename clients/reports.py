@@ -12,14 +12,23 @@ from ..server_free.messages import (
     EVALUATION_RECORD,
     RECORD,
     Findings,
-    Measured,
-    OddMetrics,
-    Report,
-    RunSetup,
+    encoded,
     findings_to_table,
     missing_to_table,
 )
 from ..server_free.peers.types import Traffic
+from ..server_free.reports import (
+    DiskFacts,
+    EvaluationFacts,
+    Measured,
+    MixFacts,
+    ModelFacts,
+    OddMetrics,
+    Report,
+    TrafficFacts,
+    TrainFacts,
+)
+from ..server_free.requests import RunSetup
 from ..server_free.support.platforms import process_bytes
 from .outcomes import EvaluationOutcome, Fault, Metrics, RoundOutcome, TrainingOutcome, Usage, Work
 
@@ -42,32 +51,44 @@ def report_of(work: Work, usage: Usage, run: RunSetup) -> RecordDict:
     faults = [work.fault] if work.fault else [*failed.values(), *reversed(evaluation_faults)]
 
     rounds_s = [one.seconds for one in rounds if one.training.metrics is not None]
-    report = replace(
-        _common_report(usage, work.fault, last.findings.union(*(one.findings for one in rounds))),
-        unpublished=len(completed) - len(counted),
+    report = Report(
         failed_rounds={t: fault.reason for t, fault in failed.items()},
-        is_invalid=bool(failed) and failed[max(failed)].is_invalid,
+        failure=work.fault.reason if work.fault else "",
         traceback=faults[0].traceback if faults else "",
-        call_s=calls_s[-1] if calls_s else None,
-        returned=newest.names,
-        form=trainings[max(completed)].form if completed else None,
-        checksums=dict(newest.checksums),
-        shapes=trainings[1].shapes if 1 in trainings else (),
-        travelled=sorted({name for one in trainings.values() for name in one.travelled}),
-        evaluation_failure=evaluation_faults[-1].reason if evaluation_faults else "",
-        sketches=dict(last.sketches),
-        averaged=list(last.averaged),
-        clipped=[node for one in rounds for node in one.clipped],
-        stale_models=[stale for one in rounds for stale in one.stale],
-        bytes_published=usage.traffic.bytes_published,
-        published=published[-1].sizes if published else (0, 0),
-        omitted=list(published[-1].omitted) if published else [],
-        mixer_metrics={one.round: dict(one.mixer_metrics) for one in rounds if one.mixer_metrics},
-        privacy=work.privacy,
-        seconds=work.seconds,
-        progress=work.progress,
-        state_warning=work.state_warning,
+        trainings=TrainFacts(
+            is_invalid=bool(failed) and failed[max(failed)].is_invalid,
+            unpublished=len(completed) - len(counted),
+            travelled=sorted({name for one in trainings.values() for name in one.travelled}),
+            seconds=work.seconds,
+            call_s=calls_s[-1] if calls_s else None,
+        ),
+        evaluations=EvaluationFacts(
+            evaluation_failure=evaluation_faults[-1].reason if evaluation_faults else ""
+        ),
+        mixings=MixFacts(
+            missing_models=missing_to_table(usage.missing),
+            stale_models=[stale for one in rounds for stale in one.stale],
+            clipped=[node for one in rounds for node in one.clipped],
+            sketches=dict(last.sketches),
+            averaged=list(last.averaged),
+            mixer_metrics={
+                one.round: dict(one.mixer_metrics) for one in rounds if one.mixer_metrics
+            },
+            findings=findings_to_table(last.findings.union(*(one.findings for one in rounds))),
+        ),
+        model=ModelFacts(
+            published=published[-1].sizes if published else (0, 0),
+            omitted=list(published[-1].omitted) if published else [],
+            returned=newest.names,
+            checksums=dict(newest.checksums),
+            form=trainings[max(completed)].form if completed else None,
+            shapes=trainings[1].shapes if 1 in trainings else (),
+        ),
+        traffic=_transfers(usage, usage.traffic.bytes_published),
+        disk=DiskFacts(failed_writes=usage.failed_writes),
         measured=_measured(run, usage, last.traffic, rounds_s, evaluations),
+        privacy=work.privacy,
+        sections={name: encoded(section) for name, section in work.sections.items()},
     )
     return _with_metrics(report, rounds)
 
@@ -82,10 +103,12 @@ def interim_report(rounds: Sequence[RoundOutcome], usage: Usage, with_names: boo
     published = [one.published for one in rounds if one.published]
     report = Report(
         reached=rounds[-1].round,
-        bytes_fetched=usage.traffic.bytes_fetched,
-        missing_models=missing_to_table(usage.missing),
-        published=published[-1].sizes if published else (0, 0),
-        returned=names[0] if names and with_names else None,
+        traffic=TrafficFacts(bytes_fetched=usage.traffic.bytes_fetched),
+        mixings=MixFacts(missing_models=missing_to_table(usage.missing)),
+        model=ModelFacts(
+            published=published[-1].sizes if published else (0, 0),
+            returned=names[0] if names and with_names else None,
+        ),
     )
     return _with_metrics(report, rounds)
 
@@ -102,12 +125,18 @@ def _with_metrics(report: Report, rounds: Sequence[RoundOutcome]) -> RecordDict:
     report = replace(
         report,
         rounds=list(completed),
-        odd_metrics=odd_metrics,
-        train_records={t: trainings[t].records for t in completed if trainings[t].records},
-        evaluated=list(evaluated),
-        odd_evaluations=odd_evaluations,
-        evaluate_records={one.round: one.records for one in evaluations if one.records},
-        sketches=sketches | report.sketches,
+        trainings=replace(
+            report.trainings,
+            odd_metrics=odd_metrics,
+            train_records={t: trainings[t].records for t in completed if trainings[t].records},
+        ),
+        evaluations=replace(
+            report.evaluations,
+            evaluated=list(evaluated),
+            odd_evaluations=odd_evaluations,
+            evaluate_records={one.round: one.records for one in evaluations if one.records},
+        ),
+        mixings=replace(report.mixings, sketches=sketches | report.mixings.sketches),
         secure_sums={t: one.secure_sum for t, one in trainings.items() if one.secure_sum},
     )
     content = RecordDict({RECORD: ConfigRecord(report.to_values()), "metrics": metrics})
@@ -128,30 +157,29 @@ def evaluation_report(
 ) -> RecordDict:
     """Return the report on a message that only evaluates or saves a model."""
     evaluations = [evaluation] if evaluation else []
-    report = replace(
-        _common_report(usage, fault, findings),
-        lacks_mean=lacks_mean,
-        about_saving=about_saving,
-        evaluate_records={one.round: one.records for one in evaluations if one.records},
+    records = {one.round: one.records for one in evaluations if one.records}
+    missing = missing_to_table(usage.missing)
+    report = Report(
+        failure=fault.reason if fault else "",
+        traceback=fault.traceback if fault else "",
+        evaluations=EvaluationFacts(evaluate_records=records, lacks_mean=lacks_mean),
+        mixings=MixFacts(missing_models=missing, findings=findings_to_table(findings)),
+        traffic=_transfers(usage, bytes_published=0),
+        disk=DiskFacts(failed_writes=usage.failed_writes, about_saving=about_saving),
         measured=_measured(run, usage, Traffic(), [], evaluations),
         secure_sums={one.round: one.secure_sum for one in evaluations if one.secure_sum},
     )
     return RecordDict({RECORD: ConfigRecord(report.to_values())})
 
 
-def _common_report(usage: Usage, fault: Fault | None, findings: Findings) -> Report:
-    """Return a report with the fields that both kinds have."""
-    return Report(
-        failure=fault.reason if fault else "",
-        traceback=fault.traceback if fault else "",
-        probed=usage.probed,
+def _transfers(usage: Usage, bytes_published: int) -> TrafficFacts:
+    return TrafficFacts(
         bytes_fetched=usage.traffic.bytes_fetched,
+        bytes_published=bytes_published,
         bytes_relayed=usage.traffic.bytes_relayed,
         relayed=dict(usage.traffic.relayed),
         indirect=usage.traffic.indirect,
-        missing_models=missing_to_table(usage.missing),
-        findings=findings_to_table(findings),
-        failed_writes=usage.failed_writes,
+        probed=usage.probed,
     )
 
 
@@ -162,7 +190,7 @@ def _measured(
     rounds_s: list[float],
     evaluations: Sequence[EvaluationOutcome],
 ) -> Measured:
-    if not run.measures:
+    if not run.wishes.measures:
         return Measured()
     return Measured(
         rounds_s=rounds_s,

@@ -13,7 +13,8 @@ from typing import Any, NamedTuple, Protocol
 from flwr.app import Context, Message, RecordDict
 
 from ..server_free.arrays.models import Model
-from ..server_free.messages import EvaluationRequest, PrivacySpent, SegmentRequest, Stamp
+from ..server_free.messages import Stamp
+from ..server_free.requests import EvaluationRequest, SegmentRequest
 from .outcomes import (
     EvaluationOutcome,
     Noise,
@@ -25,11 +26,19 @@ from .outcomes import (
 )
 from .session import Session
 
-Train = Callable[[Message, Context], TrainReply]
+TrainCall = Callable[[Message, Context], TrainReply]
 """Calls the user's train function with its mods; raises ``ModError`` for an error reply."""
 
 
-class Budget:
+class Addition:
+    """An add-on that has something to report on a segment."""
+
+    def add_to(self, work: Work) -> Work:
+        """Return the work with that, usually as a section. The session is still open."""
+        return work
+
+
+class Budget(Addition):
     """A node's privacy budget. This one counts nothing, and is never used up."""
 
     def recall(self) -> None:
@@ -49,10 +58,6 @@ class Budget:
     def disclosed(self, outcome: TrainingOutcome) -> TrainingOutcome:
         """Return as much of a training's outcome as may leave the node."""
         return outcome
-
-    def report(self, remaining: int) -> PrivacySpent | None:
-        """Return the privacy that is used up; the training has so many ``remaining`` rounds."""
-        return None
 
 
 class Pooled(NamedTuple):
@@ -106,7 +111,7 @@ class RoundSaver:
         return usage
 
 
-class StateSaver:
+class StateSaver(Addition):
     """Gives a node its ``Context.state`` back for one message, and saves it. This one does not."""
 
     def restore(self, point: EvaluationRequest | Stamp | None) -> None:
@@ -119,10 +124,6 @@ class StateSaver:
     def begin_rounds(self, session: Session, request: SegmentRequest) -> RoundSaver:
         """Give the state back for a segment, and return what saves its rounds."""
         return RoundSaver()
-
-    def end_rounds(self, work: Work) -> Work:
-        """Save what is left while the session is open; return the work with the news of that."""
-        return work
 
     def end_segment(self) -> None:
         """Leave a note in the state for the next message, also after a failure."""

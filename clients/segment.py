@@ -15,8 +15,9 @@ from flwr.app import ArrayRecord, Message, RecordDict
 from ..server_free.backoff import Backoff
 from ..server_free.errors import PlanMismatch
 from ..server_free.flower_internals import to_record
-from ..server_free.messages import Findings, MeanTeam, SegmentRequest
+from ..server_free.messages import Findings, MeanTeam
 from ..server_free.peers.types import SegmentEnded
+from ..server_free.requests import SegmentRequest
 from ..server_free.support.versions import plugin_version
 from .assembly import open_session, participant
 from .instructions import Instructions
@@ -57,16 +58,17 @@ def run_segment(
     try:
         with open_session(request, msg, code.ctxt) as session:
             _check_digest(told)
-            if request.final_key and session.link.info.save_models:
+            if request.save.final_key and session.link.info.save_models:
                 await_final_model(session.link, request, code.ctxt.run_id)
             saved = saver.begin_rounds(session, request)
             if request.checkpoint >= 0:
                 private = PrivateLayers.of(request.run, RecordDict(), code.ctxt.state)
                 code = replace(code, private=private)  # they may have come back just now
             begin_attempt()
-            node = participant(session, code, request.max_epsilon, earlier)
+            node = participant(session, code, request.train.max_epsilon, earlier)
             work, collected = _work(node, told, saved)
-            work = saver.end_rounds(work)
+            for addition in (*node.additions, saver):
+                work = addition.add_to(work)
             provide_for_final_model(request, session, work, code)
     except Exception as error:
         work = replace(work, fault=_fault(error, _outside_rounds(request, work), code))
@@ -87,7 +89,7 @@ def _work(
     session, request = node.session, told.request
     began = time.monotonic()
     rounds = saved.replayed
-    progress = Progress(request.run.layout, request.backoff or Backoff())
+    progress = Progress(request.run.layout, request.train.backoff or Backoff())
     last_mixing, collected, fault = LastMixing(), None, None
     reporter = InterimReporter(request, node.code.metadata, session.exchange, saved)
     place = ""
@@ -119,9 +121,8 @@ def _work(
         session.abort(error)
     reporter.flush()
     last = session.link.context.last or request.last
-    privacy = node.trainer.budget.report(session.plan.num_rounds - last)
-    seconds = time.monotonic() - began
-    return Work(rounds, last_mixing, fault, privacy, seconds, failed_round), collected
+    seconds, remaining = time.monotonic() - began, session.plan.num_rounds - last
+    return Work(rounds, last_mixing, fault, None, seconds, failed_round, remaining), collected
 
 
 def _stand_by_replayed(node: Participant, request: SegmentRequest) -> None:
@@ -129,14 +130,14 @@ def _stand_by_replayed(node: Participant, request: SegmentRequest) -> None:
     node.trainer.budget.recall()
     ordered = request.run.ordered
     if ordered and request.node in {*ordered.keepers, *ordered.averagers}:
-        node.session.exchange.mix(request.trains_slot, request.first - 1, trains=True)
+        node.session.exchange.mix(request.train.trains_slot, request.first - 1, trains=True)
 
 
 def _turns(session: Session, request: SegmentRequest) -> Iterator[tuple[int, int]]:
     """Yield this node's rounds with its slots; raises ``SegmentEnded`` after an early end."""
     for round in range(request.first, request.last + 1):
-        is_named = request.trains_slot >= 0
-        slot = request.trains_slot if is_named else session.plan.slot(request.node, round)
+        is_named = request.train.trains_slot >= 0
+        slot = request.train.trains_slot if is_named else session.plan.slot(request.node, round)
         if slot is not None:
             yield round, slot
         if round == session.link.context.last < request.last:
@@ -152,36 +153,36 @@ def _mix_last_round(
     sketches: dict[int, bytes] = {}
     findings: Findings = frozenset()
     is_common, fault = False, None
-    if request.slot >= 0:
-        mixed = session.mixed_model(request.slot, last, request.closes)
+    if request.mix.slot >= 0:
+        mixed = session.mixed_model(request.mix.slot, last, request.mix.closes)
         model, notes, findings, is_common, fault = mixed
         del mixed
-        if request.sketch:
+        if request.mix.sketch:
             sketches[last] = session.sketch(model)
-        if is_common and request.slot in request.average:  # so it is the mean of all
-            if request.offer:
-                exchange.offer_as_mean(request.slot, last, model)
+        if is_common and request.mix.slot in request.mix.average:  # so it is the mean of all
+            if request.mix.offer:
+                exchange.offer_as_mean(request.mix.slot, last, model)
             outcome = LastMixing(sketches, findings=findings, traffic=exchange.traffic)
-            return replace(outcome, averaged=[request.slot]), dict(model)
-        if request.collect:
+            return replace(outcome, averaged=[request.mix.slot]), dict(model)
+        if request.mix.collect:
             collected = dict(model)
-        if request.offer:
-            exchange.offer(request.slot, last, model, notes)
+        if request.mix.offer:
+            exchange.offer(request.mix.slot, last, model, notes)
         del model  # the mean needs the memory
     outcome = LastMixing(sketches, findings=findings, traffic=exchange.traffic, fault=fault)
-    if not request.average:
-        if request.team:
-            exchange.add_to_mean(request.team, last, is_common)
+    if not request.mix.average:
+        if request.mix.team:
+            exchange.add_to_mean(request.mix.team, last, is_common)
         return outcome, collected
-    if request.run.options.secure and request.slot < 0 and not request.team:
+    if request.run.options.secure and request.mix.slot < 0 and not request.mix.team:
         # A mean of equal models would change their last bits.
-        model, _, _, is_common, _ = session.mixed_model(request.average[0], last)
+        model, _, _, is_common, _ = session.mixed_model(request.mix.average[0], last)
         if is_common:
-            if request.offer:
+            if request.mix.offer:
                 exchange.offer_as_mean(None, last, model)
-            return replace(outcome, averaged=request.average), dict(model)
-    team = request.team or MeanTeam(request.average, adders=[])
-    mean = exchange.compute_mean(team, last, request.offer)
+            return replace(outcome, averaged=request.mix.average), dict(model)
+    team = request.mix.team or MeanTeam(request.mix.average, adders=[])
+    mean = exchange.compute_mean(team, last, request.mix.offer)
     return replace(outcome, averaged=mean.slots), dict(mean.model)
 
 

@@ -13,19 +13,14 @@ from ..server_free.algorithms.weights_only import ClientAlgorithm
 from ..server_free.arrays.models import Model
 from ..server_free.arrays.sketches import sketch
 from ..server_free.errors import ModError, PeerError
-from ..server_free.messages import (
-    Findings,
-    Request,
-    RunSetup,
-    SegmentRequest,
-    WorkRequest,
-)
+from ..server_free.messages import Findings
 from ..server_free.peers.client.auto import AUTO, NO_PEER, ensure_peer
 from ..server_free.peers.client.connect import PeerClient, describe
 from ..server_free.peers.site_folders import this_site
 from ..server_free.peers.types import PeerInfo, RunContext, SegmentEnded
 from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
+from ..server_free.requests import Request, RunSetup, SegmentRequest, WorkRequest
 from ..server_free.support.logs import log
 from .exchange import Exchange, Mixed, Notes
 from .exchange.model_parts import ModelParts
@@ -124,7 +119,7 @@ class Session:
         before, context = self.link.info.failed_writes, self.link.context
         usage = replace(usage, failed_writes=(before, before))
         # After a single round, asking is not worth its time: the next session learns the same.
-        is_due = context.last > context.first or context.final or self.run.measures_peer
+        is_due = context.last > context.first or context.final or self.run.wishes.measures_peer
         if has_failed or not is_due:
             return usage
         try:
@@ -149,24 +144,24 @@ def context_of(request: WorkRequest) -> RunContext:
     )
     return RunContext(
         training=run.training,
-        key=run.key,
+        key=run.attempt.key,
         node=request.node,
         segment=segment.segment if segment else "",
-        addresses=run.addresses,
+        addresses=run.nodes.addresses,
         first=segment.first if segment else 0,
         last=segment.last if segment else 0,
-        known=run.lost,
+        known=run.nodes.lost,
         final=request.last >= plan.num_rounds,
-        cut=request.cut,
-        unread_by=frozenset(request.unread_by),
-        relayed=request.relayed,
-        relays=request.relays,
-        resumed=run.resumed,
-        adopted=run.adopted,
-        run_no=run.run_no,
+        cut=request.routes.cut,
+        unread_by=frozenset(request.routes.unread_by),
+        relayed=request.routes.relayed,
+        relays=request.routes.relays,
+        resumed=run.attempt.resumed,
+        adopted=run.attempt.adopted,
+        run_no=run.attempt.run_no,
         checkpoint=request.checkpoint,
         num_slots=plan.num_slots,
-        members=run.members,
+        members=run.nodes.members,
         readers=_readers_before(segment) if segment else frozenset(),
         **_largest(run),
     )
@@ -181,7 +176,9 @@ def _readers_before(segment: SegmentRequest) -> frozenset[int]:
     """
     run = segment.run
     reads_more = run.plan.algorithm.steps_after_mixing or run.layout.attempt
-    may_ask_further = run.has_returns and not (run.plan.is_complete or run.plan.has_idle_nodes)
+    may_ask_further = run.nodes.has_returns and not (
+        run.plan.is_complete or run.plan.has_idle_nodes
+    )
     if run.local or segment.first == 1 or reads_more or may_ask_further:
         return frozenset()
     parts = ModelParts.of(run.plan, run.signature, run.options)
@@ -194,7 +191,7 @@ def check_unchanged(request: Request, info: PeerInfo) -> None:
     A site can restart between two messages, and keep its Flower node id.
     """
     run, node = request.run, request.node
-    if not run.local and info.address != run.addresses[node]:
+    if not run.local and info.address != run.nodes.addresses[node]:
         raise ModError(
             f"its peer was restarted with another address, and is now at {info.address}. "
             "The node is asked to join again."

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
@@ -18,7 +18,7 @@ from .instructions import Instructions
 from .local_arrays import keep_local, with_local
 from .local_training import LocalTrainer, Start, TrainedModel, half_step
 from .outcomes import EvaluationOutcome, Progress, RoundFailed, RoundOutcome, TrainingOutcome
-from .seams import Group
+from .seams import Addition, Group
 from .session import Session
 from .user.first_reply import NO_START, awaits_shapes, is_stand_in
 from .user.user_code import UserCode
@@ -33,6 +33,7 @@ class Participant:
     code: UserCode
     trainer: LocalTrainer
     group: Group | None = None
+    additions: Sequence[Addition] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +174,7 @@ def _why_no_model(told: Instructions, start: Start, training: TrainingOutcome) -
         return OTHER_SHAPES
     if training.fault:
         return training.fault.reason
-    if told.request.sits_out:
+    if told.request.train.sits_out:
         return SITS_OUT
     if training.secure_sum and training.secure_sum.skipped:
         return f"{SUM_SKIPPED}: {training.secure_sum.skipped}"
@@ -195,10 +196,10 @@ def observe(
     A node that is idle in the next round evaluates after its publication, so that nobody waits.
     """
     request = told.request
-    is_sketched = round in request.sketch_after
-    will_idle = round in request.evaluate_idle
+    is_sketched = round in request.train.sketch_after
+    will_idle = round in request.train.evaluate_idle
     # The training replaces private layers, so their evaluation cannot be put off.
-    is_due = round in request.evaluate_after or (will_idle and code.private is not None)
+    is_due = round in request.train.evaluate_after or (will_idle and code.private is not None)
     if not (is_sketched or will_idle or is_due):
         return Observation()
     model, findings = session.algorithm.model(state)

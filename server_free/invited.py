@@ -63,6 +63,11 @@ def invited_sites() -> dict[str, InvitedSite]:
     return record.sites if record else {}
 
 
+def identity_of(name: str) -> str:
+    """Return the site with this name as a roster and a run folder name it."""
+    return f"peer-name {name!r}"
+
+
 def revoked_identities() -> set[str]:
     """Return the revoked sites as a roster names them."""
-    return {f"peer-name {name!r}" for name, site in invited_sites().items() if site.is_revoked}
+    return {identity_of(name) for name, site in invited_sites().items() if site.is_revoked}

@@ -7,11 +7,11 @@ node's peer. ``strategies/control/`` has the ServerApp's side, and ``clients/lea
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
 import msgspec
 
-from .messages import Count, Payload, Seconds
+from .messages import SERVER, Count, Payload, Seconds
 
 Ending = Literal["told", "uncalled", "silent", "cut"]
 """The ServerApp has ended a lease, has never reached the client, or has fallen silent later; or the
@@ -27,12 +27,7 @@ class Absences(msgspec.Struct, frozen=True):
     """Those of which the ServerApp hears nothing now, although it hears most others."""
 
 
-class _Encoded(Payload, frozen=True, kw_only=True):
-    def _fields(self) -> dict[str, Any]:
-        return {"fields": msgspec.msgpack.encode(self)}
-
-
-class LeaseRequest(_Encoded, frozen=True, kw_only=True):
+class LeaseRequest(Payload, frozen=True, kw_only=True):
     """Asks a client to take its further messages from its peer.
 
     Its message may also have ``INITIAL_RECORD``. A peer takes large messages slowly on far links,
@@ -65,7 +60,7 @@ class LeaseRequest(_Encoded, frozen=True, kw_only=True):
     return_s: Seconds
 
 
-class LeaseReply(_Encoded, frozen=True, kw_only=True):
+class LeaseReply(Payload, frozen=True, kw_only=True):
     """Ends a lease.
 
     Attributes
@@ -81,6 +76,7 @@ class LeaseReply(_Encoded, frozen=True, kw_only=True):
     """
 
     KIND: ClassVar[str] = "lease reply"
+    READER: ClassVar[str] = SERVER
 
     ending: Ending
     reason: str = ""

@@ -324,7 +324,9 @@ def _evaluate_mean(
     tasks = {node: EvaluationTask(slot=slot, holders=[holder]) for node, slot in evaluators.items()}
     order = EvaluationOrder(round=last, tasks=tasks, digest=content_digest(model))
     evaluated = evaluate_at_nodes(run, order, UserRecords(run.spec.evaluate_config))
-    lacking = {node for node, one in run.answers.reports.items() if one.report.lacks_mean}
+    lacking = {
+        node for node, one in run.answers.reports.items() if one.report.evaluations.lacks_mean
+    }
     return [reply for node, reply in evaluated.replies.items() if node not in lacking]
 
 

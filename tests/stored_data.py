@@ -347,10 +347,18 @@ def all_formats():
 def numbers():
     """Return the numbers of all formats and protocols, with their fields or a digest of them."""
     from flwr_gossip.addons.resume.server.journal import RunHead, SavedSegment
-    from flwr_gossip.server_free import messages, plans, reachability
+    from flwr_gossip.server_free import (
+        lease_messages,
+        messages,
+        plans,
+        reachability,
+        reports,
+        requests,
+    )
     from flwr_gossip.server_free.arrays import roles
     from flwr_gossip.server_free.peers import peer_pb2, types
     from flwr_gossip.server_free.runs.rows import Row
+    from flwr_gossip.server_free.sections import ordered_models, secure_sums
 
     def digest(content):
         return hashlib.sha256(content).hexdigest()[:16]
@@ -373,7 +381,8 @@ def numbers():
         return " ".join(sorted({name for one in structs for name in one.__struct_fields__}))
 
     fields = [*declared(messages), *declared(reachability), *declared(plans.PlanContent)]
-    fields += declared(roles.Roles)
+    further = (roles.Roles, requests, reports, lease_messages, ordered_models, secure_sums)
+    fields += [field for one in further for field in declared(one)]
     known = all_formats()
     return {
         "formats": {one.name: one.number for one in known},

@@ -1,4 +1,4 @@
-"""The client's side of a lease; see :mod:`...server_free.leases`."""
+"""The client's side of a lease; see :mod:`...server_free.lease_messages`."""
 
 from .serving import (
     has_lease,

@@ -11,10 +11,12 @@ from flwr.app import ConfigRecord, Metadata, RecordDict
 
 from ...server_free.errors import PeerError
 from ...server_free.lease_messages import Absences
-from ...server_free.messages import RECORD, Report, RunSetup
+from ...server_free.messages import RECORD
 from ...server_free.peers.client.connect import Pausing
 from ...server_free.peers.types import LeftBehind
 from ...server_free.quorum import PauseState
+from ...server_free.reports import PauseReport
+from ...server_free.requests import RunSetup
 from ...server_free.support.logs import log, node_list, time_text
 from .serving import expect_call, has_lease, is_dismissed, is_hung_up, send_interim, told
 
@@ -34,10 +36,10 @@ def pausing(run: RunSetup, metadata: Metadata) -> Pausing | None:
 
     Nobody could tell it to go on then, and its time would count toward the ServerApp's timeout.
     """
-    if not (run.voters and has_lease(metadata)):
+    if not (run.nodes.voters and has_lease(metadata)):
         return None
     on_pause = _PauseReporter(metadata).on_pause
-    return Pausing(frozenset(run.voters), on_pause, lambda: _absences(metadata).unheard)
+    return Pausing(frozenset(run.nodes.voters), on_pause, lambda: _absences(metadata).unheard)
 
 
 def _absences(metadata: Metadata) -> Absences:
@@ -63,7 +65,7 @@ class _PauseReporter:
     def on_pause(self, pause: PauseState | None) -> frozenset[int]:
         self._check_dismissal(pause)
         if pause != self._sent:
-            report = Report(pause=pause, has_resumed=pause is None)
+            report = PauseReport(pause=pause)
             if send_interim(self._metadata, RecordDict({RECORD: ConfigRecord(report.to_values())})):
                 self._sent = pause
         self._log(pause)

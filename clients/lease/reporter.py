@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from flwr.app import Metadata
 
-from ...server_free.messages import SegmentRequest
+from ...server_free.requests import SegmentRequest
 from ..outcomes import RoundOutcome, Usage
 from ..reports import interim_report
 from ..seams import RoundSaver

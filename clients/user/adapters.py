@@ -25,7 +25,8 @@ from ...server_free.flower_internals import (
     metrics_of,
     to_record,
 )
-from ...server_free.messages import OLD_METRICS, OLD_RESULT, PlainRecords, RunSetup
+from ...server_free.messages import OLD_METRICS, OLD_RESULT, PlainRecords
+from ...server_free.requests import RunSetup
 from ..outcomes import Metrics, Noise, TrainReply
 from .records import plain_records, record_of, records_of
 from .trained import completed, fits_in_order
@@ -43,8 +44,10 @@ def adapter_for(placement: Placement, run: RunSetup) -> Adapter:
     """Return the adapter for the API of the running app."""
     growing = frozenset(run.options.roles.growing)
     if placement.legacy:
-        return ClientFnAdapter(run.as_sent, growing)
-    as_sent = run.as_sent and run.ordered is not None  # else one config may serve many rounds
+        return ClientFnAdapter(run.wishes.as_sent, growing)
+    as_sent = (
+        run.wishes.as_sent and run.ordered is not None
+    )  # else one config may serve many rounds
     travelling = run.options.travelling
     return MessageApiAdapter(run.arrays_key, run.config_key, travelling, growing, as_sent)
 

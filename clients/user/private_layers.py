@@ -15,7 +15,8 @@ from ...server_free.arrays.models import Model, same_bits
 from ...server_free.arrays.roles import Roles
 from ...server_free.errors import ModelError, ModError
 from ...server_free.flower_internals import from_record, to_record
-from ...server_free.messages import PRIVATE_RECORD, RunSetup
+from ...server_free.messages import PRIVATE_RECORD
+from ...server_free.requests import RunSetup
 from .records import record_of, state_key
 
 

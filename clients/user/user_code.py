@@ -14,7 +14,7 @@ from flwr.app import ConfigRecord, Context, Message, MessageType, Metadata, Reco
 from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.models import Model
 from ...server_free.flower_internals import ClientAppCallable, message_with
-from ...server_free.messages import RunSetup
+from ...server_free.requests import RunSetup
 from ..outcomes import EvaluationOutcome, Fault
 from .adapters import Adapter, checked_reply
 from .private_layers import PrivateLayers
@@ -102,7 +102,7 @@ class UserCode:
             fault = Fault(reply.error.reason or f"error code {reply.error.code}")
             return EvaluationOutcome(round, seconds, fault=fault, error=reply.error)
         metrics = self.adapter.metrics(reply.content)
-        if not self.run.wants_evaluate_records:
+        if not self.run.wishes.evaluate_records:
             return EvaluationOutcome(round, seconds, metrics)
         records = self.adapter.records(reply.content, without=[self.run.arrays_key])
         return EvaluationOutcome(round, seconds, metrics, records)

@@ -13,7 +13,8 @@ from traceback import walk_tb
 from flwr.app import ConfigRecord, RecordDict
 
 from ...server_free.errors import GossipError, ModelError
-from ...server_free.messages import MIXER_FAILED, RunSetup
+from ...server_free.messages import MIXER_FAILED
+from ...server_free.requests import RunSetup
 from ...server_free.support.logs import log
 from ...server_free.support.tracebacks import last_frame, short_traceback, with_place
 from ..outcomes import Fault

@@ -10,6 +10,7 @@ import ctypes
 import os
 import re
 import sys
+import sysconfig
 from contextlib import suppress
 from pathlib import Path
 
@@ -74,3 +75,9 @@ def check_peers_can_run(what: str) -> None:
             f"{what} needs Unix sockets and file permissions, which Windows lacks. Use Linux, or "
             "simulate in one process: flwr-gossip simulate APP --nodes N"
         )
+
+
+def own_path() -> str:
+    """Return a PATH on which Flower, which starts programs by name, finds this Python's first."""
+    folders = dict.fromkeys([sysconfig.get_path("scripts"), os.path.dirname(sys.executable)])
+    return os.pathsep.join([*folders, os.environ.get("PATH", os.defpath)])

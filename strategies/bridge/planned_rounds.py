@@ -314,7 +314,7 @@ class PlannedRounds(Rounds):
         Only a final reply has a form. A node that died before its first one gets another node's.
         """
         reports = self._strategy.reports
-        self._forms |= {node: one.form for node, one in reports.items() if one.form}
+        self._forms |= {node: one.model.form for node, one in reports.items() if one.model.form}
         if usual := next(iter(self._forms.values()), None):
             self._forms = dict.fromkeys(nodes - reports.keys(), usual) | self._forms
 

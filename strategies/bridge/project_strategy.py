@@ -12,8 +12,8 @@ from flwr.app import Message, MetricRecord, RecordDict
 from ...server_free.algorithms.algorithm import Algorithm
 from ...server_free.arrays.layouts import DROP
 from ...server_free.errors import PlanError
-from ...server_free.messages import Report
 from ...server_free.plans import Plan, num_first_nodes
+from ...server_free.reports import Report
 from ...server_free.schedules import Chosen, Schedule
 from ...server_free.sections.secure_sums import OwnAggregation
 from ..loop.segments import SegmentLoop

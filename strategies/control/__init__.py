@@ -1,4 +1,4 @@
-"""The ServerApp's side of leases; see :mod:`...server_free.leases`.
+"""The ServerApp's side of leases; see :mod:`...server_free.lease_messages`.
 
 It lies below Flower's ``Grid``: code that sends messages does not know which way they take.
 

@@ -7,8 +7,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from ...server_free.arrays.layouts import Names
-from ...server_free.messages import MissingModel, Report
+from ...server_free.messages import MissingModel
 from ...server_free.plans import Plan
+from ...server_free.reports import Report
 from ...server_free.runs.rows import Metrics
 from ..nodes.disks import DiskLog
 from ..nodes.large_records import warn_of_large_records
@@ -57,13 +58,15 @@ class Accounting:
             names=self._new_names(spec, state, reports),
             unreachable=self.roster.connections.unreachable(self.roster.live),
             missing_models=answers.missing,
-            stale_models=tuple(one for report in reports.values() for one in report.stale_models),
+            stale_models=tuple(
+                one for report in reports.values() for one in report.mixings.stale_models
+            ),
             clipped=_clipped(state.plan, state.result.clipped, reports),
             mixer_metrics=_mixer_metrics(reports),
             relayed=tuple(
                 (node, holder, num_bytes)
                 for node, report in reports.items()
-                for holder, num_bytes in report.relayed.items()
+                for holder, num_bytes in report.traffic.relayed.items()
             ),
             reports=tuple(reports.items()),
         )
@@ -116,7 +119,7 @@ def without_reason(missing: MissingModel) -> MissingModel:
 def _mixer_metrics(reports: dict[int, Report]) -> dict[int, dict[int, Metrics]]:
     by_round: dict[int, dict[int, Metrics]] = {}
     for node, report in sorted(reports.items()):
-        for round, metrics in report.mixer_metrics.items():
+        for round, metrics in report.mixings.mixer_metrics.items():
             by_round.setdefault(round, {})[node] = dict(metrics)
     return dict(sorted(by_round.items()))
 
@@ -125,9 +128,9 @@ def _clipped(plan: Plan, before: Counter[int], reports: dict[int, Report]) -> di
     """Return the new totals of the nodes whose models were clipped."""
     new: Counter[int] = Counter()
     for node, report in reports.items():
-        if report.clipped and plan.robust:
+        if report.mixings.clipped and plan.robust:
             # A node can only speak of the models that it has read. In Gossip, slots are nodes.
             rounds = (round - 1 for round in report.rounds if round > 1)
             read = Counter(one.node for round in rounds for one in plan.row(node, round))
-            new += Counter(report.clipped) & read
+            new += Counter(report.mixings.clipped) & read
     return {node: before[node] + count for node, count in new.items()}

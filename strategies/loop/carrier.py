@@ -6,7 +6,7 @@ import dataclasses
 import secrets
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 
 from flwr.app import ConfigRecord, Message, MessageType, RecordDict
 from msgspec.structs import asdict, replace
@@ -25,14 +25,22 @@ from ...server_free.messages import (
     PRIVATE_RECORD,
     RECORD,
     UPLOAD_RECORD,
-    EvaluationRequest,
     ExchangeOptions,
-    RunSetup,
-    SegmentRequest,
-    WorkRequest,
 )
 from ...server_free.peers.late_models import signed_text
 from ...server_free.plans import VACANT, Plan, PlanContent, with_turn
+from ...server_free.requests import (
+    EvaluationRequest,
+    Mix,
+    RunAttempt,
+    RunNodes,
+    RunSetup,
+    Save,
+    SegmentRequest,
+    Train,
+    Wishes,
+    WorkRequest,
+)
 from ...server_free.schedules import Teleport
 from ...server_free.sections.ordered_models import ModelOrder
 from ..nodes.interims import Interims
@@ -40,8 +48,10 @@ from ..nodes.messenger import Answers, Meanwhile, Messenger
 from ..nodes.retries import Failing
 from ..nodes.roster import Roster
 from ..runtimes.runtime import Runtime
-from ..values.order import EvaluationOrder, Header, Order, SegmentOrder, UserRecords
+from ..values.order import EvaluationOrder, Header, Order, SegmentOrder, Task, UserRecords
 from ..values.spec import RunSpec
+
+W = TypeVar("W", Train, Mix)
 
 _LOOK_BACK = 70
 """Rounds of the plan before a segment that a client gets, to find its own last model."""
@@ -131,6 +141,11 @@ class MessageCarrier:
         averagers = (node for node in nodes if order.tasks[node].average)
         is_final = order.signs_final_model and order.last == briefing.plan.num_rounds
         mean_holder = next(averagers, -1) if is_final else -1
+        save_as = self.strategy if mean_holder >= 0 else ""
+        save = Save(final_key=final_key, mean_holder=mean_holder, save_as=save_as)
+        train = Train(max_epsilon=spec.settings.max_epsilon or 0.0, order=order.id)
+        # A project's strategy decides by itself whom it asks again.
+        failing = {} if spec.orders_models else briefing.failing
         return [
             SegmentRequest(
                 run=run,
@@ -140,14 +155,10 @@ class MessageCarrier:
                 first=order.first,
                 last=order.last,
                 digest=briefing.plan.digest(node, order.first, order.last),
-                max_epsilon=spec.settings.max_epsilon or 0.0,
-                final_key=final_key,
-                mean_holder=mean_holder,
-                save_as=self.strategy if mean_holder >= 0 else "",
-                order=order.id,
-                # A project's strategy decides by itself whom it asks again.
-                backoff=None if spec.orders_models else briefing.failing.get(node),
-                **asdict(order.tasks[node]),
+                train=_with_task(replace(train, backoff=failing.get(node)), order.tasks[node]),
+                mix=_with_task(Mix(), order.tasks[node]),
+                save=save,
+                survey=order.tasks[node].survey,
                 **further.get(node, {}),
             )
             for node in nodes
@@ -242,29 +253,35 @@ class MessageCarrier:
         unreached = dict.fromkeys(self.runtime.unreached(), "the ServerApp does not reach it")
         return RunSetup(
             training=spec.training,
-            discarded=spec.discarded,
-            key=spec.key,
+            attempt=RunAttempt(
+                key=spec.key,
+                resumed=spec.rewound,
+                adopted=spec.adopted,
+                run_no=spec.run_no,
+                discarded=spec.discarded,
+            ),
             plan_content=_content(plan, round, last),
             options=options,
-            addresses=peers.addresses,
-            members=members,
+            nodes=RunNodes(
+                addresses=peers.addresses,
+                members=members,
+                lost=late | unreached | self.roster.absent(),
+                voters=tuple(sorted(voters)),
+                has_returns=not self._finished.issuperset(nodes),
+            ),
             local=peers.local,
-            resumed=spec.rewound,
-            adopted=spec.adopted,
-            run_no=spec.run_no,
             signature=spec.signature,
             arrays_key=arrays_key,
             config_key=config_key,
-            lost=late | unreached | self.roster.absent(),
-            wants_train_records=spec.as_sent or settings.train_metrics_aggr_fn is not None,
-            wants_evaluate_records=spec.as_sent or spec.wants_evaluate_records,
-            as_sent=spec.as_sent,
+            wishes=Wishes(
+                measures=peers.measures,
+                measures_peer=settings.rehearsal,
+                train_records=spec.as_sent or settings.train_metrics_aggr_fn is not None,
+                evaluate_records=spec.as_sent or spec.wants_evaluate_records,
+                as_sent=spec.as_sent,
+            ),
             layout=layout,
             ordered=ordered,
-            voters=tuple(sorted(voters)),
-            has_returns=not self._finished.issuperset(nodes),
-            measures=peers.measures,
-            measures_peer=settings.rehearsal,
         )
 
     def _message(self, request: WorkRequest, records: UserRecords, briefing: Briefing) -> Message:
@@ -279,7 +296,7 @@ class MessageCarrier:
         if records.upload is not None:
             content[UPLOAD_RECORD] = records.upload
         if isinstance(request, SegmentRequest) and (
-            request.evaluate_after or request.evaluate_idle
+            request.train.evaluate_after or request.train.evaluate_idle
         ):
             content[EVALUATION_RECORD] = spec.evaluate_config
         if spec.initial.layout.has_stand_ins and _needs_initial(request):
@@ -295,6 +312,12 @@ class MessageCarrier:
         ttl_s = (1 + max(1, num_rounds)) * spec.timeout_s
         message.metadata.ttl = max(message.metadata.ttl, min(ttl_s, MAX_SECONDS))
         return message
+
+
+def _with_task(work: W, task: Task) -> W:
+    """Return a kind of work with those fields of a task that belong to it."""
+    given = asdict(task)
+    return replace(work, **{name: given[name] for name in work.__struct_fields__ if name in given})
 
 
 def _needed(plan: Plan, first: int, last: int) -> range:

@@ -15,7 +15,7 @@ from ...server_free.arrays.mixing import mix
 from ...server_free.arrays.models import Model, content_digest
 from ...server_free.arrays.sketches import estimate
 from ...server_free.flower_internals import to_record
-from ...server_free.messages import SegmentRequest
+from ...server_free.requests import SegmentRequest
 from ..nodes.messenger import Answers
 from ..values.initial import InitialModel
 from ..values.order import Order, SegmentOrder
@@ -48,8 +48,8 @@ class Collected:
             for round, sketch in reported.sketches.items():
                 sketches.setdefault(round, {})[node] = sketch
             if reported.model is not None and isinstance(reported.request, SegmentRequest):
-                averaged = tuple(reported.report.averaged)
-                models[averaged or (reported.request.slot,)] = reported.model
+                averaged = tuple(reported.report.mixings.averaged)
+                models[averaged or (reported.request.mix.slot,)] = reported.model
                 holder = node if averaged else None
         return Collected(models, holder, offered, sketches)
 

@@ -29,7 +29,8 @@ from logging import WARNING
 from ...server_free.arrays.layouts import ArrayLayout, Names, left_out
 from ...server_free.arrays.models import Signature
 from ...server_free.arrays.roles import Role, Roles
-from ...server_free.messages import Finding, Report
+from ...server_free.messages import Finding
+from ...server_free.reports import Report
 from ...server_free.support.logs import listed, log, node_list
 
 _ROUNDED = (
@@ -107,14 +108,16 @@ class ObservedArrays:
     def read(self, reports: Mapping[int, Report]) -> Names | None:
         """Return the layout's names after the reports to one order; None if no node has trained."""
         for report in reports.values():
-            for finding, names in report.findings.items():
+            for finding, names in report.mixings.findings.items():
                 self._warn(_FINDINGS[finding], names)
-        trained = {n: one for n, one in reports.items() if one.rounds and one.returned is not None}
+        trained = {
+            n: one for n, one in reports.items() if one.rounds and one.model.returned is not None
+        }
         if not trained:
             return None
         last = max(one.rounds[-1] for one in trained.values())
         newest = {n: trained[n] for n in sorted(trained) if trained[n].rounds[-1] == last}
-        common = self._most_common({node: one.returned or () for node, one in newest.items()})
+        common = self._most_common({node: one.model.returned or () for node, one in newest.items()})
         self._check_guesses(trained.values(), newest.values())
         return self.layout.after(common, self.signature).names
 
@@ -147,12 +150,12 @@ class ObservedArrays:
         changed = {
             name
             for report in trained
-            for name, checksum in report.checksums.items()
+            for name, checksum in report.model.checksums.items()
             if name in roles.watched and checksum != roles.checksums[name][1]
         }
         integers = {spec.name for spec in self.signature if "int" in spec.dtype}
         counters = {name for name in changed & integers if roles.found[name] == Role.COUNTERS}
-        differing = (n for n in counters if len({one.checksums.get(n) for one in newest}) > 1)
+        differing = (n for n in counters if len({one.model.checksums.get(n) for one in newest}) > 1)
         self._warn(_NOT_AVERAGED, differing)
         self._warn(_ROUNDED, changed & integers - counters)
         self._warn(_WITHOUT_UPDATES if self.closes_early else _NOT_MOVED, changed - integers)

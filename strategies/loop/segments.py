@@ -489,7 +489,7 @@ def _check_travelling(run: TrainingRun, answers: Answers) -> None:
     """Warn of names in ``travelling`` that no training of a segment has returned."""
     trained = [one.report for one in answers.reports.values() if one.report.rounds]
     for name in run.spec.settings.travelling if trained else ():
-        if not any(name in report.travelled for report in trained):
+        if not any(name in report.trainings.travelled for report in trained):
             text = (
                 "travelling has %r, but so far no train function has returned an ArrayRecord "
                 "of that name. Return one beside the model, or correct the name."

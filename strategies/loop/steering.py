@@ -110,7 +110,7 @@ class Steering:
         failed = set(run.state.plan.active(round)) - trained.keys() - {VACANT}
         statuses = {node: replace(self._status(node), last_failure=round) for node in failed}
         for node, records in trained.items():
-            mixed = answers.reports[node].report.mixer_metrics.get(round, {})
+            mixed = answers.reports[node].report.mixings.mixer_metrics.get(round, {})
             metrics = metrics_of(records)
             for name in sorted(mixed.keys() & metrics.keys()):
                 text = "configure_round gets the training's %r, not the mixer's: rename one."

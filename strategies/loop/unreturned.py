@@ -62,8 +62,10 @@ def first_calls(spec: RunSpec, order: Order, answers: Answers, roster: Roster) -
         has_succeeded = any(node in reports and not reports[node].failure for node in asked)
         return {EVALUATION: has_succeeded} if asked else {}
     # A node without examples may not even look at the arrays.
-    trained = [one for one in reports.values() if one.returned is not None]
-    if order.first == 1 and not any(left_out(r.returned or (), spec.signature) for r in trained):
+    trained = [one for one in reports.values() if one.model.returned is not None]
+    if order.first == 1 and not any(
+        left_out(r.model.returned or (), spec.signature) for r in trained
+    ):
         return {}
     round = max(2, order.first)
     calls = {}
@@ -72,7 +74,7 @@ def first_calls(spec: RunSpec, order: Order, answers: Answers, roster: Roster) -
     if any(round in one.rounds for one in trained):
         calls[TRAINING] = True
     if any(round - 1 in order.tasks[n].evaluate_after for n in evaluating):
-        calls[EVALUATION] = any(round - 1 in one.evaluated for one in reports.values())
+        calls[EVALUATION] = any(round - 1 in one.evaluations.evaluated for one in reports.values())
     return calls
 
 

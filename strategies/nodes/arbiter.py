@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 
 from ...server_free.files import to_json
 from ...server_free.lease_messages import Absences
-from ...server_free.messages import SegmentRequest, WorkRequest
 from ...server_free.quorum import Nodes, PauseState, Standstill, has_majority, side_to_go_on
+from ...server_free.requests import SegmentRequest, WorkRequest
 from ...server_free.runs.events import Event
 from ...server_free.support.logs import log, node_list, time_text
 from .messenger import Underway
@@ -67,7 +67,7 @@ class Arbiter:
         pauses = {node: pause for node, pause in underway.pauses.items() if node in live}
         events = self._follow(pauses, request)
         in_doubt = map(roster.node_of, self.leases.contact.in_doubt())
-        voters = live.union(in_doubt).intersection(request.run.voters)
+        voters = live.union(in_doubt).intersection(request.run.nodes.voters)
         side = side_to_go_on(self._standstill(underway, voters, pauses))
         if side is not None:
             # Nobody calls on a node without a vote, so it belongs to the side that it hears.
@@ -96,7 +96,7 @@ class Arbiter:
         self._name_at = now + 0.5
         quiet = self.leases.contact.quiet(max(QUIET_S, request.run.options.silence_s))
         unheard = frozenset(map(roster.node_of, quiet))
-        voters = set(request.run.voters)
+        voters = set(request.run.nodes.voters)
         if not has_majority(voters, voters - unheard):
             unheard = frozenset()
         if unheard != self._named:

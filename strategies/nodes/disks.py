@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from ...server_free.messages import MAX_TEXT, Report
+from ...server_free.messages import MAX_TEXT
+from ...server_free.reports import Report
 from ...server_free.support.logs import brief, warn_once
 from .joining import Member
 
@@ -26,12 +27,12 @@ class DiskLog:
         """Log what these reports say about their nodes' disks."""
         for node, report in reports.items():
             # A peer counts from its own start, so its first failures may be those of another run.
-            at_first, latest = report.failed_writes
+            at_first, latest = report.disk.failed_writes
             if latest > min(at_first, self._before.get(node, at_first)):
                 self._warn(node, members[node], "store", _STORE)
             self._before[node] = latest
-            if report.about_saving:
-                self._warn(node, members[node], "model", brief(report.about_saving, MAX_TEXT))
+            if report.disk.about_saving:
+                self._warn(node, members[node], "model", brief(report.disk.about_saving, MAX_TEXT))
 
     def _warn(self, node: int, member: Member, topic: str, text: str) -> None:
         warn_once(self._logged, f"{topic} {node}", "node %d (%s): %s.", node, member.identity, text)

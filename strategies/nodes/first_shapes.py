@@ -12,7 +12,8 @@ from collections.abc import Mapping
 
 from ...server_free.arrays.models import Signature, TensorSpec
 from ...server_free.errors import ModelError
-from ...server_free.messages import Report, SegmentRequest, WorkRequest
+from ...server_free.reports import Report
+from ...server_free.requests import SegmentRequest, WorkRequest
 from ...server_free.support.logs import brief, listed, node_list
 
 _MOST_GROUPS = 4
@@ -30,7 +31,9 @@ def agreed_shapes(reports: Mapping[int, Report]) -> Signature:
 
     As with FedAvg, the order of the arrays may differ. That of the first node counts.
     """
-    shapes = {node: reports[node].shapes for node in sorted(reports) if reports[node].shapes}
+    shapes = {
+        node: reports[node].model.shapes for node in sorted(reports) if reports[node].model.shapes
+    }
     groups: dict[frozenset[TensorSpec], list[int]] = {}
     for node, specs in shapes.items():
         if all(spec.dtype == "uint8" and len(spec.shape) == 1 for spec in specs):

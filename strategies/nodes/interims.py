@@ -18,9 +18,11 @@ from numpy.typing import NDArray
 
 from ...server_free import outages
 from ...server_free.errors import PlanError
-from ...server_free.messages import Report, WorkRequest
+from ...server_free.messages import RECORD, read
 from ...server_free.plans import Plan
 from ...server_free.quorum import PauseState
+from ...server_free.reports import PauseReport, Report
+from ...server_free.requests import WorkRequest
 from ...server_free.sections.secure_sums import SumReport
 from .replies import Asked, ByRound, Reported, asked_in, read_reply, records_by_round
 
@@ -112,11 +114,12 @@ class Interims:
             return None
         self._distrusted.add(node)
         self._end_pause(node)
-        reported = self._read(node, reply)
-        if _is_about_pause(reported.report):
-            self._add_pause(node, reported.report.pause)
+        record = reply.content.config_records.get(RECORD)
+        if record is not None and record.get("kind") == PauseReport.KIND:
+            self._add_pause(node, read(PauseReport, dict(record.items()), f"node {node}").pause)
             self._distrusted.remove(node)
             return None
+        reported = self._read(node, reply)
         trained = records_by_round(reported, reply.content, evaluating=False)
         evaluated = records_by_round(reported, reply.content, evaluating=True)
         self._distrusted.remove(node)
@@ -133,7 +136,7 @@ class Interims:
         self._reached[node] = report.reached
         self._replies[node] = reply
         self._add_bytes(node, report)
-        self._model_bytes = max(self._model_bytes, report.published[0])
+        self._model_bytes = max(self._model_bytes, report.model.published[0])
         late = (one for one in reported.missing if one.kind == "late")
         if any(one.round >= self._rounds.start for one in late):
             self._late_from = self._began_at + reported.request.run.options.ceiling_s
@@ -145,7 +148,11 @@ class Interims:
         self._end_pause(node)
         told = []
         if report:
-            told = [*report.rounds, *report.secure_sums, *(t + 1 for t in report.evaluated)]
+            told = [
+                *report.rounds,
+                *report.secure_sums,
+                *(t + 1 for t in report.evaluations.evaluated),
+            ]
         if max(told, default=0) <= self._reached.get(node, 0):
             self._reached.pop(node, None)  # else later rounds lack its part until the end
         if told and len(self._rounds) > 1:
@@ -190,10 +197,10 @@ class Interims:
     def _add_bytes(self, node: int, report: Report) -> None:
         """Count the node's new bytes; quick rounds that it reports together get equal shares."""
         turns = {*report.rounds, report.reached}
-        share, rest = divmod(report.bytes_fetched - self._bytes.get(node, 0), len(turns))
+        share, rest = divmod(report.traffic.bytes_fetched - self._bytes.get(node, 0), len(turns))
         self._round_bytes.update(dict.fromkeys(turns, share))
         self._round_bytes[report.reached] += rest
-        self._bytes[node] = report.bytes_fetched
+        self._bytes[node] = report.traffic.bytes_fetched
 
     def _add_pause(self, node: int, pause: PauseState | None) -> None:
         if pause is None:
@@ -215,8 +222,6 @@ class Interims:
             self._asked[node] = asked_in(request)
         reported = read_reply(request, reply.content, self._asked[node])
         report = reported.report
-        if _is_about_pause(report):
-            return reported
         turns = range(before + 1, min(report.reached + 1, request.last))
         rounds = [*report.rounds, *(t for t in report.secure_sums if t not in report.rounds)]
         if report.reached not in turns or not all(round in turns for round in rounds):
@@ -234,10 +239,6 @@ class Interims:
         self._newest = max(self._newest, round)
         self._news_at = time.monotonic()
         self._paused_at = self._news_at if self._pauses else math.inf
-
-
-def _is_about_pause(report: Report) -> bool:
-    return report.pause is not None or report.has_resumed
 
 
 def _popped(by_round: dict[int, dict[int, T]], rounds: range) -> dict[int, dict[int, T]]:

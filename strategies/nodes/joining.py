@@ -17,7 +17,7 @@ from flwr.serverapp import Grid
 
 from ...server_free.errors import GossipError, ModError, RosterError
 from ...server_free.flower_internals import ErrorCode, is_simulation
-from ...server_free.invited import invited_sites
+from ...server_free.invited import identity_of, invited_sites
 from ...server_free.messages import RECORD, JoinReply, JoinRequest, read
 from ...server_free.peers.addresses import parse_host_port
 from ...server_free.peers.own_keys import name_of
@@ -51,7 +51,7 @@ class Member:
         """The peer-name or partition-id, which stays the same when the Flower node id changes."""
         reply = self.join_reply
         if reply.name:
-            return f"peer-name {reply.name!r}"
+            return identity_of(reply.name)
         return f"partition-id {reply.partition}" if reply.partition >= 0 else _NAMELESS
 
 

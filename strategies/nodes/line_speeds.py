@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from ...server_free.arrays import speeds
-from ...server_free.messages import Report
+from ...server_free.reports import Report
 
 _RELAYED = 0.6
 """The speed of a node whose models pass a relay, unless it is slower: they share one line."""
@@ -25,9 +25,13 @@ class LineSpeeds:
         """Take note of the nodes' reports."""
         for reader, report in reports.items():
             if report.measured.fetches:
-                self._relayed[reader] = frozenset(report.relayed)
+                self._relayed[reader] = frozenset(report.traffic.relayed)
             for holder, rate in report.measured.peak_rates.items():
-                peaks = self._relayed_peak_rates if holder in report.relayed else self._peak_rates
+                peaks = (
+                    self._relayed_peak_rates
+                    if holder in report.traffic.relayed
+                    else self._peak_rates
+                )
                 peaks[holder] = max(peaks.get(holder, 0.0), rate)
         self._rates |= speeds.of_lines({n: one.measured.rates for n, one in reports.items()})
 

@@ -18,15 +18,11 @@ from msgspec.structs import replace
 from ...server_free.arrays.models import Signature
 from ...server_free.errors import GossipError, ModError, PlanError
 from ...server_free.flower_internals import content_bytes
-from ...server_free.messages import (
-    EvaluationRequest,
-    MissingModel,
-    Report,
-    SegmentRequest,
-    WorkRequest,
-)
+from ...server_free.messages import MissingModel
 from ...server_free.needs_server import why_unsupported
 from ...server_free.quorum import PauseState
+from ...server_free.reports import Report
+from ...server_free.requests import EvaluationRequest, SegmentRequest, WorkRequest
 from ...server_free.sections.early_close import Closing, StillWorking
 from ...server_free.support.logs import WaitLog, brief, log, node_list
 from ..control.contact import Stopwatch
@@ -103,8 +99,8 @@ class Answers:
         as time for rounds.
         """
         reports = [one.report for one in self.reports.values()]
-        to_the_end = [one.seconds for one in reports if one.rounds[-1:] == [self.last]]
-        return min(to_the_end, default=max((one.seconds for one in reports), default=0.0))
+        to_the_end = [one.trainings.seconds for one in reports if one.rounds[-1:] == [self.last]]
+        return min(to_the_end, default=max((one.trainings.seconds for one in reports), default=0.0))
 
 
 class EarlyClose(Protocol):
@@ -345,7 +341,7 @@ class _Inbox:
         if report is None:
             return
         self._roster.add_trainings(node, report.rounds)
-        if report.returned is not None:
+        if report.model.returned is not None:
             self._holds_back = False
             self._accept_held()
 
@@ -383,7 +379,7 @@ class _Inbox:
             self._roster.record_failure(node, f"round {round}: {text}")
             return node
         self._held.append(reported)
-        if reported.report.returned is not None:
+        if reported.report.model.returned is not None:
             self._holds_back = False
         if not self._holds_back:
             self._accept_held()
@@ -404,7 +400,7 @@ class _Inbox:
             # it was missing, sometimes several segments later.
             new = [one for one in dict.fromkeys(reported.missing) if one not in self._known]
             self._known.update(new)
-            self._roster.add_report(node, new, reported.report.probed)
+            self._roster.add_report(node, new, reported.report.traffic.probed)
             self._roster.record_examples(reported)
             evaluating = isinstance(reported.request, EvaluationRequest)
             self._add_failures(node, reported.report, evaluating)
@@ -413,9 +409,9 @@ class _Inbox:
 
     def _add_failures(self, node: int, report: Report, evaluating: bool) -> None:
         """Record the failures in a report. Its one traceback belongs to the gravest of them."""
-        if report.evaluation_failure:
+        if report.evaluations.evaluation_failure:
             traceback = "" if report.failure or report.failed_rounds else report.traceback
-            self._fail(node, report.evaluation_failure, traceback, evaluating=True)
+            self._fail(node, report.evaluations.evaluation_failure, traceback, evaluating=True)
         traceback = "" if report.failure else report.traceback
         for round, reason in report.failed_rounds.items():
             reason = f"round {round}: {_one_line(reason)}"
@@ -450,7 +446,7 @@ def _describe(request: WorkRequest | None) -> str:
         return f"round {request.first}"
     if request.first < request.last:
         return f"rounds {request.first} to {request.last}"
-    if request.sketch or request.collect:
+    if request.mix.sketch or request.mix.collect:
         return f"models after round {request.last}"
     return "peers"
 

@@ -16,9 +16,10 @@ from flwr.app import ConfigRecord
 
 from ...server_free import outages
 from ...server_free.errors import PeerUnreachable, RosterError
-from ...server_free.messages import RECORD, Report
+from ...server_free.messages import RECORD
 from ...server_free.peers.tunnel.tickets import Token, find_token
 from ...server_free.reachability import USE_A_RELAY, RelayAccess, pair_list
+from ...server_free.reports import Report
 from ...server_free.support.logs import WaitLog, brief, log, node_list
 from .joining import Member, join_request
 from .pending_messages import PendingMessages
@@ -107,8 +108,10 @@ class Relays:
 
     def add_reports(self, reports: Mapping[int, Report]) -> None:
         """Note how the nodes reach each other, and log the relayed pairs that are new."""
-        self.indirect |= {node: report.indirect for node, report in reports.items()}
-        pairs = {(node, holder) for node, report in reports.items() for holder in report.relayed}
+        self.indirect |= {node: report.traffic.indirect for node, report in reports.items()}
+        pairs = {
+            (node, holder) for node, report in reports.items() for holder in report.traffic.relayed
+        }
         if new := pairs - self._logged:
             self._logged |= new
             log(INFO, "Through a relay (%s): %s.", ", ".join(self.tokens), pair_list(new))

@@ -10,6 +10,7 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from logging import WARNING
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
@@ -29,16 +30,13 @@ from ...server_free.messages import (
     MAX_TEXT,
     RECORD,
     MissingModel,
-    OddMetrics,
     PlainRecords,
     ReplyForm,
-    Report,
-    RunSetup,
-    SegmentRequest,
-    WorkRequest,
     missing_from_table,
     read,
 )
+from ...server_free.reports import OddMetrics, Report
+from ...server_free.requests import RunSetup, SegmentRequest, WorkRequest
 from ...server_free.sections.secure_sums import SumReport
 from ...server_free.support.logs import brief, log
 from ...server_free.support.platforms import machine_bytes
@@ -117,13 +115,15 @@ def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = 
     name, model = "", None
     try:  # ``name`` is the field that is read next, for the error message
         for name, allowed in asked.items():
-            _check_asked(list(getattr(report, name)), allowed)
+            _check_asked(list(attrgetter(name)(report)), allowed)
         name = "missing_models"
-        missing = _plausible(missing_from_table(report.missing_models), request)
+        missing = _plausible(missing_from_table(report.mixings.missing_models), request)
         name = "probed"
-        report.probed.check(node, num_nodes)
+        report.traffic.probed.check(node, num_nodes)
         name = "relayed"
-        if (holder := max([*report.relayed, *report.indirect], default=0)) >= num_nodes:
+        if (
+            holder := max([*report.traffic.relayed, *report.traffic.indirect], default=0)
+        ) >= num_nodes:
             raise ValueError(f"it has a route to node {holder} of {num_nodes} nodes")
         name = "measured"
         measured = report.measured
@@ -131,26 +131,28 @@ def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = 
         if holder >= num_nodes:
             raise ValueError(f"it has a link to node {holder} of {num_nodes} nodes")
         name = "stale_models"
-        for stale in report.stale_models:
+        for stale in report.mixings.stale_models:
             if not stale.fits(node, _rounds(request), num_nodes):
                 raise ValueError(f"{stale} is impossible in the rounds of its request")
         name = "secure_sums"
         report.secure_sums = {t: _sum(one, request.run) for t, one in report.secure_sums.items()}
         name = "returned"
-        check_names(report.returned or (), request.run.signature)
+        check_names(report.model.returned or (), request.run.signature)
         name = "form"
-        if report.form:
-            _check_form(report.form)
+        if report.model.form:
+            _check_form(report.model.form)
         name = "shapes"
-        if report.shapes:  # the ServerApp makes several copies of such a model
-            check_shapes(report.shapes, machine_bytes() // 4)
+        if report.model.shapes:  # the ServerApp makes several copies of such a model
+            check_shapes(report.model.shapes, machine_bytes() // 4)
         name = "sketches"
-        sketches = {round: _sketch(content) for round, content in report.sketches.items()}
+        sketches = {round: _sketch(content) for round, content in report.mixings.sketches.items()}
         name = "train_records"
-        trained = {round: _records(one) for round, one in report.train_records.items()}
+        trained = {round: _records(one) for round, one in report.trainings.train_records.items()}
         name = "evaluate_records"
-        evaluated = {round: _records(one) for round, one in report.evaluate_records.items()}
-        if report.averaged or request.collect:
+        evaluated = {
+            round: _records(one) for round, one in report.evaluations.evaluate_records.items()
+        }
+        if report.mixings.averaged or _collects(request):
             name = request.run.arrays_key
             model = _model(content.get(name), request.run)
     except (GossipError, ValueError, IndexError, TypeError) as error:
@@ -159,6 +161,10 @@ def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = 
     report.traceback = "\n".join(brief(line.expandtabs(4), _MOST_CHARACTERS) for line in lines)
     sizes = _sizes(content, request.run.options.weighted_by)
     return Reported(request, report, missing, sketches, model, trained, evaluated, sizes)
+
+
+def _collects(request: WorkRequest) -> bool:
+    return request.mix.collect if isinstance(request, SegmentRequest) else request.collect
 
 
 def _sum(given: SumReport, run: RunSetup) -> SumReport:
@@ -192,17 +198,27 @@ def asked_in(request: WorkRequest) -> Asked:
     """Return the rounds and slots on which a node may report."""
     is_secure = request.run.options.secure is not None
     if not isinstance(request, SegmentRequest):
-        names = ("rounds", "failed_rounds", "evaluated", "sketches", "averaged", "mixer_metrics")
+        names = (
+            "rounds",
+            "failed_rounds",
+            "evaluations.evaluated",
+            "mixings.sketches",
+            "mixings.averaged",
+            "mixings.mixer_metrics",
+        )
         summed = (request.round,) if is_secure and request.evaluate else ()
         return {**dict.fromkeys(names, ()), "secure_sums": summed}
     return {
         "secure_sums": _rounds(request) if is_secure else (),
         "rounds": _rounds(request),
         "failed_rounds": _rounds(request),
-        "mixer_metrics": _rounds(request) if request.run.plan_content.mixer else (),
-        "evaluated": {*request.evaluate_after, *request.evaluate_idle},
-        "sketches": {*request.sketch_after, *([request.last] if request.sketch else ())},
-        "averaged": request.average,
+        "mixings.mixer_metrics": _rounds(request) if request.run.plan_content.mixer else (),
+        "evaluations.evaluated": {*request.train.evaluate_after, *request.train.evaluate_idle},
+        "mixings.sketches": {
+            *request.train.sketch_after,
+            *([request.last] if request.mix.sketch else ()),
+        },
+        "mixings.averaged": request.mix.average,
     }
 
 
@@ -268,10 +284,12 @@ def records_by_round(
     record = content.get(EVALUATION_RECORD if evaluating else "metrics")
     stacked = record if isinstance(record, MetricRecord) else MetricRecord()
     if evaluating:
-        by_round = per_round(report.evaluated, stacked, report.odd_evaluations)
+        by_round = per_round(
+            report.evaluations.evaluated, stacked, report.evaluations.odd_evaluations
+        )
         sent = reported.evaluate_records
     else:
-        by_round = per_round(report.rounds, stacked, report.odd_metrics)
+        by_round = per_round(report.rounds, stacked, report.trainings.odd_metrics)
         sent = reported.train_records
     return {round: sent.get(round, metrics) for round, metrics in by_round.items()}
 

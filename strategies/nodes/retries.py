@@ -40,8 +40,8 @@ from dataclasses import dataclass, field
 from logging import INFO, WARNING
 
 from ...server_free.backoff import PATIENCE, Backoff
-from ...server_free.messages import Report
 from ...server_free.plans import Plan
+from ...server_free.reports import Report
 from ...server_free.support.logs import log, node_list
 from .messenger import Answers
 from .roster import Roster
@@ -87,7 +87,7 @@ class Retries:
             if has_crashed:  # it has missed the rest of the segment
                 failures.append(answers.last)
                 self.wants_short_segment = not was_short
-            if report.is_invalid:
+            if report.trainings.is_invalid:
                 self._invalid.add(node)
             elif failures:
                 self._invalid.discard(node)

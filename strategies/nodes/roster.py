@@ -15,9 +15,10 @@ from typing import NoReturn
 from flwr.serverapp import Grid
 
 from ...server_free.errors import NoNodesLeft
-from ...server_free.messages import MissingModel, SegmentRequest
+from ...server_free.messages import MissingModel
 from ...server_free.peers.types import FAILED
 from ...server_free.reachability import Probed
+from ...server_free.requests import SegmentRequest
 from ...server_free.sections.secure_sums import LEFT_OUT
 from ...server_free.support.logs import brief, log, node_list
 from .connections import Connections

@@ -32,8 +32,8 @@ from ...server_free.algorithms.registry import keeps_noise
 from ...server_free.compression import choose_codec, coded_sizes
 from ...server_free.compression.codec import AUTO, CHOICE, EXACT_CHOICE, NONE
 from ...server_free.flower_internals import from_record
-from ...server_free.messages import Measured, Report
 from ...server_free.plans import Plan
+from ...server_free.reports import Measured, Report
 from ...server_free.support.logs import log, time_text
 from ..settings import Settings
 from ..values.initial import InitialModel
@@ -78,7 +78,7 @@ class CodecChoice:
 
     def update_sizes(self, round: int, reports: Iterable[Report]) -> None:
         """Leave out of the ``sizes`` the arrays that no node has sent in a segment's last round."""
-        lists = [set(one.omitted) for one in reports if round in one.rounds]
+        lists = [set(one.model.omitted) for one in reports if round in one.rounds]
         if lists and (omitted := set.intersection(*lists)) != self.omitted:
             self.omitted, self.sizes = omitted, _sizes(self._initial, omitted)
 

@@ -16,7 +16,7 @@ from ...server_free.arrays import parts
 from ...server_free.arrays.models import signature_bytes
 from ...server_free.arrays.parts import Cutting, Cuttings, cutting_in
 from ...server_free.arrays.trees import MOST_IN_CELL
-from ...server_free.messages import Report
+from ...server_free.reports import Report
 from ..nodes.interims import EndedRounds
 from ..values.spec import RunSpec
 from ..values.state import RunState
@@ -33,7 +33,9 @@ def next_cutting(
         return {}
     latest = cutting = cutting_in(cuttings, last + 1)
     # A round that was adopted after a resume is not published again, so its report cannot tell.
-    if lists := [set(one.omitted) for one in reports if last in one.rounds and one.published[0]]:
+    if lists := [
+        set(one.model.omitted) for one in reports if last in one.rounds and one.model.published[0]
+    ]:
         cutting = _without(cutting, spec, set.intersection(*lists))
         # An array that has travelled counts for good, so that there are only few changes.
         has_omitted = any(one.omitted for one in cuttings.values())

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from logging import WARNING
 
 from ...server_free.errors import GossipError, OrderNotTaken, one_line
-from ...server_free.messages import WorkRequest
+from ...server_free.requests import WorkRequest
 from ...server_free.support.logs import log
 
 AGAIN_S = 5.0

@@ -27,9 +27,9 @@ def may_do_without(spec: RunSpec, plan: Plan) -> bool:
 def is_needed_after(spec: RunSpec, plan: Plan, answers: Answers) -> bool:
     """Return whether the nodes need the initial model after the segment of these answers."""
     reports = [one.report for one in answers.reports.values()]
-    last = [one for one in reports if answers.last in one.rounds and one.published[0]]
+    last = [one for one in reports if answers.last in one.rounds and one.model.published[0]]
     # A node may have failed since no other model was left.
     has_failure = any(one.failure for one in reports)
     if has_failure or not (last and may_do_without(spec, plan)):
         return True
-    return any(one.omitted for one in last)
+    return any(one.model.omitted for one in last)

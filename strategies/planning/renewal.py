@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 
 from flwr.app import Message
 
-from ...server_free.messages import RECORD, MissingModel, Report, missing_from_table, read
+from ...server_free.messages import RECORD, MissingModel, missing_from_table, read
+from ...server_free.reports import Report
 from ..nodes.interims import EndedRounds
 from ..values.order import SegmentOrder
 
@@ -77,4 +78,4 @@ class Renewal:
 def _missing_in(interim: Message) -> list[MissingModel]:
     """Return the missing models in an interim reply that has been validated."""
     report = read(Report, dict(interim.content.config_records[RECORD].items()), "a node")
-    return list(missing_from_table(report.missing_models))
+    return list(missing_from_table(report.mixings.missing_models))

@@ -136,7 +136,9 @@ class Provenance:
             layout = state.layout(spec)
             initial = content_digest(layout.arranged(from_record(spec.initial.shared)))
             has_missing = any(one.holder != one.reader for one in result.missing_models)
-            lacking = {node for node, one in final.reports.items() if one.report.lacks_mean}
+            lacking = {
+                node for node, one in final.reports.items() if one.report.evaluations.lacks_mean
+            }
             lacking.update(state.without_final_model)
             verdict = Verdict(
                 no_exchange=self._runtime.time.has_no_arrivals() and has_missing,

@@ -305,9 +305,9 @@ def _segment_row(
         fetched[node] += num_bytes
     node_seconds: dict[int, float] = {}
     for node, report in outcome.reports:
-        published[node] += report.bytes_published
-        if report.seconds:
-            node_seconds[node] = node_seconds.get(node, 0.0) + report.seconds
+        published[node] += report.traffic.bytes_published
+        if report.trainings.seconds:
+            node_seconds[node] = node_seconds.get(node, 0.0) + report.trainings.seconds
     return SegmentRow(
         first=first,
         last=totals.last,

@@ -9,11 +9,12 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from ...server_free.messages import SegmentRequest, Sharing, WorkRequest
+from ...server_free.messages import Sharing
 from ...server_free.peers.addresses import is_on_loopback
 from ...server_free.peers.types import MAX_HOLD_S
 from ...server_free.plans import Plan
 from ...server_free.reachability import targets
+from ...server_free.requests import Routes, SegmentRequest, WorkRequest
 from ...server_free.schedules import Chosen
 from ..control.grid import open_leases
 from ..control.lease import LeaseSite
@@ -159,7 +160,7 @@ class Deployment(Runtime):
                 fields["relays"] = self._relays.access(
                     spec.training, node, starting, _start_s(spec)
                 )
-            found[node] = fields | {"probe": probe}
+            found[node] = {"routes": Routes(probe=probe, **fields)}
         return found
 
     def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
@@ -179,7 +180,10 @@ class Deployment(Runtime):
     def timings(self, answers: Answers) -> dict[int, tuple[float | None, float | None]]:
         """Return the times that the nodes report, and the rates that their readers do."""
         reports = answers.reports.items()
-        return {node: (one.report.call_s, self._lines.peak(node) or None) for node, one in reports}
+        return {
+            node: (one.report.trainings.call_s, self._lines.peak(node) or None)
+            for node, one in reports
+        }
 
     def shorten(self, spec: RunSpec, requests: Sequence[WorkRequest]) -> int | None:
         """Ask the peers to end the segment soon; return its last round, or raise ``PeerError``."""

@@ -8,9 +8,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ...server_free.messages import Sharing, WorkRequest
+from ...server_free.messages import Sharing
 from ...server_free.options import Place
 from ...server_free.plans import Plan
+from ...server_free.requests import WorkRequest
 from ..nodes.joining import Member
 from ..nodes.messenger import Answers
 from ..results import TrafficTotal
@@ -124,7 +125,7 @@ class Runtime(ABC):
 
     def timings(self, answers: Answers) -> dict[int, tuple[float | None, float | None]]:
         """Return node -> the seconds of its last training, and the bytes per second it can send."""
-        return {node: (one.report.call_s, None) for node, one in answers.reports.items()}
+        return {node: (one.report.trainings.call_s, None) for node, one in answers.reports.items()}
 
     def take_crashed(self) -> set[int]:
         """Return the nodes whose ClientApps have died in a lease since the last call."""
@@ -179,12 +180,14 @@ class Runtime(ABC):
         fetched, through = self._moved(state, order, answers)
         by_node = {node: round(size) for node, size in fetched.items()}
         reports = [one.report for one in answers.reports.values()]
-        relayed = sum(min(report.bytes_relayed, report.bytes_fetched) for report in reports)
+        relayed = sum(
+            min(report.traffic.bytes_relayed, report.traffic.bytes_fetched) for report in reports
+        )
         added = TrafficTotal(sum(by_node.values()), through, relayed)
         return Outcome(traffic=state.result.traffic + added, fetched=tuple(by_node.items()))
 
     def _moved(self, state: RunState, order: Order, answers: Answers) -> Moved:
-        fetched = {node: one.report.bytes_fetched for node, one in answers.reports.items()}
+        fetched = {node: one.report.traffic.bytes_fetched for node, one in answers.reports.items()}
         return Moved(fetched, answers.bytes_through_server)
 
     def has_stored_models(self, timeout_s: float) -> bool:

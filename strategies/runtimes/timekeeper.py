@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-from ...server_free.messages import Measured
 from ...server_free.plans import Plan
+from ...server_free.reports import Measured
 from ...server_free.uplinks import with_speeds
 from ..nodes.messenger import Answers
 from ..planning.codec_choice import CodecChoice

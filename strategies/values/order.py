@@ -51,9 +51,9 @@ class Policy:
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The work of one node besides its rounds; the fields are those of :class:`.SegmentRequest`.
+    """The work of one node besides its rounds; the fields are those of ``Train`` and ``Mix``.
 
-    It is no part of that class, since checkpoints store it: they must open in every later release,
+    It is no part of a request, since checkpoints store it: they must open in every later release,
     while a request changes with the protocol.
     """
 

@@ -17,9 +17,10 @@ from flwr.app import ArrayRecord, MetricRecord
 from ...server_free.arrays.layouts import Names
 from ...server_free.arrays.parts import Cutting
 from ...server_free.backoff import Backoff
-from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, Report, StaleModel
+from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, StaleModel
 from ...server_free.plans import Plan
 from ...server_free.reachability import Unreachable
+from ...server_free.reports import Report
 from ...server_free.rules import NodeStatus
 from ...server_free.runs.events import Event
 from ...server_free.runs.rows import DevicesRow, Metrics

@@ -12,8 +12,9 @@ from flwr_gossip.addons.privacy.client.budget import PrivacyBudget
 from flwr_gossip.clients import reports, segment
 from flwr_gossip.clients.outcomes import Usage, Work
 from flwr_gossip.server_free.errors import MailboxFull
-from flwr_gossip.server_free.messages import RECORD, Report, read
+from flwr_gossip.server_free.messages import RECORD, read
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeerClient
+from flwr_gossip.server_free.reports import Report
 from flwr_gossip.strategies import Gossip, Teleportation
 
 NODES, ROUNDS = 3, 4
@@ -79,9 +80,9 @@ def test_the_reports_of_single_rounds_add_up_to_that_of_the_segment(works):
 
     whole, losses = report_on(*work.rounds)
     singles, single_losses = zip(*map(report_on, work.rounds), strict=True)
-    assert (whole.rounds, whole.evaluated) == ([1, 3, 4], [1, 2, 3])
+    assert (whole.rounds, whole.evaluations.evaluated) == ([1, 3, 4], [1, 2, 3])
     assert [one.rounds for one in singles] == [[1], [], [3], [4]]
-    assert [one.evaluated for one in singles] == [[], [1], [2], [3]]
+    assert [one.evaluations.evaluated for one in singles] == [[], [1], [2], [3]]
     assert [one.failed_rounds for one in singles] == [{}, whole.failed_rounds, {}, {}]
     assert "no data" in whole.failed_rounds[2]
     assert whole.traceback == singles[1].traceback != ""

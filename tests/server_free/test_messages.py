@@ -15,6 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_gossip.server_free import messages as orders
+from flwr_gossip.server_free import reports, requests
 from flwr_gossip.server_free.arrays.models import TensorSpec
 from flwr_gossip.server_free.backoff import Backoff
 from flwr_gossip.server_free.errors import ModelError, PlanError, PlanMismatch, one_line
@@ -22,47 +23,62 @@ from flwr_gossip.server_free.messages import (
     MAX_SECONDS,
     PROTOCOL,
     Arrived,
-    EvaluationRequest,
     ExchangeOptions,
     JoinReply,
     JoinRequest,
     MeanTeam,
-    Measured,
     MissingModel,
     Payload,
     PrivacySpent,
-    Report,
-    RunSetup,
-    SegmentRequest,
     StaleModel,
     Stamp,
+    encoded,
     missing_from_table,
     read,
 )
 from flwr_gossip.server_free.plans import Plan, PlanContent
 from flwr_gossip.server_free.quorum import PauseState
 from flwr_gossip.server_free.reachability import Probed, RelayAccess, Relayed, Unreachable
+from flwr_gossip.server_free.reports import (
+    DiskFacts,
+    EvaluationFacts,
+    Measured,
+    MixFacts,
+    ModelFacts,
+    PauseReport,
+    Report,
+    TrafficFacts,
+    TrainFacts,
+)
+from flwr_gossip.server_free.requests import (
+    EvaluationRequest,
+    Mix,
+    Routes,
+    RunAttempt,
+    RunNodes,
+    RunSetup,
+    Save,
+    SegmentRequest,
+    Train,
+    Wishes,
+)
 from flwr_gossip.server_free.schedules import Teleport
 from flwr_gossip.server_free.sections.secure_sums import SumReport
-from flwr_gossip.server_free.sections.site_progress import SiteProgress
 from flwr_gossip.server_free.support.versions import plugin_version
 from flwr_gossip.server_free.topologies import ring
 
 PLAN = Plan(ring(3), Teleport(5, 3, seed=2), 9).with_live(4, [0, 1, 3])
 RUN = RunSetup(
     training="t",
-    key=b"k" * 32,
+    attempt=RunAttempt(key=b"k" * 32),
     plan_content=PlanContent.of(PLAN),
     options=ExchangeOptions(codec="bf16", max_staleness=2, travelling=("optimizer",)),
-    addresses=("a:1",),
+    nodes=RunNodes(addresses=("a:1",), lost={2: "it is dead"}),
     local="",
-    resumed=0,
-    run_no=0,
     signature=(TensorSpec("w", (2, 3), "float32"), TensorSpec("n", (), "int64")),
     arrays_key="arrays",
     config_key="config",
-    lost={2: "it is dead"},
-    measures=True,
+    wishes=Wishes(measures=True),
 )
 NESTED: dict[str, Any] = {
     "Backoff | None": Backoff(count=5, since=2, paused_until=8),
@@ -82,7 +98,7 @@ NESTED: dict[str, Any] = {
     "OddMetrics": {"loss": {1: math.inf, 2: [1, 2]}},
     "Probed": Probed((1,), (Unreachable(0, 2, "a:1", "refused", "why"),)),
     "Measured": Measured(rounds_s=[0.5], links={1: (2, 0.5)}),
-    "SiteProgress | None": SiteProgress(has_saved=True, first=1, last=3, trained=[1, 2]),
+    "Sections": {"resume": b"\x80"},
     "PauseState | None": PauseState(round=3, awaited=frozenset({1}), heard=frozenset({0})),
     "PrivacySpent | None": PrivacySpent({"Opacus": 1.0}, {"Opacus": 1e-5}, 3),
     "Arrived | None": Arrived(3, {1: "lost"}, {2: 1}, (2, 0)),
@@ -101,7 +117,20 @@ KINDS: list[type[Payload]] = [
     SegmentRequest,
     EvaluationRequest,
     Report,
+    PauseReport,
     Stamp,
+]
+PARTS = [
+    Routes,
+    Train,
+    Mix,
+    Save,
+    TrainFacts,
+    EvaluationFacts,
+    MixFacts,
+    ModelFacts,
+    TrafficFacts,
+    DiskFacts,
 ]
 SAMPLES: dict[str, Any] = {
     **NESTED,
@@ -159,6 +188,15 @@ def sample(kind: type[Payload]) -> Payload:
     return kind(**{name: SAMPLES[text] for name, text in fields(kind).items()})
 
 
+for part in PARTS:
+    drawn = {name: VALUES[text] for name, text in fields(part).items()}
+    SAMPLES[part.__name__], VALUES[part.__name__] = sample(part), st.builds(part, **drawn)
+    WRONG[part.__name__] = [1, "{}", [1]]
+    WRONG[part.__name__] += [
+        {name: one} for name, text in fields(part).items() for one in WRONG[text]
+    ]
+
+
 def changed(kind: type[Payload], name: str, value: Any = ...) -> dict[str, Any]:
     """Return the values of a sample in which a field has another value, or none."""
     values = sample(kind).to_values()
@@ -171,7 +209,7 @@ def changed(kind: type[Payload], name: str, value: Any = ...) -> dict[str, Any]:
 
 
 def test_every_kind_is_tested_here() -> None:
-    defined = vars(orders).values()
+    defined = [one for module in (orders, reports, requests) for one in vars(module).values()]
     sealed = {one for one in defined if isinstance(one, type) and issubclass(one, Payload)}
     assert {one for one in sealed if one.KIND} == set(KINDS)
     assert len({kind.KIND for kind in KINDS}) == len(KINDS)
@@ -192,11 +230,29 @@ def test_every_message_fits_into_a_flower_record(kind: type[Payload]) -> None:
     assert again == sample(kind)
 
 
+def test_no_message_has_more_than_15_fields() -> None:
+    kinds = [*KINDS, *PARTS, RunSetup, ExchangeOptions]
+    stored = {JoinReply}
+    assert {one for one in kinds if len(one.__struct_fields__) > 15} == stored
+
+
+def test_an_add_on_gets_its_section_only_if_that_is_valid() -> None:
+    sections = {"team": encoded(MeanTeam([0], [1])), "odd": b"\xc1", "other": encoded(Backoff())}
+    report = read(Report, Report(sections=sections).to_values(), "node 3")
+    assert (report.section("team", MeanTeam), report.section("none", MeanTeam)) == (
+        MeanTeam([0], [1]),
+        None,
+    )
+    for name in ("odd", "other"):
+        with pytest.raises(PlanError, match=f"the section '{name}' of its report is invalid"):
+            report.section(name, MeanTeam)
+
+
 def test_all_fields_of_a_report_are_optional() -> None:
     report = Report()
     assert read(Report, report.to_values(), "node 3") == report
-    assert missing_from_table(report.missing_models) == []
-    assert (report.failure, report.rounds, report.sketches) == ("", [], {})
+    assert missing_from_table(report.mixings.missing_models) == []
+    assert (report.failure, report.rounds, report.mixings.sketches) == ("", [], {})
 
 
 def test_unknown_fields_are_ignored() -> None:
@@ -243,13 +299,15 @@ def test_a_field_of_the_wrong_type_is_named(kind: type[Payload]) -> None:
 
 
 def test_whole_numbers_are_seconds_too() -> None:
-    report = read(Report, changed(Report, "seconds", 2), "node 1")
-    assert report.seconds == 2
+    report = read(Report, changed(Report, "trainings", {"seconds": 2}), "node 1")
+    assert report.trainings.seconds == 2
 
 
 def test_metrics_may_be_numpy_floats_and_nan() -> None:
-    values = Report(odd_metrics={"loss": {1: np.float64(0.5), 2: [math.nan]}}).to_values()
-    found = read(Report, values, "node 1").odd_metrics["loss"]
+    values = Report(
+        trainings=TrainFacts(odd_metrics={"loss": {1: np.float64(0.5), 2: [math.nan]}})
+    ).to_values()
+    found = read(Report, values, "node 1").trainings.odd_metrics["loss"]
     assert found[1] == 0.5 and math.isnan(found[2][0])
 
 
@@ -257,10 +315,19 @@ def test_values_that_messagepack_lacks_do_not_cost_the_report() -> None:
     class Score(float): ...
 
     odd = {"caf\udce9": {1: [Score(0.5)], 2: 2**70}}
-    report = Report(odd_metrics=odd, failure="no caf\udce9.png", sketches={1: b"x"}, rounds=[1])
+    report = Report(
+        trainings=TrainFacts(odd_metrics=odd),
+        failure="no caf\udce9.png",
+        mixings=MixFacts(sketches={1: b"x"}),
+        rounds=[1],
+    )
     found = read(Report, report.to_values(), "node 1")
-    assert found.odd_metrics == {"caf\\udce9": {1: [0.5], 2: 2.0**70}}
-    assert (found.failure, found.sketches, found.rounds) == ("no caf\\udce9.png", {1: b"x"}, [1])
+    assert found.trainings.odd_metrics == {"caf\\udce9": {1: [0.5], 2: 2.0**70}}
+    assert (found.failure, found.mixings.sketches, found.rounds) == (
+        "no caf\\udce9.png",
+        {1: b"x"},
+        [1],
+    )
 
 
 def test_the_options_of_an_algorithm_arrive_exactly() -> None:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.messages import Report, read
+from flwr_gossip.server_free.messages import read
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.reachability import (
     KINDS,
@@ -20,6 +20,7 @@ from flwr_gossip.server_free.reachability import (
     pairs_table,
     targets,
 )
+from flwr_gossip.server_free.reports import Report, TrafficFacts
 from flwr_gossip.server_free.schedules import AllActive, Schedule, Teleport
 
 
@@ -61,7 +62,9 @@ def test_a_sample_of_many_nodes_is_probed(spec: str, schedule: Schedule) -> None
 
 def received(probed: object) -> Probed:
     """Return the probe results in a report of node 3 of 6, after their checks."""
-    found = read(Report, Report(probed=probed).to_values(), "node 3").probed
+    found = read(
+        Report, Report(traffic=TrafficFacts(probed=probed)).to_values(), "node 3"
+    ).traffic.probed
     found.check(reader=3, num_nodes=6)
     return found
 

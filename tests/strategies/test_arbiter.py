@@ -33,7 +33,9 @@ class Order:
     def after(self, seconds, heard, awaited=NODES, asked=NODES):
         """Return the dismissed nodes; ``heard`` is paused node -> the nodes that it hears."""
         self.now += seconds
-        run = SimpleNamespace(voters=tuple(NODES), options=SimpleNamespace(silence_s=10.0))
+        run = SimpleNamespace(
+            nodes=SimpleNamespace(voters=tuple(NODES)), options=SimpleNamespace(silence_s=10.0)
+        )
         requests = [SimpleNamespace(node=node, last=3, run=run) for node in asked]
         pauses = {
             node: PauseState(round=3, awaited=frozenset(NODES) - side, heard=frozenset(side))

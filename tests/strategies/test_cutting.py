@@ -20,9 +20,9 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays.models import signature as signature_of
 from flwr_gossip.server_free.arrays.parts import Cutting
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.messages import Measured, Report
 from flwr_gossip.server_free.peers.client.fetch import Fetch, TrafficMeter
 from flwr_gossip.server_free.peers.types import Kind
+from flwr_gossip.server_free.reports import Measured, ModelFacts, Report, TrafficFacts
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
@@ -172,7 +172,13 @@ def test_the_line_of_a_closed_site_counts_although_its_address_is_on_loopback() 
     lines = LineSpeeds()
     lines.add({0: Report(measured=Measured(peak_rates={1: 1e4, 2: 1e9}))})
     assert lines.slowest(range(3), on_loopback={1, 2}) is None
-    lines.add({1: Report(measured=Measured(peak_rates={0: 1e8, 2: 1e6}), relayed={2: 1})})
+    lines.add(
+        {
+            1: Report(
+                measured=Measured(peak_rates={0: 1e8, 2: 1e6}), traffic=TrafficFacts(relayed={2: 1})
+            )
+        }
+    )
     assert lines.slowest(range(3), on_loopback={1, 2}) == 1e6
 
 
@@ -231,7 +237,11 @@ def test_arrays_that_are_frozen_later_count_on_any_line(rate) -> None:
     spec, frozen = spec_of(8), [f"w{i}" for i in range(1, 8)]
     cuttings = next_cutting(spec, {}, 1, [Report(rounds=[1])], rate)
     found = next_cutting(
-        spec, cuttings, 2, [Report(rounds=[2], published=(1, 0), omitted=frozen)], rate
+        spec,
+        cuttings,
+        2,
+        [Report(rounds=[2], model=ModelFacts(published=(1, 0), omitted=frozen))],
+        rate,
     )
     assert found[3].omitted == set(range(1, 8))
 

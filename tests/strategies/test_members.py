@@ -17,11 +17,12 @@ from common import reference
 from common.apps import Calls, initial, local_update, quadratic_app, to_vector
 from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.messages import RECORD, read_request
+from flwr_gossip.server_free.messages import RECORD
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.requests import read_request
 from flwr_gossip.server_free.runs.reader import read_config, read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
@@ -246,7 +247,9 @@ def test_what_cannot_grow_refuses_the_option(options):
 def last_model_for(node, grid):
     """Let a node ask for node 0's model of round 12, with all that it was last told."""
     run = grid.requests[node].run
-    context = RunContext(run.training, run.key, node, "", run.addresses, members=run.members)
+    context = RunContext(
+        run.training, run.attempt.key, node, "", run.nodes.addresses, members=run.nodes.members
+    )
     with connect(grid.hosts[node].local_address, context) as link:
         return link.fetch([ModelId(12, 0, 0)], FetchTimeouts(10, 2, 10))[0]
 
@@ -317,7 +320,7 @@ def test_the_mean_does_not_wait_for_a_site_that_was_just_removed(tmp_path, weigh
         result = strategy.start(grid, X0, 4, timeout=20)
     assert result.plan.live == ((1, (0, 1, 2)), (3, (1, 2)))
     if weighting == "equal":
-        assert "no part in the mean" in grid.requests[1].run.lost[0]  # so nobody waits for it
+        assert "no part in the mean" in grid.requests[1].run.nodes.lost[0]  # so nobody waits for it
     else:  # the strategy has averaged its last reply, and the order does not ask it for more
         assert not result.missing_models
     np.testing.assert_allclose(means[0], grid.calls.given[1, 3])

@@ -10,7 +10,7 @@ from flwr.app import MetricRecord
 
 from common.apps import Crash, initial, play, quadratic_app
 from flwr_gossip.addons.resume.server.journal import SavedOrder
-from flwr_gossip.server_free.messages import EvaluationRequest, SegmentRequest
+from flwr_gossip.server_free.requests import EvaluationRequest, Mix, SegmentRequest, Train
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.loop.training_run import TrainingRun
@@ -48,13 +48,14 @@ def contents(result):
 
 
 @pytest.mark.parametrize(
-    ("task", "request_"), [(Task, SegmentRequest), (EvaluationTask, EvaluationRequest)]
+    ("task", "kinds"), [(Task, [SegmentRequest, Train, Mix]), (EvaluationTask, [EvaluationRequest])]
 )
-def test_a_task_has_the_fields_and_the_defaults_of_its_request(task, request_):
+def test_a_task_has_the_fields_and_the_defaults_of_its_request(task, kinds):
     def described(kind):
         return {one.name: (one.type, one.default) for one in msgspec.structs.fields(kind)}
 
-    assert described(task).items() <= described(request_).items()
+    sent = {name: one for kind in kinds for name, one in described(kind).items()}
+    assert described(task).items() <= sent.items()
 
 
 def test_merging_appends_updates_and_replaces():

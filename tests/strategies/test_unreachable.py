@@ -204,9 +204,9 @@ def test_a_pair_that_connects_in_one_direction_only_is_dropped_in_both() -> None
         order = SegmentOrder.after(1, {node: Task()})
         for _ in range(4 if again else 3):  # pairs are probed again with orders 1, 2, 4, 8, ...
             found = runtime.request_fields(None, plan, order, [node], started={node})[node]
-        cut = set(found["cut"])
-        assert found["unread_by"] == sorted(cut)
-        return cut, found["probe"]
+        routes = found["routes"]
+        assert routes.unread_by == sorted(routes.cut)
+        return set(routes.cut), routes.probe
 
     assert [fields(node) for node in range(4)] == [({1}, []), ({0}, []), (set(), []), (set(), [])]
     assert fields(0, again=True) == ({1}, [1])

@@ -249,3 +249,10 @@ def _pipe() -> Iterator[tuple[int, int] | None]:
     finally:
         for end in ends:
             os.close(end)
+
+
+def system_reason(error: Exception) -> str:
+    """Return why a connection has failed, without the number and the address in Python's text."""
+    if isinstance(error, socket.gaierror):
+        return "the name cannot be resolved"
+    return os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)

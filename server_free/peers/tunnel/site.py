@@ -17,7 +17,6 @@ import hashlib
 import hmac
 import logging
 import math
-import os
 import re
 import secrets
 import socket
@@ -30,7 +29,7 @@ from http import HTTPStatus
 from ...support.logs import RateLimitedLog, brief, log
 from ..addresses import HostPort, parse_host_port
 from ..event_loop import Tasks
-from .connection import Connection, cancel, forward, race, serve
+from .connection import Connection, cancel, forward, race, serve, system_reason
 from .protocol import (
     FAULTS,
     REDIAL_S,
@@ -370,8 +369,6 @@ def _in_words(error: Exception) -> str:
         return _NO_ANSWER
     if isinstance(error, ConnectionRefusedError):
         return "the connection is refused; nothing listens there"
-    if isinstance(error, socket.gaierror):
-        return "the name cannot be resolved"
     if isinstance(error, ssl.SSLError):
         return "the TLS handshake fails; the relay is overloaded, or another program listens there"
-    return os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)
+    return system_reason(error)

@@ -51,8 +51,9 @@ from ....server_free.arrays import parts
 from ....server_free.compression.codec import NONE
 from ....server_free.errors import NoNodesLeft, NoRoundFits
 from ....server_free.flower_internals import content_bytes, unavailable
-from ....server_free.messages import OTHER_MODELS, Measured, MissingModel
+from ....server_free.messages import OTHER_MODELS, MissingModel
 from ....server_free.plans import Plan, has_repeats
+from ....server_free.reports import Measured
 from ....server_free.runs.devices import DeviceStates
 from ....server_free.sections.ordered_models import INITIAL_NUMBER, MOST_HOLDERS, ModelAtNodes
 from ....server_free.simulation.network import order_clock

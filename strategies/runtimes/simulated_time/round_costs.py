@@ -14,7 +14,7 @@ from ....server_free.compression import Codec, coded_bytes
 from ....server_free.compression.choco import WHOLE_EVERY
 from ....server_free.compression.codec import AUTO, NONE
 from ....server_free.flower_internals import from_record
-from ....server_free.messages import Report
+from ....server_free.reports import Report
 from ....server_free.simulation.network.app_timeline import Cost
 from ....server_free.simulation.network.networks import Network
 from ....server_free.simulation.network.secure_sum import ONLY_ZEROS
@@ -47,9 +47,9 @@ class RoundCosts:
         """Return node -> the cost of the round that it reports."""
         round = answers.last
         calls = {
-            node: call_of(answers.replies[node])._replace(seconds=one.report.call_s)
+            node: call_of(answers.replies[node])._replace(seconds=one.report.trainings.call_s)
             for node, one in answers.reports.items()
-            if one.report.call_s is not None and self._compute_per == "measured"
+            if one.report.trainings.call_s is not None and self._compute_per == "measured"
         }
         seconds = self._warm_up.discounted(calls)
         # With one round per message, clients never send differences. In a deployment they do.
@@ -58,12 +58,12 @@ class RoundCosts:
         for node, reported in answers.reports.items():
             report = reported.report
             amount = self._amount(round, node, report, answers.replies[node], seconds.get(node, 0))
-            model_bytes, slot_bytes = report.published
+            model_bytes, slot_bytes = report.model.published
             if model_bytes and (sizes := sum_sizes(self._spec)):
                 model_bytes = _update_bytes(sizes, reported)
                 slot_bytes = len(reported.request.run.plan.algorithm.own) * mean_bytes
             elif differs:
-                model_bytes = self._as_difference(model_bytes, set(report.omitted))
+                model_bytes = self._as_difference(model_bytes, set(report.model.omitted))
             costs[node] = Cost(amount, model_bytes, slot_bytes, mean_bytes)
         return costs
 
@@ -71,7 +71,7 @@ class RoundCosts:
         self, round: int, node: int, report: Report, reply: Message, call_s: float
     ) -> float:
         """Return the amount of a training, in the unit of the network's ``compute_per``."""
-        if report.call_s is None:
+        if report.trainings.call_s is None:
             return 0.0
         metrics = reply.content.metric_records.get("metrics", MetricRecord())
         # A training that has failed reports no examples.
@@ -87,7 +87,7 @@ class RoundCosts:
 def _update_bytes(sizes: SumSizes, reported: Reported) -> int:
     """Return the size of a node's input to a secure sum."""
     report, round = reported.report, reported.request.last
-    if report.unpublished or not report.rounds:
+    if report.trainings.unpublished or not report.rounds:
         return ONLY_ZEROS
     num_planned = len(reported.request.run.plan.row(0, round))
-    return max(ONLY_ZEROS + 1, sizes.body_bytes(num_planned, set(report.omitted)))
+    return max(ONLY_ZEROS + 1, sizes.body_bytes(num_planned, set(report.model.omitted)))

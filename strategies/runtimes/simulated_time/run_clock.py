@@ -95,10 +95,10 @@ from ....server_free.arrays.serialization import CHUNK_BYTES
 from ....server_free.arrays.weighting import EXAMPLES
 from ....server_free.compression.codec import NONE
 from ....server_free.errors import NoNodesLeft, NoRoundFits, PlanError
-from ....server_free.messages import Measured
 from ....server_free.options import Place
 from ....server_free.peers.types import ModelId
 from ....server_free.plans import VACANT, Plan
+from ....server_free.reports import Measured
 from ....server_free.runs.devices import DeviceStates
 from ....server_free.simulation.network.app_timeline import (
     AppTimeline,
@@ -401,7 +401,7 @@ class RunClock(Timekeeper):
 
     def sum_securely(self, plan: Plan, answers: Answers) -> Collection[int]:
         """Play the secure sums of a round, and return the nodes that have missed them."""
-        sent = max((one.report.published[0] for one in answers.reports.values()), default=0)
+        sent = max((one.report.model.published[0] for one in answers.reports.values()), default=0)
         summed = self._exchange(plan, answers, sent or self.spec.model_bytes).summed
         return answers.reports.keys() - (summed.members if summed else ())
 

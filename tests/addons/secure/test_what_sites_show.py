@@ -20,13 +20,13 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.errors import GossipError, ModError
 from flwr_gossip.server_free.flower_internals import from_record
-from flwr_gossip.server_free.messages import SegmentRequest
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
 from flwr_gossip.server_free.peers.types import Kind, ModelId, RunContext
+from flwr_gossip.server_free.requests import SegmentRequest, Wishes
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.loop.carrier import MessageCarrier
@@ -202,7 +202,7 @@ def test_no_order_gets_an_evaluation_that_is_not_summed(hosts, field):
 
     def ask_within_the_segment(carrier, request, records, spec):
         if isinstance(request, SegmentRequest):
-            request = replace(request, **{field: [request.first - 1]})
+            request = replace(request, train=replace(request.train, **{field: [request.first - 1]}))
         return write(carrier, request, records, spec)
 
     with (
@@ -229,7 +229,7 @@ def test_a_site_with_an_order_of_its_own_is_in_no_sum_with_the_others(hosts, dif
 
     def single_out(carrier, request, records, spec):
         if request.node == 3 and difference == "setup":
-            request = replace(request, run=replace(request.run, measures_peer=True))
+            request = replace(request, run=replace(request.run, wishes=Wishes(measures_peer=True)))
         message = write(carrier, request, records, spec)
         if request.node == 3 and difference == "config":
             message.content["config"] = ConfigRecord({"learning-rate": 1000.0})

@@ -43,7 +43,9 @@ def test_the_server_names_only_a_minority_as_unheard(quiet, named):
         lines=SimpleNamespace(tell=notes.__setitem__),
     )
     members = [SimpleNamespace(node_id=node) for node in range(5)]
-    run = SimpleNamespace(voters=range(5), options=SimpleNamespace(silence_s=2.0))
+    run = SimpleNamespace(
+        nodes=SimpleNamespace(voters=range(5)), options=SimpleNamespace(silence_s=2.0)
+    )
     underway = SimpleNamespace(requests=[SimpleNamespace(run=run)], awaited=[0])
 
     Arbiter(SimpleNamespace(node_of=int, members=members), leases).name_unheard(underway)

@@ -31,8 +31,9 @@ from common.apps import (
 from common.reference import dense
 from flwr_gossip.clients.lease import reporter
 from flwr_gossip.server_free.errors import NoNodesLeft, RosterError
-from flwr_gossip.server_free.messages import RECORD, MissingModel, Report
+from flwr_gossip.server_free.messages import RECORD, MissingModel
 from flwr_gossip.server_free.quorum import PauseState
+from flwr_gossip.server_free.reports import EvaluationFacts, PauseReport, Report, TrainFacts
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.display import RunProgress
 from flwr_gossip.server_free.runs.reader import METRICS, REMOVED, Tail
@@ -194,9 +195,9 @@ def test_quick_rounds_are_reported_together(monkeypatch: pytest.MonkeyPatch) -> 
         Report(reached=ROUNDS + 1),
         Report(reached=0),
         Report(reached=1, rounds=[1, 2]),
-        Report(reached=1, evaluated=[1]),
-        Report(reached=1, rounds=[1], odd_metrics={"loss": {2: 1.0}}),
-        Report(
+        Report(reached=1, evaluations=EvaluationFacts(evaluated=[1])),
+        Report(reached=1, rounds=[1], trainings=TrainFacts(odd_metrics={"loss": {2: 1.0}})),
+        PauseReport(
             pause=PauseState(round=1, awaited=frozenset({NODES}), heard=frozenset(range(NODES)))
         ),
         None,

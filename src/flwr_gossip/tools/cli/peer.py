@@ -26,6 +26,7 @@ from ...server_free.files import TemporaryFolder
 from ...server_free.peers.server.host import PeerHost
 from ...server_free.peers.server.limits import allow_more_files
 from ...server_free.support.logs import LOGGER
+from ...server_free.support.platforms import own_path
 from ...server_free.support.repeats import without_repeats
 from ...server_free.support.validation import CONFIG_PAIR
 from .flags import PeerOptions
@@ -187,15 +188,13 @@ def ending_with_parent(command: Sequence[str]) -> list[str]:
 
 def _spawn(command: Sequence[str]) -> subprocess.Popen[bytes]:
     """Start flower-supernode, which ends when this process does."""
-    # Flower starts further programs by name: let it find those of this Python environment first.
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
     return subprocess.Popen(
         ending_with_parent(command),
         stdin=subprocess.DEVNULL,
         # In a process group of its own, it gets a Ctrl-C once, from us, and not from the terminal
         # too. A second signal would interrupt Flower's shutdown.
         process_group=0,
-        env={**os.environ, "PATH": path},
+        env={**os.environ, "PATH": own_path()},
     )
 
 

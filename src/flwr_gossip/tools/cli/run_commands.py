@@ -20,6 +20,7 @@ import typer
 
 from ...server_free.arrays.models import short
 from ...server_free.errors import RunError
+from ...server_free.invited import identity_of
 from ...server_free.runs.display import Show, line_printer, run_display
 from ...server_free.runs.pending import read_pending
 from ...server_free.runs.reader import (
@@ -247,7 +248,7 @@ def remove_node(
         raise RunError(f"{error}{advice}") from None
     if not config.plan_json or not config.nodes:
         raise RunError(f"the run in {folder} has no peers, so no site can be removed from it.")
-    named = {f"peer-name {site!r}", f"partition-id {site}"}.intersection(config.nodes)
+    named = {identity_of(site), f"partition-id {site}"}.intersection(config.nodes)
     if not named:
         raise RunError(f"SITE is {site!r}, but the run in {folder} has {listed(config.nodes)}.")
     with (folder / REMOVED).open("a", encoding="utf-8") as file:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import re
-import socket
 import ssl
 import time
 from contextlib import closing, suppress
@@ -17,7 +15,7 @@ from cryptography import x509
 from ...server_free.errors import RunError
 from ...server_free.flower_internals import refuses_key
 from ...server_free.peers.addresses import HostPort, parse_host_port
-from ...server_free.peers.tunnel.connection import Connection
+from ...server_free.peers.tunnel.connection import Connection, system_reason
 from ...server_free.peers.tunnel.protocol import FAULTS
 from ...server_free.peers.tunnel.proxies import find_proxy
 from ...server_free.support.logs import brief, time_text
@@ -141,8 +139,6 @@ async def _clock_ahead_s(connection: Connection) -> float:
 def _in_words(error: Exception) -> str:
     if isinstance(error, TimeoutError):
         return f"no answer in {TIMEOUT_S:.0f} s"
-    if isinstance(error, socket.gaierror):
-        return "the name cannot be resolved"
     if isinstance(error, ssl.SSLError):
         return "the TLS handshake fails, so another program may be listening there"
-    return os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)
+    return system_reason(error)

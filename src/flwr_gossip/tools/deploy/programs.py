@@ -7,7 +7,6 @@ import secrets
 import signal
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections import deque
@@ -17,6 +16,7 @@ from pathlib import Path
 
 from ...server_free.errors import RunError
 from ...server_free.support.logs import printable, without_colour
+from ...server_free.support.platforms import own_path
 from ..cli.peer import ending_with_parent
 
 POLL_S = 0.2
@@ -45,8 +45,6 @@ class Program:
         on_line: Callable[[str], None],
         cwd: Path | None = None,
     ) -> None:
-        # Flower starts further programs by name.
-        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
         self._owner = owner
         self._last: deque[str] = deque(maxlen=8)
         self._process = subprocess.Popen(
@@ -54,7 +52,7 @@ class Program:
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
-            env={**os.environ, **variables, "PATH": path, _OWNER: str(owner)},
+            env={**os.environ, **variables, "PATH": own_path(), _OWNER: str(owner)},
             cwd=cwd,
             start_new_session=True,  # Ctrl-C is for us alone
             encoding="utf-8",

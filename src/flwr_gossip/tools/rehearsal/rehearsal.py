@@ -59,9 +59,9 @@ from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.compression.codec import NONE, UPDATES
 from ...server_free.errors import PlanError
 from ...server_free.forecast import MeasuredSpeed, fetches_per_node, finish_times
-from ...server_free.messages import Measured
 from ...server_free.options import refuse
 from ...server_free.plans import Plan
+from ...server_free.reports import Measured
 from ...server_free.run_forecast import WORTHWHILE, Forecast, Pair, SiteForecast
 from ...server_free.sections.secure_sums import UPDATE_BITS
 from ...server_free.topologies import from_spec
@@ -135,8 +135,8 @@ class Measurements:
         """Keep the measurements of an outcome."""
         for node, report in outcome.reports:
             self.by_node.setdefault(node, []).append(report.measured)
-            if report.call_s is not None:
-                self.call_s[node] = report.call_s
+            if report.trainings.call_s is not None:
+                self.call_s[node] = report.trainings.call_s
 
 
 class Course(NamedTuple):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sysconfig
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -17,6 +16,7 @@ import msgspec
 
 from ...server_free.errors import GossipError
 from ...server_free.support.offline_ray import offline_ray_variables
+from ...server_free.support.platforms import own_path
 
 _CALL_S = 120.0
 _UNAVAILABLE = "SuperLink is unavailable"
@@ -174,11 +174,9 @@ class Flwr:
 
 
 def _environment() -> dict[str, str]:
-    # `flwr` starts the programs of a local SuperLink by name.
-    path = os.pathsep.join([sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)])
     plain = {"NO_COLOR": "1", "PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}
     own = {
         name: v for name, v in os.environ.items() if name not in ("FORCE_COLOR", "TTY_COMPATIBLE")
     }
     own |= offline_ray_variables()  # a local SuperLink simulates on Ray
-    return own | plain | {"PATH": path, "FLWR_DISABLE_UPDATE_CHECK": "1"}
+    return own | plain | {"PATH": own_path(), "FLWR_DISABLE_UPDATE_CHECK": "1"}

@@ -15,7 +15,8 @@ from flwr.app import Message
 
 from ....server_free.errors import GossipError
 from ....server_free.flower_internals import unavailable
-from ....server_free.messages import MAX_TEXT, SegmentRequest, WorkRequest
+from ....server_free.messages import MAX_TEXT
+from ....server_free.requests import SegmentRequest, WorkRequest
 from ....server_free.sections.early_close import Closing, StillWorking
 from ....server_free.support.logs import brief
 from ....strategies.control.contact import Stopwatch

@@ -46,7 +46,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from flwr.app import ArrayRecord, RecordDict
 
-from ....clients.outcomes import Noise, TrainingOutcome
+from ....clients.outcomes import Noise, TrainingOutcome, Work
 from ....clients.seams import Budget
 from ....server_free.arrays.models import metadata_of, with_metadata
 from ....server_free.errors import ModError, PeerError
@@ -251,6 +251,10 @@ class PrivacyBudget(Budget):
             )
             opacus = opacus._replace(sample_rate=1 / batches)
         return {LOCAL_DP: local_noise([self.mod]) if noise.is_perturbed else None, OPACUS: opacus}
+
+    def add_to(self, work: Work) -> Work:
+        """Return the work with the privacy that is used up."""
+        return replace(work, privacy=self.report(work.remaining))
 
     def report(self, remaining: int) -> PrivacySpent | None:
         """Return the privacy that is used up; the training has so many ``remaining`` rounds.

@@ -68,7 +68,7 @@ from ....server_free.flower_internals import (
     to_record,
     with_mods,
 )
-from ....server_free.messages import RunSetup
+from ....server_free.requests import RunSetup
 from ....server_free.support.generators import fill_torch_state
 from ....server_free.support.import_hooks import ImportHook
 

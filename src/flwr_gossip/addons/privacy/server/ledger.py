@@ -189,7 +189,7 @@ class PrivacyLedger(AddOn):
         for node in sorted(replies):
             report = replies[node].report
             count = report.privacy or _NOTHING
-            published = len(report.rounds) - report.unpublished
+            published = len(report.rounds) - report.trainings.unpublished
             if published > 0:
                 lacking = [m for m in MECHANISMS if count.epsilon.get(m, math.inf) == math.inf]
                 reason = "models were published without fresh noise that could be counted"

@@ -15,9 +15,10 @@ from msgspec.structs import replace
 
 from ....clients.session import configured_peer, context_of, own_peer
 from ....server_free.errors import GossipError, one_line
-from ....server_free.messages import EvaluationRequest, Stamp
+from ....server_free.messages import Stamp
 from ....server_free.peers.client.connect import connect
 from ....server_free.peers.types import RunContext
+from ....server_free.requests import EvaluationRequest
 from ....server_free.support.logs import log
 from .bookmark import Bookmark, put_bookmark, this_process
 from .snapshot import Snapshot

@@ -17,10 +17,11 @@ from ....clients.seams import RoundSaver
 from ....clients.session import Session
 from ....server_free.compression import Codec
 from ....server_free.errors import GossipError, MailboxFull
-from ....server_free.messages import PROTOCOL, MissingModel, SegmentRequest
+from ....server_free.messages import PROTOCOL, MissingModel
 from ....server_free.peers.types import Kind, ModelId, Traffic
-from ....server_free.sections.site_progress import SiteProgress
+from ....server_free.requests import SegmentRequest
 from ....server_free.support.versions import plugin_version
+from ..section import SiteProgress
 from .bookmark import Bookmark
 from .shelf import RoundLog, page_slot
 from .snapshot import as_builtin
@@ -58,12 +59,12 @@ class SavedRounds(RoundSaver):
         self._request = request
         self._keeper = keeper = StateKeeper(session.link, state, bookmark)
         self._trains = request.first <= request.last
-        self._log = RoundLog(request.order, request.first, _release())
+        self._log = RoundLog(request.train.order, request.first, _release())
         self._earlier: list[_SavedRound] = []
         self._num_missing = 0  # those of this client that earlier rounds have
         self._unpublished: RoundOutcome | None = None
         stored = keeper.index.log
-        if request.order and request.order == stored.order:
+        if request.train.order and request.train.order == stored.order:
             self._earlier = self._read(stored) or []
         if self._earlier:
             last = self._earlier[-1].outcome.round
@@ -83,7 +84,7 @@ class SavedRounds(RoundSaver):
 
     def before_publishing(self, outcome: RoundOutcome, slot: int) -> None:
         """Save a round, which counts as finished as soon as its model is published."""
-        if self._request.order:
+        if self._request.train.order:
             self._turn_page()
             self._unpublished = outcome
             self._keeper.save_round(
@@ -106,7 +107,7 @@ class SavedRounds(RoundSaver):
         """Save what is left, and return the bookmark; a failed session has no link any more."""
         keeper, request = self._keeper, self._request
         last = self._session.link.context.last or request.last
-        if self._trains and not (request.order or has_failed):
+        if self._trains and not (request.train.order or has_failed):
             with suppress(GossipError):  # the work is done, and the next order meets this error
                 keeper.save(last, is_trained=True)
         if not has_failed:

@@ -10,7 +10,9 @@ from flwr.app import Context
 from ....clients.outcomes import Work
 from ....clients.seams import RoundSaver, StateSaver
 from ....clients.session import Session
-from ....server_free.messages import EvaluationRequest, SegmentRequest, Stamp
+from ....server_free.messages import Stamp
+from ....server_free.requests import EvaluationRequest, SegmentRequest
+from ..section import NAME, SiteSection
 from .bookmark import put_bookmark, take_bookmark
 from .outside_rounds import restored, restored_for_project, saving_changes
 from .saved_rounds import SavedRounds
@@ -40,13 +42,14 @@ class SavedState(StateSaver):
         self._rounds = SavedRounds(session, request, self._ctxt.state, self._bookmark)
         return self._rounds
 
-    def end_rounds(self, work: Work) -> Work:
+    def add_to(self, work: Work) -> Work:
         """Save what is left; return the work with the answer to a survey, and with a warning."""
         if self._rounds is None:
             return work
         progress = self._rounds.progress()
         self._bookmark = self._rounds.close(has_failed=work.fault is not None)
-        return replace(work, progress=progress, state_warning=self._rounds.warning)
+        section = SiteSection(progress=progress, warning=self._rounds.warning)
+        return replace(work, sections={**work.sections, NAME: section})
 
     def end_segment(self) -> None:
         """Put the bookmark back."""

@@ -20,12 +20,14 @@ from logging import INFO, WARNING
 from msgspec import structs
 
 from ....server_free.errors import CheckpointError
-from ....server_free.messages import MAX_TEXT, Report
+from ....server_free.messages import MAX_TEXT
+from ....server_free.reports import Report
 from ....server_free.support.logs import brief, log, node_list, rounds_text
 from ....strategies.loop.training_run import TrainingRun
 from ....strategies.values.order import SegmentOrder, Task, UserRecords
 from ....strategies.values.spec import new_key
 from ...privacy.server.ledger import PrivacyLedger
+from ..section import section_in
 from .checkpoint import Checkpoint
 from .saved_run import SavedRun
 from .unfinished import FinishedWork, Survey, contents_of, finished_work, saved_weights
@@ -116,7 +118,8 @@ class Adoption:
                     )
         roster.check_alive()
         roster.connections.check(roster.live)
-        return {node: report.progress for node, report in reports.items() if report.progress}
+        found = {node: section_in(report).progress for node, report in reports.items()}
+        return {node: progress for node, progress in found.items() if progress}
 
     def _count_unreported(self, saved: SavedRun, survey: Survey) -> None:
         """Tell the privacy ledger who may have published in the unfinished order, uncounted."""

@@ -62,6 +62,7 @@ from ....strategies.settings import Settings
 from ....strategies.values.outcome import Members, Outcome, SegmentEnd, merged
 from ....strategies.values.spec import RunSpec
 from ..migrations import CHECKPOINT, FIRST_WITH_STATES
+from ..section import section_in
 from .journal import (
     Abandoned,
     Caller,
@@ -184,8 +185,8 @@ class Checkpoint:
         """
         self._unsaved.append(outcome)
         for node, report in outcome.reports:
-            if report.state_warning:
-                text = brief(report.state_warning, MAX_TEXT)
+            if warning := section_in(report).warning:
+                text = brief(warning, MAX_TEXT)
                 warn_once(self._warned, str(node), "node %d: %s", node, text)
         self._events += outcome.events
         if self._events and (self.saved or self._plan):  # the head must be the first line

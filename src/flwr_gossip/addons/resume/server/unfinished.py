@@ -10,10 +10,10 @@ from flwr.app import ArrayRecord, RecordDict
 
 from ....server_free.plans import VACANT, Plan
 from ....server_free.sections.ordered_models import INITIAL_NUMBER, ModelAtNodes
-from ....server_free.sections.site_progress import SiteProgress
 from ....server_free.support.logs import node_list
 from ....strategies.settings import Settings
 from ....strategies.values.order import SegmentOrder, UserRecords
+from ..section import SiteProgress
 from .weights import Weights, lacks_most, weights_of
 
 Survey = Mapping[int, SiteProgress]

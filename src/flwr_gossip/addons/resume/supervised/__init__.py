@@ -1,1 +1,1 @@
-"""The ServerApp's side of ``flwr-gossip run``; see :mod:`...server_free.runs.supervised`."""
+"""The ServerApp's side of ``flwr-gossip run``; see :mod:`.notes`."""

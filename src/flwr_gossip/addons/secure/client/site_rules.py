@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from flwr.app import MessageType
 
 from ....server_free.errors import ModError
-from ....server_free.messages import RunSetup, SegmentRequest, WorkRequest
 from ....server_free.peers.types import PeerInfo
+from ....server_free.requests import RunSetup, SegmentRequest, WorkRequest
 from ....server_free.schedules import SMALLEST_GROUP
 from ....server_free.sections.secure_sums import MIN_GROUP_KEY, Secure
 from ....server_free.support.logs import brief
@@ -67,7 +67,9 @@ def check_peers(run: RunSetup, own: PeerInfo) -> None:
             "a secure sum needs peers with mutual TLS, and this node's has none. Start it without "
             "--insecure, and with --ssl-ca-certfile if it has an issued certificate."
         )
-    names = [one for node, one in enumerate(identities(run)) if node not in run.members.removed]
+    names = [
+        one for node, one in enumerate(identities(run)) if node not in run.nodes.members.removed
+    ]
     if len(set(names)) < len(names):
         raise ModError(
             "two nodes have the same peer, so one site would count twice in a secure sum. Give "
@@ -77,7 +79,7 @@ def check_peers(run: RunSetup, own: PeerInfo) -> None:
 
 def identities(run: RunSetup) -> tuple[str, ...]:
     """Return for each node the identity that TLS verifies: its peer's own key, or its address."""
-    return run.members.certificates or run.addresses
+    return run.nodes.members.certificates or run.nodes.addresses
 
 
 def _bypasses_sums(request: WorkRequest, secure: Secure) -> bool:
@@ -87,7 +89,7 @@ def _bypasses_sums(request: WorkRequest, secure: Secure) -> bool:
         return True
     if secure.site_metrics or not isinstance(request, SegmentRequest):
         return False
-    return bool(request.evaluate_after or request.evaluate_idle)  # these have no sum
+    return bool(request.train.evaluate_after or request.train.evaluate_idle)  # these have no sum
 
 
 def _objection(run: RunSetup) -> str:

@@ -141,7 +141,7 @@ class NodeSums:
 
 def transport_of(session: Session, round: int, purpose: Purpose, log: RateLimitedLog) -> Transport:
     """Return the transport for one sum of the session's order."""
-    order = session.run.members.version
+    order = session.run.nodes.members.version
     return Transport(session.link, session.exchange.timeouts, order, round, purpose, log)
 
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
-from ....server_free.messages import MissingModel, Replacement, Report
+from ....server_free.messages import MissingModel, Replacement
 from ....server_free.peers.types import FAILED, MAX_REASON
 from ....server_free.plans import Plan
+from ....server_free.reports import Report
 from ....server_free.sections.secure_sums import LEFT_OUT, NOT_TRAINED
 from ....server_free.support.logs import brief
 from ....strategies.results import SecureSum

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from logging import WARNING
 
-from ....server_free.messages import Report
+from ....server_free.reports import Report
 from ....server_free.schedules import SMALLEST_GROUP
 from ....server_free.support.logs import log, node_list
 from ....strategies.values.outcome import Classes, Participation

@@ -17,7 +17,8 @@ from dataclasses import dataclass, field
 from itertools import islice, takewhile
 from logging import WARNING
 
-from ....server_free.messages import MAX_TEXT, Report
+from ....server_free.messages import MAX_TEXT
+from ....server_free.reports import Report
 from ....server_free.runs.events import Event
 from ....server_free.sections.secure_sums import MOST_WITHHELD, SumReport
 from ....server_free.support.logs import brief, counted, listed, log, node_list, warn_once

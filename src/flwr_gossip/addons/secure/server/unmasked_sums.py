@@ -18,8 +18,10 @@ from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 from msgspec import structs
 
 from ....server_free.flower_internals import from_record
-from ....server_free.messages import RECORD, Arrived, Report, SegmentRequest, WorkRequest
+from ....server_free.messages import RECORD, Arrived
 from ....server_free.plans import VACANT
+from ....server_free.reports import ModelFacts, Report
+from ....server_free.requests import SegmentRequest, WorkRequest
 from ....server_free.schedules import SMALLEST_GROUP
 from ....server_free.sections.secure_sums import LEFT_OUT, Secure, SumReport, Unsummed
 from ....strategies.nodes.messenger import Answers
@@ -122,7 +124,9 @@ class UnmaskedSums:
             return {}
         sums = self.sizes.of_evaluation(len(members))
         if trains:
-            omitted = [set(one.omitted) for one in reports if one.published[0]] or [set()]
+            omitted = [set(one.model.omitted) for one in reports if one.model.published[0]] or [
+                set()
+            ]
             body_bytes = self.sizes.body_bytes(len(members), set.intersection(*omitted))
             sums = self.sizes.of_training(len(members), body_bytes)
         return dict.fromkeys(members, (len(members) - 1) * pair_bytes(sums))
@@ -141,13 +145,13 @@ def _input_of(reported: Reported, reply: Message, statement: Unsummed, secure: S
         return NO_MODEL
     metrics: dict[str, Any] = dict(reply.content.metric_records.get("metrics", {}))
     if not isinstance(reported.request, SegmentRequest):
-        own = Reply(metrics, report.evaluate_records.get(round, {}))
+        own = Reply(metrics, report.evaluations.evaluate_records.get(round, {}))
         return Input(statement.weight, own, is_evaluation=True)
     if round not in report.rounds:
         return Input(statement.weight, None)
     metrics = {name: column[0] for name, column in metrics.items()}
-    metrics |= {name: by_round[round] for name, by_round in report.odd_metrics.items()}
-    own = Reply(metrics, report.train_records.get(round, {}))
+    metrics |= {name: by_round[round] for name, by_round in report.trainings.odd_metrics.items()}
+    own = Reply(metrics, report.trainings.train_records.get(round, {}))
     weighted_by = reported.request.run.options.weighted_by
     return Input.of_training(own, statement.weight, weighted_by, secure, statement.is_unchanged)
 
@@ -191,22 +195,26 @@ def _with_results(
 ) -> Answers:
     replies, reports = dict(answers.replies), dict(answers.reports)
     # In a deployment, all nodes report the same checksums: those of the mean.
-    checksums = next(filter(None, (reports[node].report.checksums for node in results)), {})
+    checksums = next(filter(None, (reports[node].report.model.checksums for node in results)), {})
     for node, (pooled, account) in results.items():
         request, round = reports[node].request, answers.last
         report = structs.replace(reports[node].report, secure_sums={round: account})
-        report.bytes_fetched += 0 if account.skipped else fetched.get(node, 0)
+        total = report.traffic.bytes_fetched + (0 if account.skipped else fetched.get(node, 0))
+        report.traffic = structs.replace(report.traffic, bytes_fetched=total)
         means = pooled or Reply({}, {})
         records = {round: means.records} if means.records else {}
         metrics = means.metrics
         if isinstance(request, SegmentRequest):
             lists = {name: {round: one} for name, one in metrics.items() if isinstance(one, list)}
             metrics = {name: [one] for name, one in metrics.items() if name not in lists}
-            report = structs.replace(report, odd_metrics=lists, train_records=records)
-            report.checksums = checksums if report.checksums else {}
+            report.trainings = structs.replace(
+                report.trainings, odd_metrics=lists, train_records=records
+            )
+            if report.model.checksums:
+                report.model = structs.replace(report.model, checksums=checksums)
             report = _without_training(report) if account.skipped else report
         else:
-            report = structs.replace(report, evaluate_records=records)
+            report.evaluations = structs.replace(report.evaluations, evaluate_records=records)
         content = RecordDict(dict(replies[node].content.items()))
         content[RECORD] = ConfigRecord(report.to_values())
         content["metrics"] = MetricRecord(metrics)
@@ -218,16 +226,9 @@ def _with_results(
 
 def _without_training(report: Report) -> Report:
     """Return the report of a node whose sum was skipped."""
-    return structs.replace(
-        report,
-        rounds=[],
-        unpublished=0,
-        returned=None,
-        form=None,
-        checksums={},
-        published=(0, 0),
-        omitted=[],
-    )
+    trainings = structs.replace(report.trainings, unpublished=0)
+    model = ModelFacts(shapes=report.model.shapes)
+    return structs.replace(report, rounds=[], trainings=trainings, model=model)
 
 
 def unmasked_sums(spec: RunSpec) -> UnmaskedSums | None:

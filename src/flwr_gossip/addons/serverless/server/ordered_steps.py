@@ -231,7 +231,8 @@ def _trained(run: TrainingRun, answers: Answers) -> dict[int, TrainedReply]:
     """Return the nodes whose trainings have ended, also those that began in an earlier round."""
     by_node = run.metrics_by_round(answers.replies.values()).get(answers.last, {})
     return {
-        node: TrainedReply(one, answers.reports[node].report.form) for node, one in by_node.items()
+        node: TrainedReply(one, answers.reports[node].report.model.form)
+        for node, one in by_node.items()
     }
 
 

@@ -1,8 +1,13 @@
-"""A node's answer when a resumed run asks how far it has come."""
+"""The part of a node's report that concerns checkpoints."""
 
 from __future__ import annotations
 
 import msgspec
+
+from ...server_free.errors import PlanError
+from ...server_free.reports import Report
+
+NAME = "resume"
 
 
 class SiteProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -28,3 +33,18 @@ class SiteProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """The rounds of which its peer has the trained model."""
     ordered: list[tuple[int, int]] = []
     """The round and the number of each model that it keeps for a project's strategy."""
+
+
+class SiteSection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The answer to a survey, and the reason why ``Context.state`` was not saved or given back."""
+
+    progress: SiteProgress | None = None
+    warning: str = ""
+
+
+def section_in(report: Report) -> SiteSection:
+    """Return a node's section. An invalid one has only a warning."""
+    try:
+        return report.section(NAME, SiteSection) or SiteSection()
+    except PlanError as error:
+        return SiteSection(warning=str(error))

@@ -1,0 +1,304 @@
+"""A node's reports to the ServerApp.
+
+The rounds of a segment have the same form in an interim report as in the reply. They are columns,
+since a reply may cover tens of thousands of rounds.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar, TypeVar
+
+import msgspec
+
+from .arrays.layouts import Names
+from .arrays.models import Signature
+from .errors import PlanError
+from .messages import (
+    MAX_COUNT,
+    MAX_METRIC_NAME,
+    MAX_TEXT,
+    MOST_MIXER_METRICS,
+    SERVER,
+    Count,
+    Finding,
+    MissingTable,
+    Payload,
+    PlainRecords,
+    PrivacySpent,
+    ReplyForm,
+    Seconds,
+    StaleModel,
+)
+from .quorum import PauseState
+from .reachability import Probed
+from .sections.secure_sums import SumReport
+from .support.logs import brief
+
+OddMetrics = dict[str, dict[int, int | float | list[int | float]]]
+"""Metric -> round -> value, for metrics that are lists or absent in some rounds."""
+
+MixerMetrics = Annotated[
+    dict[Annotated[str, msgspec.Meta(max_length=MAX_METRIC_NAME)], float],
+    msgspec.Meta(max_length=MOST_MIXER_METRICS),
+]
+
+
+class Measured(msgspec.Struct, frozen=True, kw_only=True):
+    """The times and sizes that a node measures while it works on a message.
+
+    Attributes
+    ----------
+    rounds_s : list of float
+        Seconds of each round, from the moment when all models were there until the own one was
+        published. They include neither the wait for other nodes nor evaluations. A secure sum,
+        with its wait, is part of a round and of an evaluation.
+    evaluation_s : float
+        Seconds of the longest call of the evaluate function.
+    links : dict of int to (int, float)
+        Holder -> the number of models that it sent as a stream, and the seconds that this took from
+        the moment when they were ready. Empty if the models stay in one process.
+    rates : dict of int to float
+        Holder -> the bytes per second of the parts that it has sent, as far as they were timed.
+    peak_rates : dict of int to float
+        Holder -> the bytes per second of its quickest transfer, with the time for the request.
+    fetches, bytes_fetched : int
+        The number and size of all models that were fetched from other nodes for mixing. Here and in
+        ``links``, each message of a secure sum counts as one, however small.
+    memory, peer_memory : int
+        The peak memory of the client's process, and that of its peer in this run, in bytes; 0 in a
+        simulation, whose processes work for several nodes.
+    """
+
+    rounds_s: list[Seconds] = []
+    evaluation_s: Seconds = 0.0
+    links: dict[Count, tuple[Annotated[int, msgspec.Meta(ge=1, le=MAX_COUNT)], Seconds]] = {}
+    rates: dict[Count, Annotated[float, msgspec.Meta(gt=0, le=1e15)]] = {}
+    peak_rates: dict[Count, Annotated[float, msgspec.Meta(gt=0, le=1e15)]] = {}
+    fetches: Count = 0
+    bytes_fetched: Count = 0
+    memory: Count = 0
+    peer_memory: Count = 0
+
+
+class TrainFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The calls of the train function. Their usual metrics are lists in the record "metrics".
+
+    Attributes
+    ----------
+    odd_metrics : OddMetrics
+        The metrics of the completed rounds that are not in those lists.
+    train_records : dict of int to PlainRecords
+        Round -> the reply of the user's function without the model, if the ServerApp wants it. Left
+        out if it has only one MetricRecord, named "metrics".
+    is_invalid : bool
+        Whether the last failed round has returned an invalid model, such as one with NaN.
+    unpublished : int
+        The number of completed rounds whose model stayed at the node, as it had no examples.
+    travelled : list of str
+        The names in the option ``travelling`` under which the train function has returned a record.
+    seconds : float
+        Wall time of the rounds.
+    call_s : float, optional
+        Wall time of the last call of the train function; None if there was none.
+    """
+
+    odd_metrics: OddMetrics = {}
+    train_records: dict[int, PlainRecords] = {}
+    is_invalid: bool = False
+    unpublished: Count = 0
+    travelled: list[str] = []
+    seconds: Seconds = 0.0
+    call_s: Seconds | None = None
+
+
+class EvaluationFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The calls of the evaluate function.
+
+    Attributes
+    ----------
+    evaluated : list of int
+        The rounds after which the node evaluated within a segment, in the order of the lists in
+        ``EVALUATION_RECORD``.
+    odd_evaluations, evaluate_records
+        As for the trainings.
+    evaluation_failure : str
+        The newest error in such an evaluation, or "". The node goes on training.
+    lacks_mean : bool
+        Whether the mean model did not arrive, so that the node evaluated or saved another one.
+    """
+
+    evaluated: list[int] = []
+    odd_evaluations: OddMetrics = {}
+    evaluate_records: dict[int, PlainRecords] = {}
+    evaluation_failure: str = ""
+    lacks_mean: bool = False
+
+
+class MixFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The averages that a node has computed.
+
+    Attributes
+    ----------
+    missing_models : MissingTable
+        The models that did not arrive.
+    stale_models : list of StaleModel
+        The models of other rounds that the node has mixed.
+    clipped : list of int
+        The neighbours whose models robust mixing clipped by more than half of their distance, once
+        for each round in which it did.
+    sketches : dict of int to bytes
+        Round -> count-sketch of the mixed model, as requested.
+    averaged : list of int
+        The slots whose models are in the mean that the node returns.
+    mixer_metrics : dict of int to dict
+        Round -> those of the user's mixer before its training.
+    findings : dict of Finding to list of str
+        The arrays in which a rule that rests on a guess has mattered.
+    """
+
+    missing_models: MissingTable = ([], [])
+    stale_models: list[StaleModel] = []
+    clipped: list[int] = []
+    sketches: dict[int, bytes] = {}
+    averaged: list[int] = []
+    mixer_metrics: dict[Count, MixerMetrics] = {}
+    findings: dict[Finding, list[str]] = {}
+
+
+class ModelFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The form of a node's latest trained model.
+
+    Attributes
+    ----------
+    published : (int, int)
+        Its bytes as it was published, and those of the slot's private arrays.
+    omitted : list of str
+        The unchanged and tied arrays that the model of the segment's last round has left out.
+    returned : Names, optional
+        The names in the reply of the last training whose model counts; None if there was none.
+    checksums : dict of str to int
+        The CRC-32 of each of ``Roles.watched`` after that training.
+    form : ReplyForm, optional
+        That of the last completed training's reply, for a project's strategy.
+    shapes : tuple of TensorSpec
+        The arrays that the training of round 1 has returned, if they do not fit the initial ones
+        and the run may follow them.
+    """
+
+    published: tuple[Count, Count] = (0, 0)
+    omitted: list[str] = []
+    returned: Names | None = None
+    checksums: dict[str, Count] = {}
+    form: ReplyForm | None = None
+    shapes: Signature = ()
+
+
+class TrafficFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A node's traffic, and its connections.
+
+    Attributes
+    ----------
+    bytes_fetched, bytes_published, bytes_relayed : int
+        The first includes the last, which came by a relay. An interim report has the first for the
+        whole segment so far.
+    relayed : dict of int to int
+        Holder -> its part of ``bytes_relayed``.
+    indirect : tuple of int
+        The nodes that have a public port, but that this node reaches only through a relay.
+    probed : Probed
+        The results of the node's connection probes.
+    """
+
+    bytes_fetched: Count = 0
+    bytes_published: Count = 0
+    bytes_relayed: Count = 0
+    relayed: dict[Count, Count] = {}
+    indirect: tuple[Count, ...] = ()
+    probed: Probed = Probed()
+
+
+class DiskFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The files that a site could not write.
+
+    Attributes
+    ----------
+    failed_writes : (int, int)
+        Those of its peer's store since that was started, before and after this work.
+    about_saving : str
+        A warning about the file with the final model, or "".
+    """
+
+    failed_writes: tuple[Count, Count] = (0, 0)
+    about_saving: str = ""
+
+
+Section = TypeVar("Section", bound=msgspec.Struct)
+Sections = Annotated[
+    dict[Annotated[str, msgspec.Meta(max_length=64)], bytes], msgspec.Meta(max_length=16)
+]
+"""The name of an add-on -> its part of a report, which it validates when it reads it."""
+
+
+class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
+    """A node's report on a segment or an evaluation.
+
+    Attributes
+    ----------
+    rounds : list of int
+        The rounds that were completed, in the order of the metric lists. Rounds after the end of
+        the node's privacy budget are not among them.
+    failed_rounds : dict of int to str
+        Round -> the error of its training. The node has gone on with the next round.
+    reached : int
+        Only in an interim report, which is about the node's turns since the one before: the round
+        of the latest turn.
+    failure : str
+        The error that has ended the node's work, in one line, or "".
+    traceback : str
+        Traceback of the failure, or else of the first failed round or of a failed evaluation. Only
+        a simulation sends it, as its nodes have no log of their own.
+    measured : Measured
+        Empty if the request does not ask for it.
+    privacy : PrivacySpent, optional
+        None if the node has trained without noise.
+    secure_sums : dict of int to SumReport
+        Round -> the secure sum of its training, or in the report on an evaluation, of that.
+    """
+
+    KIND: ClassVar[str] = "report"
+    READER: ClassVar[str] = SERVER
+
+    rounds: list[int] = msgspec.field(default_factory=list)
+    failed_rounds: dict[int, str] = msgspec.field(default_factory=dict)
+    reached: Count = 0
+    failure: str = ""
+    traceback: str = ""
+    trainings: TrainFacts = TrainFacts()
+    evaluations: EvaluationFacts = EvaluationFacts()
+    mixings: MixFacts = MixFacts()
+    model: ModelFacts = ModelFacts()
+    traffic: TrafficFacts = TrafficFacts()
+    disk: DiskFacts = DiskFacts()
+    measured: Measured = Measured()
+    privacy: PrivacySpent | None = None
+    secure_sums: dict[Count, SumReport] = msgspec.field(default_factory=dict)
+    sections: Sections = msgspec.field(default_factory=dict)
+
+    def section(self, name: str, kind: type[Section]) -> Section | None:
+        """Return the part of an add-on, if there is one; raise ``PlanError`` if it is invalid."""
+        if name not in self.sections:
+            return None
+        try:
+            return msgspec.msgpack.decode(self.sections[name], type=kind)
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            reason = brief(str(error), MAX_TEXT)
+            raise PlanError(f"the section {name!r} of its report is invalid: {reason}") from None
+
+
+class PauseReport(Payload, frozen=True, kw_only=True):
+    """Says in the middle of a segment that a node waits for its connections, or no longer does."""
+
+    KIND: ClassVar[str] = "pause report"
+    READER: ClassVar[str] = SERVER
+
+    pause: PauseState | None = None
