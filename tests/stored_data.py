@@ -346,6 +346,7 @@ def all_formats():
 
 def numbers():
     """Return the numbers of all formats and protocols, with their fields or a digest of them."""
+    from flwr_gossip.addons.resume import section
     from flwr_gossip.addons.resume.server.journal import RunHead, SavedSegment
     from flwr_gossip.server_free import (
         lease_messages,
@@ -381,7 +382,7 @@ def numbers():
         return " ".join(sorted({name for one in structs for name in one.__struct_fields__}))
 
     fields = [*declared(messages), *declared(reachability), *declared(plans.PlanContent)]
-    further = (roles.Roles, requests, reports, lease_messages, ordered_models, secure_sums)
+    further = (roles.Roles, requests, reports, lease_messages, ordered_models, secure_sums, section)
     fields += [field for one in further for field in declared(one)]
     known = all_formats()
     return {

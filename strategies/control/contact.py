@@ -14,7 +14,8 @@ A node that is known to have *ended* is lost at once, and is not counted.
   order, as it does for the sites. With nodes that fall silent later, it may form a majority that
   trains on.
 - A gap that most lines share, as at the restart of a relay, is held against no node. Lines return
-  at different times, so each has its full time from the end of the gap.
+  at different times, so each has its full time from the end of the gap. That holds for gaps of a
+  quarter of that time or more; for a line that is silent already, only while no relay answers.
 - Exactly half are an outage too while no relay answers, for ten minutes.
 - An outage is over when all nodes are back, or at most three minutes after half of them are.
 - After six hours, the run goes on with the nodes that are heard, or else ends. So it does after
@@ -317,7 +318,7 @@ class Contact:
         if len(quiet) < num_heard or (len(quiet) == num_heard and not lacks_relay):
             return []
         # Slow lines have gaps again and again, which must not keep a dead node for ever.
-        return [node for node in quiet if self.is_in_outage or not node.is_silent]
+        return [node for node in quiet if self.is_in_outage or lacks_relay or not node.is_silent]
 
     def _follow_outage(self, now: float, counted: Sequence[_Node], lacks_relay: bool) -> None:
         outage = self.outages.current

@@ -116,11 +116,11 @@ def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = 
     try:  # ``name`` is the field that is read next, for the error message
         for name, allowed in asked.items():
             _check_asked(list(attrgetter(name)(report)), allowed)
-        name = "missing_models"
+        name = "mixings.missing_models"
         missing = _plausible(missing_from_table(report.mixings.missing_models), request)
-        name = "probed"
+        name = "traffic.probed"
         report.traffic.probed.check(node, num_nodes)
-        name = "relayed"
+        name = "traffic.relayed"
         if (
             holder := max([*report.traffic.relayed, *report.traffic.indirect], default=0)
         ) >= num_nodes:
@@ -130,25 +130,25 @@ def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = 
         holder = max([0, *measured.links, *measured.rates, *measured.peak_rates])
         if holder >= num_nodes:
             raise ValueError(f"it has a link to node {holder} of {num_nodes} nodes")
-        name = "stale_models"
+        name = "mixings.stale_models"
         for stale in report.mixings.stale_models:
             if not stale.fits(node, _rounds(request), num_nodes):
                 raise ValueError(f"{stale} is impossible in the rounds of its request")
         name = "secure_sums"
         report.secure_sums = {t: _sum(one, request.run) for t, one in report.secure_sums.items()}
-        name = "returned"
+        name = "model.returned"
         check_names(report.model.returned or (), request.run.signature)
-        name = "form"
+        name = "model.form"
         if report.model.form:
             _check_form(report.model.form)
-        name = "shapes"
+        name = "model.shapes"
         if report.model.shapes:  # the ServerApp makes several copies of such a model
             check_shapes(report.model.shapes, machine_bytes() // 4)
-        name = "sketches"
+        name = "mixings.sketches"
         sketches = {round: _sketch(content) for round, content in report.mixings.sketches.items()}
-        name = "train_records"
+        name = "trainings.train_records"
         trained = {round: _records(one) for round, one in report.trainings.train_records.items()}
-        name = "evaluate_records"
+        name = "evaluations.evaluate_records"
         evaluated = {
             round: _records(one) for round, one in report.evaluations.evaluate_records.items()
         }

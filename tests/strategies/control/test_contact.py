@@ -108,6 +108,16 @@ def test_the_last_node_to_return_after_a_common_gap_has_its_full_time(
     assert run.lost_at.keys() == run.contact.quiet(SILENCE_S) == {1}
 
 
+def test_a_node_that_misses_the_time_between_two_restarts_of_the_relay_stays(run: Run) -> None:
+    for began, ended in ((5.0, 13.0), (16.0, 24.0)):
+        run.until(began)
+        run.cut, run.lacks_relay = dict.fromkeys(NODES, began) | {1: 5.0}, True
+        run.until(ended)
+        run.cut, run.lacks_relay = {1: 5.0}, False
+    run.until(30.0)
+    assert run.lost_at == {}
+
+
 def test_gaps_of_the_other_lines_do_not_keep_a_silent_node_for_ever(run: Run) -> None:
     for began in range(5, 60, 5):
         run.cut = dict.fromkeys(NODES, float(began)) | {1: 5.0}

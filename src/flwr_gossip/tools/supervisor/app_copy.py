@@ -26,7 +26,7 @@ try:
     from flwr_gossip.addons.resume.supervised.server_app import supervised
 except ModuleNotFoundError as error:
     raise ImportError(
-        f"flwr-gossip run needs flwr-gossip 0.9 or newer where the ServerApp runs: {{error}}. "
+        f"flwr-gossip run needs flwr-gossip 0.10 or newer where the ServerApp runs: {{error}}. "
         "Install it there or add it to the app's dependencies, or use flwr run."
     ) from error
 
