@@ -121,6 +121,14 @@ class Services:
         )
         return [NGINX, "-p", str(home), "-c", "nginx.conf"]
 
+    def issue_site(self, name: str, host: str) -> None:
+        """Give a site its keys, with a certificate from the peers' own CA."""
+        peers = self.folder / "peers-ca"
+        issue(peers, name, host)
+        for file in peers.glob(f"{name}.*"):
+            shutil.copy(file, self.keys)
+        shutil.copy(peers / "ca.pem", self.keys / "peers.pem")
+
     def register(self, name: str) -> int:
         """Register the SuperNode of a site, and return its Flower node id."""
         return register(self.link, self.keys / f"{name}.auth.pub")

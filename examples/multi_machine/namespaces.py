@@ -91,7 +91,7 @@ def secured(network: Machines) -> Iterator[SuperLink]:
                 stack.enter_context(services.proxy())
             stack.enter_context(services.superlink())
         for index, place in enumerate(others):
-            issue(services.keys, place.name, place.address)
+            services.issue_site(place.name, place.address)
             with first.inside():
                 services.register(place.name)
             with place.inside():

@@ -99,7 +99,7 @@ def services() -> Iterator[Services]:
         services = Services(folder, f"127.0.0.1:{public}", port)
         issue(services.keys, "superlink", "localhost", "127.0.0.1")
         for name in (*NAMES, "unregistered"):
-            issue(services.keys, name, "127.0.0.1")
+            services.issue_site(name, "127.0.0.1")
         if ONE_PORT and NGINX is not None:
             stack.enter_context(services.proxy())
         yield services
