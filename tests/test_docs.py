@@ -193,7 +193,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     pytest.importorskip("mkdocstrings_handlers.python")
     package = tmp_path / "sources" / "flwr_gossip"
     package.mkdir(parents=True)
-    own = ("src/flwr_gossip/__init__.py", "src/flwr_gossip/tools")
+    own = ("src/flwr_gossip/__init__.py", "src/flwr_gossip/addons", "src/flwr_gossip/tools")
     for source in ("clients", "server_free", "strategies", *own):
         (package / Path(source).name).symlink_to(ROOT / source)
     settings = yaml.safe_load((ROOT / "mkdocs.yml").read_text())
