@@ -21,10 +21,10 @@ from .support.logs import log, node_list
 from .support.rng import check_seed, sample
 from .support.validation import as_int, check_int
 
-SMALLEST_GROUP = 3
-"""The size of a secure sum. Of two members, each could subtract its own input."""
-
 __all__ = ["AllActive", "Batches", "Chosen", "Schedule", "Teleport", "check_seed", "sample"]
+
+SMALLEST_GROUP = 3
+"""The smallest size of a secure sum. Of two members, each could subtract its own input."""
 
 VACANT = -1
 """The node of a slot that has no holder in a round."""

@@ -1,10 +1,10 @@
 """The formats of all stored data, and their upgrades from earlier releases.
 
-Only this package knows old formats; those of a checkpoint are in ``addons/resume/migrations.py``.
-A reader passes what it has found to :meth:`Format.upgrade`,
-and gets it back in the current format. That happens in memory, so old data can also be read on a
-full disk, and a crash cannot harm them. Each file has its own number. A run that goes on with
-old data can therefore replace one file after another, each of them atomically.
+Old formats are known only here and, for checkpoints, in ``addons/resume/migrations.py``. A reader
+passes what it has found to :meth:`Format.upgrade`, and gets it back in the current format. That
+happens in memory, so old data can also be read on a full disk, and a crash cannot harm them. Each
+file has its own number. A run that goes on with old data can therefore replace one file after
+another, each of them atomically.
 
 To change a format, raise its number here and add a step from the former number. CONTRIBUTING.md has
 the rest.

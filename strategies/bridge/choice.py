@@ -21,6 +21,7 @@ def adapt(planner: Decentralized, strategy: Any | None) -> Any:
     Without a strategy, Flower's old server has called the ``planner`` itself.
     """
     if strategy is None:
+        # Imported only now, since Flower may remove its old API.
         from .old_api import take_place_of
 
         return take_place_of(planner)
@@ -48,6 +49,7 @@ def facade_for(
     # Flower's old server takes any object with these methods, such as a wrapper.
     has_methods = not isinstance(strategy, type) and hasattr(strategy, "aggregate_fit")
     if is_flowers(strategy, "Strategy") or has_methods:
+        # Imported only now, since Flower may remove its old API.
         from .old_api import facade_of
 
         return facade_of(strategy, topology, options, planner)

@@ -37,7 +37,7 @@ _ABANDONED = "the Server has ended with an error of its own; see the ServerApp's
 
 @dataclass
 class DrivenRun:
-    """One run of a :class:`.ProjectStrategy` strategy."""
+    """One run of a :class:`.ProjectStrategy`."""
 
     strategy: ProjectStrategy
     result: GossipResult = field(init=False)

@@ -133,7 +133,7 @@ class ProjectStrategy(Decentralized):
         """Stop if the project has changed settings that the nodes have taken over."""
 
     def check_mean(self, refusals: Refusals, round: int) -> None:
-        """Stop if the nodes cannot give the code that asks for a mean a plain one."""
+        """Stop the run if the project needs a plain mean that the nodes cannot compute."""
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
         """Keep the nodes' records of each round for the project's strategy, and record them."""

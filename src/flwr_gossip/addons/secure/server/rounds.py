@@ -218,9 +218,8 @@ class SecureRounds(Rounds):
         settings, traits = self.run.spec.settings, self.traits
         if not (settings.pools_metrics and (traits.steers_training or traits.steers_evaluation)):
             return records, self._counts(records)
-        self.check_metrics(
-            evaluating=evaluating
-        )  # a loop of the project has returned nothing to us
+        # A loop of the project has returned nothing to us.
+        self.check_metrics(evaluating=evaluating)
         totals = self.run.spec.totals.evaluation if evaluating else self.run.spec.totals.training
         warned = self.run.accounting.warned
         pooled = PooledMetrics(records, settings.weighted_by_key, warned, totals=totals)
