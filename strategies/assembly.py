@@ -52,7 +52,7 @@ from .seams import AddOn, supervisions
 from .settings import Options, Settings
 from .values.initial import InitialModel
 from .values.order import Policy
-from .values.outcome import Outcome, RunObserver, merged
+from .values.outcome import NewEvents, Outcome, ProgressChange, RunObserver
 from .values.spec import RunSpec, new_training_id
 from .values.state import RunState
 
@@ -76,7 +76,7 @@ class RunKind:
     admits: bool | None = None
     """Replaces the option ``admit_new_nodes``."""
     records: Sequence[RunObserver] = ()
-    """They get the outcomes too."""
+    """They get the changes too."""
 
 
 PLAIN = RunKind()
@@ -135,10 +135,10 @@ def open_run(
         _sums_in_turn,
     ) as runtime:
         arguments.check_options(*runtime.places)
-        opened = Outcome(plan=plan, events=resuming.opening(roster.live))
-        beginning = merged([opened, reopened(state), runtime.begin(spec, plan)])
-        state.apply(beginning)
-        earlier = merged([resuming.outcome, beginning])
+        beginning = [ProgressChange(plan=plan), NewEvents(resuming.opening(roster.live))]
+        beginning += reopened(state) + runtime.begin(spec, plan)
+        state.apply(*beginning)
+        earlier = [*resuming.outcome, *beginning]
         log(INFO, "%s, runtime: %s", counted(len(roster.members), "node"), runtime.kind)
         addons = _addons(strategy, spec, state, roster, kind, arguments.warned)
         evaluations = _evaluations(spec, plan, roster, policy, kind)
@@ -158,7 +158,8 @@ def open_run(
                 spec = replace(spec, models_folder=_models_folder(folder))
             arguments.log.begin(plan, earlier, not is_search, evaluations.idle is not None)
             checkpointer = resuming.checkpointer(type(strategy).__name__)
-            checkpointer.add(beginning)
+            for change in beginning:
+                checkpointer.add(change)
             missing, late = state.result.missing_models, _late_work(spec, roster)
             messenger = Messenger(
                 roster, spec.timeout_s, set(missing), arguments.given_timeout_s, late
@@ -184,7 +185,7 @@ def open_run(
                     error.args = (f"{error}\n{checkpointer.way_to_resume()}",)
                 raise
             finally:
-                run.apply(runtime.time.finish(state, is_complete=False))
+                run.apply(*runtime.time.finish(state, is_complete=False))
         if not arguments.recording.lacks_model:  # else the checkpoint stays
             checkpointer.release(run)
 

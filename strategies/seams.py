@@ -12,6 +12,7 @@ from typing import Protocol
 
 from flwr.app import Message, MetricRecord, RecordDict
 
+from ..server_free.messages import MissingModel
 from .nodes.interims import EndedRounds
 from .nodes.messenger import Answers
 from .values.order import Order
@@ -29,17 +30,23 @@ PLANNER = "planner"
 class AddOn:
     """Reads its part of the nodes' reports, and may shorten or end a run."""
 
-    def read(self, state: RunState, order: Order, answers: Answers, outcome: Outcome) -> Outcome:
-        """Return the ``outcome`` of an order with what this add-on makes of the answers."""
-        return outcome
+    def read(self, state: RunState, order: Order, answers: Answers) -> Outcome:
+        """Return what this add-on makes of the answers to an order."""
+        return []
 
-    def read_rounds(self, state: RunState, ended: EndedRounds) -> Outcome | None:
-        """Return the news in rounds that have ended in the middle of a segment, if any."""
-        return None
+    def read_rounds(self, state: RunState, ended: EndedRounds) -> Outcome:
+        """Return the news in rounds that have ended in the middle of a segment."""
+        return []
 
-    def read_discarded(self, order: Order, answers: Answers, outcome: Outcome) -> Outcome:
+    def read_discarded(self, order: Order, answers: Answers) -> Outcome:
         """Do the same as :meth:`read` for an order that is repeated."""
-        return outcome
+        return []
+
+    def explain(
+        self, state: RunState, missing: Sequence[MissingModel], outcome: Outcome
+    ) -> Sequence[MissingModel]:
+        """Return the entries for the ``missing`` models of an order with this ``outcome``."""
+        return missing
 
     def forget_earlier_run(self, state: RunState) -> None:
         """Note that the peers begin anew, although they may have worked for an earlier run."""

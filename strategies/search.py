@@ -34,7 +34,7 @@ from .results import SearchResult, TrafficTotal, Trial
 from .settings import ONE_PEER, Options, check_spec, topology_of_slots
 from .strategy import Decentralized
 from .values.order import EvaluationOrder, EvaluationTask, UserRecords
-from .values.outcome import Outcome, ServedModel
+from .values.outcome import MetricChange, ModelChange, ServedModel
 
 _NO_CRITERION = (
     "a search compares candidates by the nodes' evaluation metrics, and the ClientApp has no "
@@ -263,13 +263,13 @@ class TeleportationSearch(Decentralized):
         if served is None:
             collect_mean(run, candidate.slots)
             served = run.mean_model()
-        best = Outcome(served=served, best_slots=candidate.slots, train_metrics=trial.train_metrics)
-        run.apply(best)
+        run.apply(ModelChange(served=served, best_slots=candidate.slots))
+        run.apply(MetricChange(train_metrics=trial.train_metrics))
         if self.settings.fraction_evaluate > 0.0:
-            run.apply(Outcome(evaluate_metrics=trial.evaluate_metrics))
+            run.apply(MetricChange(evaluate_metrics=trial.evaluate_metrics))
             evaluate_at_server(run, arguments.evaluate_fn, is_due=False)
         else:
-            run.apply(Outcome(server_metrics=trial.evaluate_metrics))
+            run.apply(MetricChange(server_metrics=trial.evaluate_metrics))
 
     def _evaluated(
         self, run: TrainingRun, arguments: StartArguments, candidate: SearchCandidate

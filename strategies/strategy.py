@@ -382,7 +382,7 @@ class Decentralized(SegmentStrategy):
     def _compare(self, run: TrainingRun, arguments: StartArguments) -> None:
         """Let each node train alone after the run, if the option ``compare`` asks for it."""
         if self.settings.compare != "none" and run.evaluations.enabled:
-            run.state.apply(train_alone(run, arguments))
+            run.state.apply(*train_alone(run, arguments))
 
     def _evaluate_every(self, num_rounds: int) -> int:
         return self.settings.evaluate_every or max(1, math.ceil(num_rounds / 10))

@@ -24,7 +24,7 @@ from ..loop.segments import SegmentLoop
 from ..loop.stop_requests import stop_requests
 from ..loop.training_run import TrainingRun
 from ..results import GossipResult
-from ..values.outcome import Outcome
+from ..values.outcome import MetricChange, ProgressChange
 from .arrays.deferred import content_in
 from .arrays.stand_ins import Method, own_methods, sealed_arrays_in_flower
 from .planned_rounds import PlannedRounds, policy_for
@@ -263,7 +263,7 @@ class DrivenRun:
     def _extend_to(self, round: int) -> None:
         plan = self.run.state.plan
         if plan.num_rounds == self._num_rounds:  # else the run was stopped
-            self.run.apply(Outcome(plan=replace(plan, num_rounds=round)))
+            self.run.apply(ProgressChange(plan=replace(plan, num_rounds=round)))
         self._num_rounds = round
 
     def node_ids(self, online: Sequence[int]) -> list[int]:
@@ -330,7 +330,7 @@ class DrivenRun:
 
     def add_server_metrics(self, round: int, metrics: MetricRecord) -> None:
         """Record the metrics of the strategy's own evaluation of the mean model."""
-        self.run.apply(Outcome(server_metrics={round: metrics}))
+        self.run.apply(MetricChange(server_metrics={round: metrics}))
 
     def end_round(self, round: int) -> None:
         """Log and save the segment if it ends with this round, for which all code has run."""

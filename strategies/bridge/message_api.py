@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field
@@ -20,7 +20,7 @@ from ...server_free.support.logs import log
 from ..loop.evaluating import EvaluateFn
 from ..loop.start_arguments import OnRound, ShouldStop
 from ..results import METRICS, GossipResult
-from ..values.outcome import Outcome
+from ..values.outcome import Change, MetricChange, merged
 from .arrays.stand_ins import Method
 from .driven_run import DrivenRun
 from .facade import Facade
@@ -118,16 +118,16 @@ class MessageApiStrategy(Facade):
     configure_train = configure_evaluate = _only_in_start
 
 
-def _earlier_metrics(outcome: Outcome) -> dict[str, dict[int, MetricRecord]]:
+def _earlier_metrics(outcome: Sequence[Change]) -> dict[str, dict[int, MetricRecord]]:
     """Return field of the result -> round -> the metrics that Flower's loop got in earlier runs.
 
     That loop begins with round 1, and passes through these without any code of the project.
     """
-    by_field = (outcome.train_metrics, outcome.evaluate_metrics, outcome.server_metrics)
-    left_out = set(outcome.unaggregated)  # the checkpoint has the nodes' own means for these
+    saved = merged(MetricChange, outcome)
+    left_out = set(saved.unaggregated)  # the checkpoint has the nodes' own means for these
     return {
         name: {round: one for round, one in by_round.items() if (name, round) not in left_out}
-        for name, by_round in zip(METRICS, by_field, strict=True)
+        for name, by_round in saved.by_field().items()
     }
 
 
@@ -276,7 +276,7 @@ class _ForFlowersLoop(Strategy):
             self._leave_out(_TRAIN, round)
         else:
             self.result.train_metrics_clientapp[server_round] = metrics
-            driven.run.remember(Outcome(train_metrics={round: metrics}))
+            driven.run.remember(MetricChange(train_metrics={round: metrics}))
         return arrays, metrics
 
     def configure_evaluate(self, server_round: int, *args: Any) -> list[Message]:
@@ -298,7 +298,7 @@ class _ForFlowersLoop(Strategy):
         else:
             self.result.evaluate_metrics_clientapp[server_round] = metrics
             # The run folder has the nodes' own means.
-            driven.run.remember(Outcome(evaluate_metrics={round: metrics}))
+            driven.run.remember(MetricChange(evaluate_metrics={round: metrics}))
         if self.evaluate_fn is None:
             driven.end_round(self.grid.round_of(server_round))
         return metrics
@@ -330,7 +330,7 @@ class _ForFlowersLoop(Strategy):
     def _leave_out(self, name: str, round: int) -> None:
         """Keep a resumed run from taking the nodes' own means for metrics of the strategy."""
         if round in getattr(self.driven.result, name):
-            self.driven.run.remember(Outcome(unaggregated=((name, round),)))
+            self.driven.run.remember(MetricChange(unaggregated=((name, round),)))
 
     def _configure(self, method: Any, round: int, arrays: ArrayRecord, *args: Any) -> list[Message]:
         driven = self.driven

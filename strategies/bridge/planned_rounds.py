@@ -31,7 +31,7 @@ from ..loop.segments import SegmentLoop
 from ..loop.start_arguments import StartArguments
 from ..loop.training_run import TrainingRun
 from ..values.order import Policy, UserRecords
-from ..values.outcome import Outcome
+from ..values.outcome import ProgressChange
 from .arrays.deferred import content_in, deferred, has_numbers_of, is_unread, record_of
 from .arrays.sealed import TrainedModels, Weights
 from .project_strategy import ProjectStrategy
@@ -280,7 +280,7 @@ class PlannedRounds(Rounds):
                 cause = self._strategy.planned_by
                 details = self._strategy.traits.name, len(nodes), cause, plan.num_slots
                 warn_once(self._warned, "slots", text, *details)
-            run.apply(Outcome(plan=with_turn(plan, round, nodes[: plan.num_slots])))
+            run.apply(ProgressChange(plan=with_turn(plan, round, nodes[: plan.num_slots])))
         elif plan.has_idle_nodes:
             if self._policy.by_round and not written.keys() <= set(plan.active(round)) - {VACANT}:
                 deed = "replaces nodes that Flower's code has sampled by others"

@@ -19,7 +19,15 @@ from ..records.chronicle import absences
 from ..runtimes.runtime import Runtime
 from ..seams import AddOn
 from ..values.order import Order, SegmentOrder
-from ..values.outcome import Outcome
+from ..values.outcome import (
+    CostChange,
+    MixingChange,
+    ModelChange,
+    NewEvents,
+    NodeChange,
+    Outcome,
+    ProgressChange,
+)
 from ..values.spec import RunSpec
 from ..values.state import RunState
 from .observed_arrays import ObservedArrays
@@ -40,29 +48,20 @@ class Accounting:
 
     def outcome(self, spec: RunSpec, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return what the answers change in a run with this ``state``."""
-        moved = self.runtime.add_answers(state, order, answers)
+        outcome = self.runtime.add_answers(state, order, answers)
         failures = self.roster.take_failures()
-        events = absences(self.roster, failures, answers.missing, state.last + 1)
+        outcome.append(NodeChange(failures=failures))
+        outcome.append(NewEvents(absences(self.roster, failures, answers.missing, state.last + 1)))
         if answers.shapes:  # the segment begins again
-            return replace(moved, failures=failures, events=events)
-        trains = isinstance(order, SegmentOrder) and order.has_rounds
+            return outcome
         reports = {node: one.report for node, one in answers.reports.items()}
         self._disks.read(reports, self.roster.members)
         warn_of_large_records(answers, spec.model_bytes, self.warned)
-        outcome = replace(
-            moved,
-            last=answers.last if trains else None,
+        if isinstance(order, SegmentOrder) and order.has_rounds:
+            outcome.append(ProgressChange(last=answers.last))
+        outcome.append(ModelChange(names=self._new_names(spec, state, reports)))
+        costs = CostChange(
             exchanged=state.exchanged(answers.bytes_fetched),
-            failures=failures,
-            events=events,
-            names=self._new_names(spec, state, reports),
-            unreachable=self.roster.connections.unreachable(self.roster.live),
-            missing_models=answers.missing,
-            stale_models=tuple(
-                one for report in reports.values() for one in report.mixings.stale_models
-            ),
-            clipped=_clipped(state.plan, state.result.clipped, reports),
-            mixer_metrics=_mixer_metrics(reports),
             relayed=tuple(
                 (node, holder, num_bytes)
                 for node, report in reports.items()
@@ -70,19 +69,28 @@ class Accounting:
             ),
             reports=tuple(reports.items()),
         )
+        missing: Sequence[MissingModel] = answers.missing
         for addon in self.addons:
-            outcome = addon.read(state, order, answers, outcome)
-        return replace(outcome, missing_models=self._new_missing(outcome.missing_models))
+            outcome += addon.read(state, order, answers)
+            missing = addon.explain(state, missing, outcome)
+        mixing = MixingChange(
+            missing_models=self._new_missing(missing),
+            stale_models=tuple(
+                one for report in reports.values() for one in report.mixings.stale_models
+            ),
+            clipped=_clipped(state.plan, state.result.clipped, reports),
+            mixer_metrics=_mixer_metrics(reports),
+            unreachable=self.roster.connections.unreachable(self.roster.live),
+        )
+        return [*outcome, costs, mixing]
 
     def costs(self, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return all that counts of an order that is repeated: traffic, privacy and lost nodes."""
         failures = self.roster.take_failures()
-        outcome = replace(
-            self.runtime.add_answers(state, order, answers),
-            failures=tuple((node, why) for node, why in failures if node not in self.roster.live),
-        )
+        lost = tuple((node, why) for node, why in failures if node not in self.roster.live)
+        outcome = [*self.runtime.add_answers(state, order, answers), NodeChange(failures=lost)]
         for addon in self.addons:
-            outcome = addon.read_discarded(order, answers, outcome)
+            outcome += addon.read_discarded(order, answers)
         return outcome
 
     def _new_names(

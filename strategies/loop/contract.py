@@ -23,7 +23,7 @@ from ...server_free.sections.secure_sums import OwnAggregation, SharedNoise
 from ...server_free.support.logs import log, warn_once
 from ..nodes.replies import ByRound
 from ..settings import Settings
-from ..values.outcome import Outcome
+from ..values.outcome import MetricChange
 from .steering import ConfigureRound
 from .training_run import TrainingRun
 
@@ -181,7 +181,7 @@ class SegmentStrategy(Strategy):
             if is_first and (line := _missing_metrics(list(records.values()), key)):
                 log(WARNING, "%s", line)
             is_first = False
-        run.apply(Outcome(train_metrics=by_round))
+        run.apply(MetricChange(train_metrics=by_round))
         return run.state.result.train_metrics_clientapp[max(trained)] if trained else None
 
     def _own_aggregation(self) -> OwnAggregation:

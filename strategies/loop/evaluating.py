@@ -16,7 +16,7 @@ from ...server_free.runs.rows import Metrics
 from ...server_free.support.logs import log
 from ..nodes.replies import ByRound
 from ..values.order import EvaluationOrder, UserRecords
-from ..values.outcome import Outcome
+from ..values.outcome import MetricChange, NodeChange
 from .training_run import TrainingRun
 
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
@@ -46,7 +46,7 @@ def evaluate_at_nodes(run: TrainingRun, order: EvaluationOrder, records: UserRec
         contents[node] = reported.evaluate_records.get(order.round, content)
         replies[node] = _with_content(replies[node], contents[node])
     if idle := run.evaluations.idle:
-        run.apply(Outcome(node_evaluations={**idle.add(order.round, contents)}))
+        run.apply(NodeChange(node_evaluations={**idle.add(order.round, contents)}))
     return Evaluated(order.round, replies, metrics)
 
 
@@ -65,7 +65,7 @@ def evaluated_within(
     state = run.state
     if idle := run.evaluations.idle:
         changes = idle.add_segment(state.plan, rounds, state.result.node_evaluations, found)
-        run.apply(Outcome(node_evaluations=changes))
+        run.apply(NodeChange(node_evaluations=changes))
     evaluations = []
     for round in due:
         contents = found.get(round, {})
@@ -84,13 +84,13 @@ def add_evaluation(strategy: Strategy, run: TrainingRun, evaluated: Evaluated) -
     by_node = {node: one.metrics for node, one in idle.items()} | evaluated.metrics
     idle_rounds = {node: one.round for node, one in idle.items()}
     if not run.spec.settings.pools_metrics:
-        run.apply(Outcome(node_metrics={round: by_node}, idle_rounds={round: idle_rounds}))
+        run.apply(MetricChange(node_metrics={round: by_node}, idle_rounds={round: idle_rounds}))
     metrics = _aggregated(strategy, run, evaluated)
     summed = run.state.result.secure_evaluations.get(round)
     answered = (one.content for one in evaluated.replies.values() if not one.has_error())
     is_skipped = summed and summed.skipped  # the log has said that already
     if metrics is not None:
-        run.apply(Outcome(evaluate_metrics={round: metrics}))
+        run.apply(MetricChange(evaluate_metrics={round: metrics}))
     elif not (is_skipped or any(map(metrics_of, answered))):
         run.evaluations.add_failure(round, run.answers.reasons)
 
@@ -119,7 +119,7 @@ def evaluate_at_server(run: TrainingRun, evaluate_fn: EvaluateFn | None, is_due:
         return
     metrics = evaluate_fn(last, result.arrays)
     if metrics is not None:
-        run.apply(Outcome(server_metrics={last: metrics}))
+        run.apply(MetricChange(server_metrics={last: metrics}))
 
 
 def _with_content(reply: Message, content: RecordDict) -> Message:

@@ -8,7 +8,7 @@ from ...server_free.arrays.parts import cutting_in
 from ..planning import mean_model
 from ..planning.mean_model import held_slots
 from ..values.order import Task
-from ..values.outcome import Outcome
+from ..values.outcome import ModelChange
 from .training_run import TrainingRun
 
 _MAX_TRIES = 3
@@ -33,7 +33,7 @@ def mix_again(run: TrainingRun, with_mean: bool) -> None:
         run.request(run.planner.mixing_tasks(spec, run.state, last, with_mean))
     if with_mean and not run.collected.models and (slots := held_slots(plan, last)):
         collect_mean(run, slots)
-    run.apply(Outcome(served=run.mean_model()))
+    run.apply(ModelChange(served=run.mean_model()))
 
 
 def holder_leaves(run: TrainingRun) -> bool:

@@ -20,7 +20,7 @@ from ...server_free.support.logs import WaitLog, counted, log, node_list, rounds
 from ..control.contact import Stopwatch
 from ..nodes.messenger import Answers
 from ..records.chronicle import absences
-from ..values.outcome import Outcome
+from ..values.outcome import NewEvents
 from .preparation import readmit
 from .training_run import TrainingRun
 
@@ -91,7 +91,7 @@ class Minimum:
         absent = node_list(set(range(len(run.roster.members))) - present)
         log(WARNING, _WAITING, round, time_text(timeout_s), least, len(present), absent)
         pause = Event.now("pause", round, present, f"the strategy's minimum is {least} nodes")
-        run.apply(Outcome(events=(pause,)))
+        run.apply(NewEvents((pause,)))
         began, stopwatch, waiting = time.monotonic(), Stopwatch(run.roster.grid), WaitLog()
         while stopwatch.now() - began < timeout_s and self._can_grow() and not is_stopped():
             run.runtime.keep_leases()
@@ -103,7 +103,7 @@ class Minimum:
                 break
             waiting.update(f"round {round} still waits for {least} nodes")
             time.sleep(_LOOK_S)
-        run.apply(Outcome(events=(pause.over(),)))
+        run.apply(NewEvents((pause.over(),)))
 
     def _warn_of_going_on(self) -> None:
         """Say that the run has too few nodes, and again whenever it has still fewer."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ..records.chronicle import roster_changes
 from ..values.order import Task
-from ..values.outcome import Members, Outcome
+from ..values.outcome import Members, NewEvents, NodeChange, ProgressChange
 from .training_run import TrainingRun
 
 
@@ -34,8 +34,8 @@ def readmit(run: TrainingRun) -> None:
         removed=tuple(sorted(roster.removed)),
     )
     events = roster_changes(change, state.plan.num_nodes, state.last + 1)
-    returned = tuple(change.returned)
-    run.apply(Outcome(plan=change.plan, members=members, returned=returned, events=events))
+    nodes = NodeChange(members=members, returned=tuple(change.returned))
+    run.apply(ProgressChange(plan=change.plan), nodes, NewEvents(events))
     run.carrier.start_anew(change.returned)  # their peers may be other ones, or be empty
     if run.runtime.deployed and (change.removed or change.moved):
         _tell_peers(run, change.removed, change.moved)

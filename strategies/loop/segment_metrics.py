@@ -9,7 +9,7 @@ from ...server_free.arrays.sketches import estimate
 from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers
 from ..values.order import SegmentOrder
-from ..values.outcome import Outcome
+from ..values.outcome import MetricChange, MixingChange, ProgressChange
 from .contract import SegmentStrategy, reads_trainings
 from .evaluating import Evaluated, add_evaluation, evaluated_within
 from .training_run import TrainingRun
@@ -28,7 +28,7 @@ def add_training(strategy: SegmentStrategy, run: TrainingRun, first: int, answer
     match returned:  # a method that only looks at the replies may return nothing
         case (_, metrics) if metrics is not None:
             last = max(run.metrics_by_round(answers.replies.values()), default=answers.last)
-            run.apply(Outcome(train_metrics={last: metrics}))
+            run.apply(MetricChange(train_metrics={last: metrics}))
 
 
 @dataclass(slots=True)
@@ -53,7 +53,7 @@ class SegmentMetrics:
             else:  # only the replies at the end say why
                 self._failed.append(evaluated)
         distances = {t: estimate(list(one.values())) for t, one in ended.sketches.items()}
-        run.apply(Outcome(reached=rounds[-1], consensus_distance=distances))
+        run.apply(MixingChange(consensus_distance=distances), ProgressChange(reached=rounds[-1]))
 
     def add_trainings(self, answers: Answers) -> None:
         """Add the trainings of the remaining rounds, after the segment."""

@@ -23,7 +23,14 @@ from ..planning.mean_model import held_slots, is_shared
 from ..records.provenance import Provenance
 from ..results import METRICS
 from ..values.order import Policy, SegmentOrder, UserRecords
-from ..values.outcome import Outcome, SegmentEnd
+from ..values.outcome import (
+    CostChange,
+    MetricChange,
+    ModelChange,
+    NodeChange,
+    ProgressChange,
+    SegmentEnd,
+)
 from .contract import SegmentStrategy
 from .evaluating import (
     Evaluated,
@@ -159,7 +166,7 @@ class SegmentLoop:
                 return False
             leave_out_unreached(run)
             plan = run.planner.next_plan(run.spec, run.state)
-        run.apply(Outcome(plan=plan))
+        run.apply(ProgressChange(plan=plan))
         if plan.has_own_schedule and plan.live_in(run.state.last + 1) is not None:
             warn_once(self._warned, _WITHOUT_ABSENT, _WITHOUT_ABSENT)
         if self._steering:
@@ -175,8 +182,8 @@ class SegmentLoop:
             if run.state.last > run.spec.resumed:
                 self.complete(is_done=True)
             raise
-        run.apply(Outcome(plan=plan))
-        run.apply(run.runtime.time.follow(plan, run.state.last + 1))
+        run.apply(ProgressChange(plan=plan))
+        run.apply(*run.runtime.time.follow(plan, run.state.last + 1))
 
     def train(self, policy: Policy, configure: Configure) -> list[Evaluated]:
         """Train the next segment, and return the evaluations that were part of it."""
@@ -209,7 +216,7 @@ class SegmentLoop:
         """Journal an order for rounds, have it carried out, and apply what the answers tell."""
         run = self.run
         order, is_adopted = run.checkpointer.identified(order, records)
-        run.apply(Outcome(order=order))
+        run.apply(ProgressChange(order=order))
         renewal = run.planner.scheduler.renewal(
             order, run.roster.live, self.policy, run.spec.least_nodes, run.state.plan.has_idle_nodes
         )
@@ -229,7 +236,7 @@ class SegmentLoop:
         """Tell the records that the rounds so far have their metrics."""
         run = self.run
         log(DEBUG, "[ROUND %d/%d]", run.state.last, run.state.plan.num_rounds)
-        run.apply(Outcome(is_trained=True, failures=run.roster.take_failures()))
+        run.apply(NodeChange(failures=run.roster.take_failures()), ProgressChange(is_trained=True))
 
     def complete(self, is_done: bool = False) -> None:
         """End the run if that is asked for, and have the segment logged, recorded and saved."""
@@ -239,12 +246,12 @@ class SegmentLoop:
         if state.is_over:
             if self._steering:
                 self._steering.warn_of_groups()
-            run.apply(run.runtime.time.finish(state, is_complete=True))
+            run.apply(*run.runtime.time.finish(state, is_complete=True))
             num_compared = len(run.collected.sketches.get(state.last, ()))
             if run.spec.orders_models and state.last in state.result.consensus_distance:
                 num_compared = len(held_slots(state.plan, state.last))
             verdict = self._provenance.verdict(run.spec, state, run.answers, num_compared)
-            run.apply(Outcome(verdict=verdict))
+            run.apply(ProgressChange(verdict=verdict))
 
         self._complete_rounds(state.last, self.arguments.on_round)
         planned = state.plan.live_in(state.last) or range(state.plan.num_nodes)
@@ -254,15 +261,14 @@ class SegmentLoop:
             num_live=len(run.roster.live),
             has_stored_models=run.checkpointer.save_beside(run),
         )
-        run.apply(Outcome(end=end))
+        run.apply(ProgressChange(end=end))
 
     def _add_rounds(self, metrics: SegmentMetrics, ended: EndedRounds) -> None:
         """Record and show rounds of the segment that is running."""
         self.run.apply(self._provenance.add_rounds(self.run.spec, ended))
-        self.run.apply(Outcome(exchanged=self.run.state.exchanged(ended.bytes_fetched)))
+        self.run.apply(CostChange(exchanged=self.run.state.exchanged(ended.bytes_fetched)))
         for addon in self.run.addons:
-            if news := addon.read_rounds(self.run.state, ended):
-                self.run.apply(news)
+            self.run.apply(*addon.read_rounds(self.run.state, ended))
         if not takes_single_rounds(self.strategy):
             return
         metrics.add_rounds(ended)
@@ -274,7 +280,7 @@ class SegmentLoop:
         """Pass the rounds up to ``last`` that have all metrics to the log and to ``on_round``."""
         run = self.run
         last_complete = run.evaluations.last_complete(run.state, self.policy, last)
-        run.apply(Outcome(last_complete=last_complete))
+        run.apply(ProgressChange(last_complete=last_complete))
         if on_round:
             with _recording_added_metrics(run):
                 for round in range(self._last_complete + 1, last_complete + 1):
@@ -309,25 +315,27 @@ class SegmentLoop:
             _check_travelling(run, answers)
         if state.plan.mixer:
             _check_mixer(run, answers, self._warned)
-        run.apply(Outcome(failing=retries.add_segment(state.plan, state.failing, answers)))
+        run.apply(NodeChange(failing=retries.add_segment(state.plan, state.failing, answers)))
         run.apply(self._provenance.add_segment(run.spec, state, order.first, answers))
 
     def _adapt(self, first: int, answers: Answers) -> None:
         """Adapt later segments to the sizes and times of the one from round ``first`` on."""
         run, last = self.run, answers.last
-        run.apply(Outcome(needs_initial=is_needed_after(run.spec, run.state.plan, answers)))
+        run.apply(ModelChange(needs_initial=is_needed_after(run.spec, run.state.plan, answers)))
         reports = [one.report for one in answers.reports.values()]
         run.codecs.update_sizes(last, reports)
         line_rate = run.runtime.line_rate()
         if changed := next_cutting(run.spec, run.state.cuttings, last, reports, line_rate):
-            run.apply(Outcome(cuttings=changed))  # a simulation only counts its traffic by them
-        run.apply(run.runtime.time.end_segment(run.state.plan, answers, run.codecs))
+            run.apply(ModelChange(cuttings=changed))  # a simulation only counts its traffic by them
+        run.apply(*run.runtime.time.end_segment(run.state.plan, answers, run.codecs))
         if not run.state.is_over:
             measured = run.runtime.time.measured(answers, run.codecs)
-            run.apply(Outcome(codecs=run.codecs.update(last + 1, measured)))
+            run.apply(ModelChange(codecs=run.codecs.update(last + 1, measured)))
             if run.state.plan.algorithm.uses_speeds:
                 run.apply(
-                    Outcome(plan=run.runtime.time.with_speeds(run.state.plan, first, answers))
+                    ProgressChange(
+                        plan=run.runtime.time.with_speeds(run.state.plan, first, answers)
+                    )
                 )
 
     def check_nodes(self) -> None:
@@ -348,7 +356,7 @@ class SegmentLoop:
         run = self.run
         for reason in filter(None, (addon.why_untrained(run.state) for addon in run.addons)):
             verdict = Verdict(is_untrained=True, is_secure=run.spec.settings.secure)
-            run.apply(Outcome(verdict=verdict))
+            run.apply(ProgressChange(verdict=verdict))
             run.checkpointer.abandon_order()
             raise NoNodesLeft(reason)
 
@@ -368,7 +376,7 @@ class SegmentLoop:
         run, state = self.run, self.run.state
         if advice := self._provenance.why_no_exchange(run.spec, state.result):
             if state.is_over:
-                run.apply(Outcome(verdict=Verdict(no_exchange=True)))
+                run.apply(ProgressChange(verdict=Verdict(no_exchange=True)))
                 run.checkpointer.abandon_order()
                 raise PeerUnreachable(f"{state.result.verdict} {advice}")
             text = "No model was exchanged so far; without one the run will fail. %s"
@@ -402,7 +410,7 @@ class SegmentLoop:
         is_evaluated = self.pauses and self.policy.waits_for_metrics and not run.evaluations.idle
         if not run.spec.settings.rehearsal:
             log(INFO, "Stopping early after round %d", state.last)
-        run.apply(Outcome(plan=replace(state.plan, num_rounds=state.last)))
+        run.apply(ProgressChange(plan=replace(state.plan, num_rounds=state.last)))
         if run.spec.orders_models:  # the strategy has evaluated, and decides on the final model
             self.evaluate(self.policy)
             return
@@ -415,7 +423,7 @@ class SegmentLoop:
 
 @contextmanager
 def _recording_added_metrics(run: TrainingRun) -> Iterator[None]:
-    """Make an outcome of the metrics that code of the user adds to the result in the block."""
+    """Make a change of the metrics that code of the user adds to the result in the block."""
     by_field = [getattr(run.state.result, name) for name in METRICS]
     lengths = [len(by_round) for by_round in by_field]
     yield
@@ -423,7 +431,7 @@ def _recording_added_metrics(run: TrainingRun) -> Iterator[None]:
         dict(islice(by_round.items(), length, None)) if len(by_round) > length else {}
         for by_round, length in zip(by_field, lengths, strict=True)
     )
-    run.apply(Outcome(train_metrics=train, evaluate_metrics=evaluate, server_metrics=server))
+    run.apply(MetricChange(train, evaluate, server))
 
 
 def _evaluate(hooks: Hooks, policy: Policy) -> None:
@@ -433,7 +441,7 @@ def _evaluate(hooks: Hooks, policy: Policy) -> None:
         if run.spec.has_final_model:
             readmit(run)  # nodes that came back get the final model too, removed ones do not
         # The final models replace the older ones.
-        run.apply(Outcome(node_evaluations=dict.fromkeys(state.result.node_evaluations)))
+        run.apply(NodeChange(node_evaluations=dict.fromkeys(state.result.node_evaluations)))
     if state.is_over or policy.waits_for_metrics:
         evaluations = run.evaluations
         nodes = evaluations.evaluators.sample(state.plan, state.last) if evaluations.enabled else {}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,7 @@ from ..records.run_log import RunLog
 from ..results import GossipResult
 from ..settings import Settings
 from ..values.initial import InitialModel
-from ..values.outcome import Outcome
+from ..values.outcome import Change
 from ..values.spec import RunSpec
 from ..values.state import RunState
 from .contract import SegmentStrategy
@@ -44,14 +44,14 @@ class Resuming:
     ----------
     state : RunState, optional
         That of the earlier run.
-    outcome : Outcome
-        The sum of its outcomes.
+    outcome : sequence of Change
+        The sum of its changes.
     store : Path, optional
         The folder in which the peer of a simulation keeps its models.
     """
 
     state: RunState | None = None
-    outcome = Outcome()
+    outcome: Sequence[Change] = ()
     store: Path | None = None
 
     @property

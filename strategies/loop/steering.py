@@ -26,7 +26,7 @@ from ...server_free.topologies.base import Weights
 from ...server_free.topologies.explicit import connected_parts
 from ..nodes.messenger import Answers
 from ..planning.mean_model import is_shared
-from ..values.outcome import Outcome
+from ..values.outcome import NodeChange
 from .training_run import TrainingRun
 
 ConfigureRound = Callable[[int, Round, Mapping[int, NodeStatus]], Round]
@@ -102,7 +102,7 @@ class Steering:
             return plan
         return replace(plan, decided=(*plan.decided, Decision(round, active, rows)))
 
-    def statuses(self, answers: Answers) -> Outcome:
+    def statuses(self, answers: Answers) -> NodeChange:
         """Return the statuses of the nodes that were active in the round of these answers."""
         run, round = self.run, answers.last
         trained = run.metrics_by_round(answers.replies.values()).get(round, {})
@@ -120,7 +120,7 @@ class Steering:
             statuses[node] = NodeStatus(
                 before.name, round, mixed | metrics, seconds, uplink, before.last_failure
             )
-        return Outcome(statuses=statuses)
+        return NodeChange(statuses=statuses)
 
     def warn_of_groups(self) -> None:
         """Warn if the final mean joins groups that the second half of the run has kept apart."""

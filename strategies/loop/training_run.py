@@ -31,7 +31,15 @@ from ..planning.renewal import Renewal
 from ..seams import AddOn, Aggregate
 from ..values.initial import InitialModel
 from ..values.order import EvaluationOrder, Order, SegmentOrder, Task, UserRecords
-from ..values.outcome import HistoryMethod, Outcome, RunObserver, ServedModel
+from ..values.outcome import (
+    Change,
+    HistoryMethod,
+    MixingChange,
+    ModelChange,
+    NewEvents,
+    RunObserver,
+    ServedModel,
+)
 from ..values.spec import Reshaped, RunSpec, new_key, new_training_id
 from ..values.state import RunState
 from .accounting import Accounting
@@ -69,8 +77,8 @@ class Checkpointer:
         """The order of the earlier run whose rounds the next one is to adopt."""
         return None
 
-    def add(self, outcome: Outcome) -> None:
-        """Take the outcome of a step."""
+    def add(self, change: Change) -> None:
+        """Take a change."""
 
     def running(self, run: TrainingRun) -> AbstractContextManager[None]:
         """Return the block in which the run trains."""
@@ -159,16 +167,17 @@ class TrainingRun:
             aggregate = addon.around(aggregate, evaluating)
         return aggregate(records)
 
-    def apply(self, outcome: Outcome) -> None:
-        """Apply an outcome to the state, and pass it on to the records."""
-        self.state.apply(outcome)
-        for record in self.records:  # the log, the run folder, the checkpoint
-            record.add(outcome)
+    def apply(self, *changes: Change) -> None:
+        """Apply changes to the state, and pass them on to the records."""
+        for change in changes:
+            self.state.apply(change)
+            for record in self.records:  # the log, the run folder, the checkpoint
+                record.add(change)
 
-    def remember(self, outcome: Outcome) -> None:
-        """Apply an outcome and save it in the checkpoint, but not in the log or the run folder."""
-        self.state.apply(outcome)
-        self.checkpointer.add(outcome)
+    def remember(self, change: Change) -> None:
+        """Apply a change and save it in the checkpoint, but not in the log or the run folder."""
+        self.state.apply(change)
+        self.checkpointer.add(change)
 
     def train(
         self,
@@ -179,7 +188,7 @@ class TrainingRun:
         renewal: Renewal | None,
     ) -> tuple[Answers, float]:
         """Carry out the order of a segment; return the answers and their wall time."""
-        self.apply(self.runtime.start_segment(order))
+        self.apply(*self.runtime.start_segment(order))
         while True:
             self.collected = Collected()
             sent = time.monotonic()
@@ -223,7 +232,7 @@ class TrainingRun:
         self.answers = answers
         self.collected = self.collected.after(order, answers)
         outcome = self.accounting.outcome(self.spec, self.state, order, answers)
-        self.apply(replace(outcome, consensus_distance=self.collected.distances(answers)))
+        self.apply(*outcome, MixingChange(consensus_distance=self.collected.distances(answers)))
         return answers
 
     def _settle_unreturned(
@@ -244,18 +253,18 @@ class TrainingRun:
             again = first_calls(self.spec, order, answers, self.roster)
             if any(again.get(kind) and not calls[kind] for kind in calls):
                 log(WARNING, NEEDED)
-                self.apply(Outcome(unreturned=KEEP, served=mean))
+                self.apply(ModelChange(unreturned=KEEP, served=mean))
                 return answers
             self._go_back(order, layout, answers)
             answers = repeat(order, layout=layout)
         if TRAINING in calls:
-            self.apply(Outcome(unreturned=DROP))
+            self.apply(ModelChange(unreturned=DROP))
         return answers
 
     def _go_back(self, order: Order, layout: ArrayLayout, answers: Answers) -> None:
         """Let the peers drop the work on the latest order, as they do for a run that resumes."""
         last, live = self.state.last, self.roster.live
-        self.apply(self.accounting.costs(self.state, order, answers))
+        self.apply(*self.accounting.costs(self.state, order, answers))
         run_no = self.checkpointer.go_back(self.spec.run_no)
         self.spec = replace(self.spec, repeated=last, adopted=0, run_no=run_no, key=new_key())
         register = SegmentOrder.after(last, dict.fromkeys(sorted(live), Task()))
@@ -353,7 +362,7 @@ class TrainingRun:
 
     def _add_events(self, events: Sequence[Event]) -> None:
         if events:
-            self.apply(Outcome(events=tuple(events)))
+            self.apply(NewEvents(tuple(events)))
 
     def _is_due(self, underway: Underway, renewal: Renewal | None, elapsed_s: float) -> bool:
         """Return whether it is time for new leases, or for a new standing order."""
@@ -397,7 +406,7 @@ class TrainingRun:
         self._restart(reshaped, self.spec.reshaped(reshaped))
 
     def _restart(self, reshaped: Reshaped, spec: RunSpec) -> None:
-        self.apply(Outcome(reshaped=reshaped))
+        self.apply(ModelChange(reshaped=reshaped))
         self.spec = spec
         self.codecs = self._new_codecs()
         self.runtime.begin_again(self.spec)

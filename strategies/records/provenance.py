@@ -21,7 +21,7 @@ from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
 from ..results import GossipResult, SearchResult
 from ..runtimes.runtime import Runtime
-from ..values.outcome import Contributions, Outcome
+from ..values.outcome import Contributions, NodeChange, Outcome, ProgressChange
 from ..values.spec import RunSpec
 from ..values.state import RunState
 from .cuts import CutCheck
@@ -41,19 +41,21 @@ class Provenance:
         self._cuts = CutCheck()
         self._sizes: dict[int, tuple[int, float]] = {}  # node -> its latest round and examples
 
-    def add_rounds(self, spec: RunSpec, ended: EndedRounds) -> Outcome:
+    def add_rounds(self, spec: RunSpec, ended: EndedRounds) -> NodeChange:
         """Return the sizes in rounds of a running segment, as a node may die before it replies."""
         if spec.settings.weighting != EXAMPLES:
-            return Outcome()
+            return NodeChange()
         key = spec.settings.weighted_by_key
         sizes = self._new_sizes(
             (round, node, metrics_of(records).get(key))
             for round, by_node in ended.trained.items()
             for node, records in by_node.items()
         )
-        return Outcome(contributions=(Contributions(sizes=sizes),) if sizes else ())
+        return NodeChange(contributions=(Contributions(sizes=sizes),) if sizes else ())
 
-    def add_segment(self, spec: RunSpec, state: RunState, first: int, answers: Answers) -> Outcome:
+    def add_segment(
+        self, spec: RunSpec, state: RunState, first: int, answers: Answers
+    ) -> NodeChange:
         """Return who has trained in the segment from ``first`` on, and on how many examples."""
         if spec.settings.weighting == EXAMPLES and not state.plan.is_complete:
             self._cuts.add_segment(state.plan, first, answers)
@@ -89,7 +91,7 @@ class Provenance:
             if round != state.first_trained.get(node):
                 first_trained[node] = round
         contributions = (Contributions(skipped, sizes),) if skipped or sizes else ()
-        return Outcome(first_trained=first_trained, contributions=contributions)
+        return NodeChange(first_trained=first_trained, contributions=contributions)
 
     def why_no_exchange(self, spec: RunSpec, result: GossipResult) -> str:
         """Return the reason and the remedy if connections have kept all models from arriving."""
@@ -230,7 +232,7 @@ def reopened(state: RunState) -> Outcome:
     if not state.first_trained:  # older checkpoints do not have them
         for round in range(state.last, 0, -1):
             first_trained |= {node: round for node in state.plan.active(round) if node != VACANT}
-    return Outcome(verdict=Verdict(), first_trained=first_trained)
+    return [ProgressChange(verdict=Verdict()), NodeChange(first_trained=first_trained)]
 
 
 def _missing_rounds(

@@ -17,7 +17,6 @@ from ...server_free.arrays.models import Signature, signature_bytes
 from ...server_free.flower_internals import from_record
 from ...server_free.plans import VACANT, Plan
 from ...server_free.runs.display import Show
-from ...server_free.runs.events import Event
 from ...server_free.runs.life_cycle import Ending, FinalModel, end_row
 from ...server_free.runs.pending import PendingSegment, write_pending
 from ...server_free.runs.rows import (
@@ -37,7 +36,24 @@ from ...server_free.runs.writer import RunWriter
 from ..nodes.joining import Member
 from ..results import GossipResult, epsilon_by_mechanism, lateness, mostly_clipped, storable
 from ..values.order import SegmentOrder
-from ..values.outcome import Members, Outcome, SegmentEnd, ServedModel, SimulatedRound, merged
+from ..values.outcome import (
+    Change,
+    ClockChange,
+    CostChange,
+    Members,
+    MetricChange,
+    MixingChange,
+    ModelChange,
+    NewEvents,
+    NodeChange,
+    OrderedChange,
+    Outcome,
+    ProgressChange,
+    SegmentEnd,
+    ServedModel,
+    SimulatedRound,
+    merged,
+)
 from ..values.state import RunState
 
 MAX_MISSING_ROWS = 10_000
@@ -63,7 +79,7 @@ class RunRecorder:
     plan : Plan
         The plan at the start.
     earlier : Outcome
-        The outcomes of the run that this one resumes, which has rows for them.
+        The changes of the run that this one resumes, which has rows for them.
     served : ServedModel, optional
         The model that the folder gets if the run fetches no other.
     writer : RunWriter, optional
@@ -89,10 +105,12 @@ class RunRecorder:
         self._began = time.monotonic()
         self._planned_rounds = plan.num_rounds
         self._totals = RunState(plan, GossipResult(), served=served)
-        self._totals.apply(earlier)
-        self._num_missing = len(earlier.missing_models)
-        self._metrics: list[Outcome] = []  # those whose metrics have no rows yet
-        self._unwritten = [Outcome(relayed=earlier.relayed)]  # those in no segment's row yet
+        self._totals.apply(*earlier)
+        result = self._totals.result
+        self._num_missing = len(result.missing_models)
+        self._metrics: list[MetricChange] = []  # those that have no rows yet
+        # The changes that are in no segment's row yet.
+        self._unwritten: Outcome = [CostChange(relayed=merged(CostChange, earlier).relayed)]
         self._first = self._totals.last + 1  # the first round in no such row
         self._marks = [(self._totals.last, 0.0)]  # last rounds of reports, with their seconds
         self._written_s = -_EVERY_S
@@ -102,50 +120,44 @@ class RunRecorder:
         self._num_trained: Counter[int] = Counter()  # round -> nodes that have reported a training
         self._order_first = self._first  # of the latest order
         self._simulated = _SimulatedTimes()
-        self._simulated.add(earlier.simulated_rounds)
-        self._write_events(earlier.events)
-        if writer and earlier.last:
-            writer.write([_earlier_row(self._totals.result), *_late_rows(earlier)])
+        self._simulated.add(merged(ClockChange, earlier).rounds)
+        if writer:
+            writer.write(map(EventRow, merged(NewEvents, earlier).events))
+        if writer and self._resumed:
+            writer.write([_earlier_row(result), *_late_rows(earlier)])
 
-    def add(self, outcome: Outcome) -> None:
-        """Take the outcome of a step, and write the rows that are complete with it."""
-        self._totals.apply(outcome)
-        self._simulated.add(outcome.simulated_rounds)
-        self._unwritten.append(outcome)
-        for _, report in outcome.reports:
-            self._num_trained.update(report.rounds)
-        has_means = outcome.train_metrics or outcome.evaluate_metrics or outcome.server_metrics
-        if has_means or outcome.node_metrics:
-            self._metrics.append(outcome)
-        if outcome.order:
-            self._begin_segment(outcome.order)
-        if outcome.reshaped and self._writer:
-            self._writer.configure(
-                training=outcome.reshaped.training,
-                parameters=num_parameters(outcome.reshaped.shapes),
-                model_bytes=signature_bytes(outcome.reshaped.shapes),
-            )
-        if outcome.members:
-            self._add_newcomers(outcome.members)
-        if outcome.events:
-            self._write_events(outcome.events)
-        if outcome.reached:
-            self._write_reached(outcome.reached)
-        if outcome.last is not None:
-            self._withdraw_announcement()
-        if outcome.is_trained:
-            self._write_rounds()
-        if outcome.end and (self._is_due or self._totals.last == self._totals.plan.num_rounds):
-            self._write_segment(outcome.end)
+    def add(self, change: Change) -> None:
+        """Take a change, and write the rows that are complete with it."""
+        self._totals.apply(change)
+        self._unwritten.append(change)
+        match change:
+            case ProgressChange():
+                self._advance(change)
+            case MetricChange():
+                self._metrics.append(change)
+            case ClockChange():
+                self._simulated.add(change.rounds)
+            case CostChange():
+                for _, report in change.reports:
+                    self._num_trained.update(report.rounds)
+            case NodeChange() if change.members:
+                self._add_newcomers(change.members)
+            case NewEvents() if self._writer and change.events:
+                self._writer.write(map(EventRow, change.events))
+            case ModelChange() if self._writer and change.reshaped:
+                self._writer.configure(
+                    training=change.reshaped.training,
+                    parameters=num_parameters(change.reshaped.shapes),
+                    model_bytes=signature_bytes(change.reshaped.shapes),
+                )
 
     def ending(self, error: BaseException | None) -> Ending:
         """Write the metrics that have no row yet, and return the last entries of the folder."""
         self._withdraw_announcement()
-        totals, rest = self._totals, merged(self._unwritten)
-        rows = self._metric_rows() + _late_rows(rest)
-        rows += [
-            CrossSiteRow(owner, self._seconds(), one) for owner, one in rest.cross_site.items()
-        ]
+        totals = self._totals
+        rows = self._metric_rows() + _late_rows(self._unwritten)
+        for owner, metrics in totals.result.cross_site.items():
+            rows.append(CrossSiteRow(owner, self._seconds(), metrics))
         self._emit([*rows, totals.devices] if totals.devices else rows)
         is_early = error is None and totals.plan.num_rounds < self._planned_rounds
         row = end_row(
@@ -177,6 +189,18 @@ class RunRecorder:
             return self._num_trained[round]
         return len(set(self._totals.plan.active(round)) - {VACANT}) if round else 0
 
+    def _advance(self, change: ProgressChange) -> None:
+        if change.order:
+            self._begin_segment(change.order)
+        if change.reached:
+            self._write_reached(change.reached)
+        if change.last is not None:
+            self._withdraw_announcement()
+        if change.is_trained:
+            self._write_rounds()
+        if change.end and (self._is_due or self._totals.is_over):
+            self._write_segment(change.end)
+
     def _begin_segment(self, order: SegmentOrder) -> None:
         """Announce a long segment, unless the nodes have reported the rounds of the last one."""
         self._is_due = order.pauses or bool(order.evaluated)
@@ -186,10 +210,6 @@ class RunRecorder:
             pending = PendingSegment(order.first, order.last, time.time(), order.expected_s)
             write_pending(self._writer.folder, pending)
             self._is_announced = True
-
-    def _write_events(self, events: Sequence[Event]) -> None:
-        if self._writer:
-            self._writer.write(map(EventRow, events))
 
     def _write_reached(self, round: int) -> None:
         """Write the rounds that the nodes have reported in the middle of a segment."""
@@ -227,13 +247,14 @@ class RunRecorder:
 
     def _write_segment(self, end: SegmentEnd) -> None:
         """Write the end of a segment, after its evaluation: its metrics, failures and costs."""
-        outcome = merged(self._unwritten)
+        outcome = self._unwritten
         self._unwritten = []
         rows = [] if self._metrics_at_end else self._metric_rows()
+        missing = merged(MixingChange, outcome).missing_models
         room = max(0, MAX_MISSING_ROWS - self._num_missing)
-        rows += map(MissingModelRow, outcome.missing_models[:room])
+        rows += map(MissingModelRow, missing[:room])
         rows += _late_rows(outcome)
-        self._num_missing += len(outcome.missing_models)
+        self._num_missing += len(missing)
         segment = _segment_row(self._first, self._seconds(), end, outcome, self._totals)
         self._emit([*rows, replace(segment, active=self._num_active(segment.last))])
         self._first = self._totals.last + 1
@@ -241,14 +262,14 @@ class RunRecorder:
 
     def _metric_rows(self, with_evaluations: bool = True) -> list[Row]:
         """Return the rows of the metrics that have none yet."""
-        new = merged(self._metrics)
+        new = merged(MetricChange, self._metrics)
         self._metrics = []
         rows: list[Row] = [
             RoundRow(round, seconds, metrics, active=self._num_active(round))
             for round, seconds, metrics in self._timed(new.train_metrics)
         ]
         if not with_evaluations:
-            self._metrics = [with_fields(new, train_metrics={})]
+            self._metrics = [replace(new, train_metrics={})]
             return rows
         for round, seconds, metrics in self._timed(new.evaluate_metrics):
             nodes = dict(sorted(new.node_metrics.get(round, {}).items()))
@@ -278,7 +299,8 @@ class RunRecorder:
 
 
 def _late_rows(outcome: Outcome) -> list[Row]:
-    return [LateRow(lateness(outcome.late_updates))] if outcome.late_updates else []
+    updates = merged(OrderedChange, outcome).late_updates
+    return [LateRow(lateness(updates))] if updates else []
 
 
 def _earlier_row(result: GossipResult) -> EarlierRow:
@@ -295,16 +317,19 @@ def _earlier_row(result: GossipResult) -> EarlierRow:
 def _segment_row(
     first: int, seconds: float, end: SegmentEnd, outcome: Outcome, totals: RunState
 ) -> SegmentRow:
+    nodes = merged(NodeChange, outcome)
+    mixing = merged(MixingChange, outcome)
+    costs = merged(CostChange, outcome)
     missing: dict[int, str] = {}
-    for node, reason in outcome.failures:
+    for node, reason in nodes.failures:
         missing.setdefault(node, reason)
-    for one in outcome.missing_models:
+    for one in mixing.missing_models:
         missing.setdefault(one.holder, one.reason)
     fetched, published = Counter[int](), Counter[int]()
-    for node, num_bytes in outcome.fetched:
+    for node, num_bytes in costs.fetched:
         fetched[node] += num_bytes
     node_seconds: dict[int, float] = {}
-    for node, report in outcome.reports:
+    for node, report in costs.reports:
         published[node] += report.traffic.bytes_published
         if report.trainings.seconds:
             node_seconds[node] = node_seconds.get(node, 0.0) + report.trainings.seconds
@@ -314,20 +339,20 @@ def _segment_row(
         seconds=seconds,
         live=end.num_live,
         missing=dict(sorted(missing.items())),
-        returned=outcome.returned,
+        returned=nodes.returned,
         bytes_between_clients=totals.result.traffic.bytes_between_clients,
         bytes_through_server=totals.result.traffic.bytes_through_server,
-        consensus_distances=outcome.consensus_distance,
+        consensus_distances=mixing.consensus_distance,
         node_bytes={
             node: (fetched[node], published[node]) for node in sorted({*fetched, *published})
         },
         node_seconds={node: round(s, 4) for node, s in sorted(node_seconds.items())},
         epsilon=epsilon_by_mechanism(totals.result.privacy),
         outliers=mostly_clipped(totals.result.clipped, totals.plan, totals.last),
-        relayed=outcome.relayed_by_pair(),
+        relayed=costs.relayed_by_pair(),
         mixer_metrics={
             round: aggregate(list(by_node.values()), "")
-            for round, by_node in outcome.mixer_metrics.items()
+            for round, by_node in mixing.mixer_metrics.items()
         },
     )
 

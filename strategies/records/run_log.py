@@ -39,7 +39,7 @@ from ...server_free.runs.log_table import (
 )
 from ...server_free.support.logs import counted, log, size_text
 from ..results import GossipResult, SearchResult, lateness, storable
-from ..values.outcome import Outcome
+from ..values.outcome import Change, ClockChange, CostChange, Outcome, ProgressChange, merged
 from ..values.state import RunState
 from .stalled_loss import CHECKED_AFTER, warn_if_stalled
 
@@ -107,14 +107,14 @@ class RunLog:
         else:
             self._earlier_passes_s += self._state.result.simulated_seconds or 0.0
         self._simulated = {}
-        self._note_played(earlier)
+        self._note_played(merged(ClockChange, earlier))
         if shows_evaluations and not self._shows_evaluations:  # the run after a search
             self._table, self._last = LogTable(self.num_rounds), 0
         self._shows_evaluations = shows_evaluations
         self._counts_idle = counts_idle
-        self._resumed = earlier.last or 0
         self._state = RunState(plan, GossipResult())
-        self._state.apply(earlier)
+        self._state.apply(*earlier)
+        self._resumed = self._state.last
         # Traffic counts from the first round of the training, and time from the resume.
         self._before = (self._resumed, 0.0)
         self._exchanged = {self._resumed: self._state.result.traffic.bytes_between_clients}
@@ -124,18 +124,20 @@ class RunLog:
             # The nodes may evaluate the last of these rounds only in the next segment.
             self._last = self._resumed if self._resumed in evaluated else self._resumed - 1
 
-    def add(self, outcome: Outcome) -> None:
-        """Take the outcome of a step, and add rows once its rounds are evaluated."""
-        self._state.apply(outcome)
-        self._note_played(outcome)
-        self._exchanged |= outcome.exchanged
-        if outcome.advice is not None:
-            self._advice = outcome.advice
-        # As in the run folder, the time of the evaluation comes later.
-        if outcome.is_trained or outcome.reached:
-            self._trained_s = self.seconds()
-        if outcome.last_complete is not None:
-            self._add_rows(outcome.last_complete)
+    def add(self, change: Change) -> None:
+        """Take a change, and add rows once their rounds are evaluated."""
+        self._state.apply(change)
+        match change:
+            case ClockChange():
+                self._note_played(change)
+            case CostChange():
+                self._exchanged |= change.exchanged
+            case ProgressChange():
+                # As in the run folder, the time of the evaluation comes later.
+                if change.is_trained or change.reached:
+                    self._trained_s = self.seconds()
+                if change.last_complete is not None:
+                    self._add_rows(change.last_complete)
         self._log_played()
 
     def add_candidate(self, round: int, num_active: int, metrics: Mapping[str, Any]) -> None:
@@ -262,8 +264,10 @@ class RunLog:
             cost = {"exchanged": size_text(traffic)} | time_cell(seconds, is_simulated=True)
             self._table.add(round, cells | cost, is_evaluation)
 
-    def _note_played(self, outcome: Outcome) -> None:
-        for round, played in outcome.simulated_rounds.items():
+    def _note_played(self, clock: ClockChange) -> None:
+        if clock.advice is not None:
+            self._advice = clock.advice
+        for round, played in clock.rounds.items():
             self._simulated[round] = played.seconds, played.bytes_between_clients
 
 

@@ -66,7 +66,7 @@ class Deployment(Runtime):
             self.lease_start_s = time.monotonic() - began
         if self._relays:
             self._relays.check(self._may_wait)
-        return Outcome()
+        return []
 
     @property
     def all_live(self) -> bool:
@@ -121,7 +121,7 @@ class Deployment(Runtime):
             self.leases.wait_for_turn()
             if self.lease_s > left_s:  # these are new ones
                 self.lease_start_s = time.monotonic() - began
-        return Outcome()
+        return []
 
     def begin_again(self, spec: RunSpec) -> None:
         """Do nothing: each client registers a training with its own peer."""

@@ -16,7 +16,7 @@ from ..nodes.joining import Member
 from ..nodes.messenger import Answers
 from ..results import TrafficTotal
 from ..values.order import Order, SegmentOrder, UserRecords
-from ..values.outcome import Outcome
+from ..values.outcome import CostChange, Outcome
 from ..values.spec import RunSpec
 from ..values.state import RunState
 from .timekeeper import Timekeeper
@@ -173,7 +173,7 @@ class Runtime(ABC):
 
     def start_segment(self, order: SegmentOrder) -> Outcome:
         """Return what is known of a segment before it is trained."""
-        return Outcome()
+        return []
 
     def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return the run's traffic after an order, and each node's part of that order's."""
@@ -184,7 +184,7 @@ class Runtime(ABC):
             min(report.traffic.bytes_relayed, report.traffic.bytes_fetched) for report in reports
         )
         added = TrafficTotal(sum(by_node.values()), through, relayed)
-        return Outcome(traffic=state.result.traffic + added, fetched=tuple(by_node.items()))
+        return [CostChange(traffic=state.result.traffic + added, fetched=tuple(by_node.items()))]
 
     def _moved(self, state: RunState, order: Order, answers: Answers) -> Moved:
         fetched = {node: one.report.traffic.bytes_fetched for node, one in answers.reports.items()}

@@ -76,7 +76,7 @@ class SharedPeer(Runtime):
         self._traffic = DeployedTraffic(spec, self._policy, scheduler)
         if self._sums:
             log(INFO, _WITHOUT_MASKS)
-        return Outcome()
+        return []
 
     def begin_again(self, spec: RunSpec) -> None:
         """Do the same for the new training."""

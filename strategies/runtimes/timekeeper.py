@@ -29,7 +29,7 @@ class Timekeeper:
 
     def follow(self, plan: Plan, round: int) -> Outcome:
         """Take note that ``configure_round`` has decided on a round; return what that changes."""
-        return Outcome()
+        return []
 
     def working(self, first: int, active: set[int]) -> Collection[int]:
         """Return those of the ``active`` nodes that get the order beginning with ``first``."""
@@ -61,7 +61,7 @@ class Timekeeper:
 
     def end_segment(self, plan: Plan, answers: Answers, codecs: CodecChoice) -> Outcome:
         """Return the time and the traffic of a segment, if the answers do not tell them."""
-        return Outcome()
+        return []
 
     def measured(self, answers: Answers, codecs: CodecChoice) -> list[Measured]:
         """Return the times by which the codec of the next segment is chosen."""
@@ -86,4 +86,4 @@ class Timekeeper:
 
     def finish(self, state: RunState, is_complete: bool) -> Outcome:
         """Return the time and traffic after the last round, or after the one before an error."""
-        return Outcome()
+        return []

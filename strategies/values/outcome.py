@@ -1,15 +1,16 @@
-"""Outcomes: the changes that one step makes to a run.
+"""Outcomes: the changes that one step makes to a run, with a type for each subject.
 
-The state of a run is the sum of its outcomes. The checkpoint, the run folder and the log get the
-same outcomes. They never read the run's state, but may keep one of their own.
+The state of a run is the sum of its changes. The checkpoint, the run folder and the log get the
+same changes. They never read the run's state, but may keep one of their own.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, fields
-from typing import Any, Literal, Protocol
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Any, Literal, Protocol, TypeVar
 
 import msgspec
 from flwr.app import ArrayRecord, MetricRecord
@@ -26,7 +27,7 @@ from ...server_free.runs.events import Event
 from ...server_free.runs.rows import DevicesRow, Metrics
 from ...server_free.runs.verdict import Verdict
 from ...server_free.sections.ordered_models import ModelAtNodes, Update
-from ..results import GossipResult, LateUpdate, NodeEvaluation, SecureSum, TrafficTotal
+from ..results import METRICS, GossipResult, LateUpdate, NodeEvaluation, SecureSum, TrafficTotal
 from .order import SegmentOrder
 from .spec import Reshaped
 
@@ -115,15 +116,21 @@ class SegmentEnd:
     """False if a peer that ends with the run could not write a model of this segment to disk."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class Outcome:
-    """The changes of one step. Most fields are those of :class:`.GossipResult`.
+class Change(msgspec.Struct, frozen=True):
+    """News about one subject of a run. Most fields are those of :class:`.GossipResult`.
 
     The default of a field says how it is applied. A tuple is appended, a dict replaces the entries
     with its keys, and any other value replaces the one before, unless it is None.
     """
 
-    # The run's progress
+
+Outcome = list[Change]
+"""The changes of one step, in the order in which they are applied."""
+
+
+class ProgressChange(Change, frozen=True):
+    """The plan, and the stages of a segment in their order."""
+
     plan: Plan | None = None
     order: SegmentOrder | None = None
     """That of the next segment, before any node gets it."""
@@ -133,21 +140,24 @@ class Outcome:
     """The last round of the latest segment that was trained."""
     is_trained: bool | None = None
     """True once the rounds of a segment have their metrics; its evaluation may follow."""
+    verdict: Verdict | None = None
     last_complete: int | None = None
     """Given after that evaluation: the last round with all metrics, which may be an earlier one."""
     end: SegmentEnd | None = None
-    verdict: Verdict | None = None
-    events: tuple[Event, ...] = ()
-    """The run folder and the checkpoint write them at once, also in the middle of a segment."""
 
-    # Models
+
+class NewEvents(Change, frozen=True):
+    """The run folder and the checkpoint write these at once, also in the middle of a segment."""
+
+    events: tuple[Event, ...] = ()
+
+
+class ModelChange(Change, frozen=True):
+    """The mean model, and the form in which models travel."""
+
     served: ServedModel | None = None
     best_slots: range | None = None
     """Those of the best candidate of a search."""
-    current: ModelAtNodes | None = None
-    """The model with which a project's strategy goes on after the last round."""
-    without_final_model: frozenset[int] | None = None
-    """The late sites that were given up, and those that were to save it but have not got it."""
     reshaped: Reshaped | None = None
     needs_initial: bool | None = None
     """Whether further nodes get the initial model; see :mod:`..planning.initial_model`."""
@@ -155,69 +165,69 @@ class Outcome:
     """Those of the :class:`.ArrayLayout`."""
     unreturned: str | None = None
     """The value for that option if it is left open; see :mod:`..loop.unreturned`."""
+    codecs: dict[int, str] = {}
+    cuttings: dict[int, Cutting] = {}
+
+
+class MixingChange(Change, frozen=True):
+    """The course of the exchange between the nodes."""
+
     missing_models: tuple[MissingModel, ...] = ()
     stale_models: tuple[StaleModel, ...] = ()
-    late_updates: tuple[LateUpdate, ...] = ()
-    updates: Mapping[int, Update] | None = None
-    """Node -> the update that stands in for it if it is late in the next round."""
-    secure_sums: dict[int, SecureSum] = field(default_factory=dict)
-    secure_evaluations: dict[int, SecureSum] = field(default_factory=dict)
-    clipped: dict[int, int] = field(default_factory=dict)
-    codecs: dict[int, str] = field(default_factory=dict)
-    cuttings: dict[int, Cutting] = field(default_factory=dict)
+    clipped: dict[int, int] = {}
+    consensus_distance: dict[int, float] = {}
+    mixer_metrics: dict[int, dict[int, Metrics]] = {}
+    unreachable: list[Unreachable] | None = None
 
-    # Nodes
+
+class NodeChange(Change, frozen=True):
+    """The members of the run, and the work and failures of each."""
+
     members: Members | None = None
     returned: tuple[int, ...] = ()
     failures: tuple[tuple[int, str], ...] = ()
     failing: Mapping[int, Backoff] | None = None
     """The nodes whose last training has failed."""
-    first_trained: dict[int, int] = field(default_factory=dict)
+    first_trained: dict[int, int] = {}
     """Node -> the first round that it has trained; see :mod:`..records.provenance`."""
     contributions: tuple[Contributions, ...] = ()
-    participation: Participation | None = None
-    """Which nodes were in the same secure sums; given if that has changed."""
-    unreachable: list[Unreachable] | None = None
-    privacy: dict[int, PrivacySpent] = field(default_factory=dict)
-    statuses: dict[int, NodeStatus] = field(default_factory=dict)
+    statuses: dict[int, NodeStatus] = {}
     """For ``configure_round``."""
+    node_evaluations: dict[int, NodeEvaluation | None] = {}
+    """None deletes an entry."""
 
-    # Metrics, by round
-    train_metrics: dict[int, MetricRecord] = field(default_factory=dict)
-    evaluate_metrics: dict[int, MetricRecord] = field(default_factory=dict)
-    server_metrics: dict[int, MetricRecord] = field(default_factory=dict)
-    consensus_distance: dict[int, float] = field(default_factory=dict)
-    mixer_metrics: dict[int, dict[int, Metrics]] = field(default_factory=dict)
-    node_metrics: dict[int, dict[int, Metrics]] = field(default_factory=dict)
+
+class MetricChange(Change, frozen=True):
+    """Metrics by round."""
+
+    train_metrics: dict[int, MetricRecord] = {}
+    evaluate_metrics: dict[int, MetricRecord] = {}
+    server_metrics: dict[int, MetricRecord] = {}
+    node_metrics: dict[int, dict[int, Metrics]] = {}
     """Round -> node -> the metrics of which ``evaluate_metrics`` are the mean."""
-    idle_rounds: dict[int, dict[int, int]] = field(default_factory=dict)
+    idle_rounds: dict[int, dict[int, int]] = {}
     """Round -> idle node -> the round of the older model that it has evaluated."""
     unaggregated: tuple[tuple[str, int], ...] = ()
     """Field of the result and round, if a project's strategy has made nothing of these metrics."""
     history: tuple[HistoryEntry, ...] = ()
 
-    # Metrics, by node
-    node_evaluations: dict[int, NodeEvaluation | None] = field(default_factory=dict)
-    """None deletes an entry."""
-    cross_site: dict[int, dict[int, Metrics]] = field(default_factory=dict)
-    alone: GossipResult | None = None
+    def by_field(self) -> dict[str, dict[int, MetricRecord]]:
+        """Return field of the result -> round -> metrics."""
+        means = (self.train_metrics, self.evaluate_metrics, self.server_metrics)
+        return dict(zip(METRICS, means, strict=True))
 
-    # Costs
+
+class CostChange(Change, frozen=True):
+    """Bytes and seconds."""
+
     traffic: TrafficTotal | None = None
-    exchanged: dict[int, int] = field(default_factory=dict)
+    exchanged: dict[int, int] = {}
     """Round within a segment -> the bytes between clients from the start of the run to its end."""
     fetched: tuple[tuple[int, int], ...] = ()
     relayed: tuple[tuple[int, int, int], ...] = ()
     """Reader, holder and the further bytes."""
     reports: tuple[tuple[int, Report], ...] = ()
     """Each node with its validated report, for the figures that the result does not keep."""
-
-    # A simulated network
-    simulated_seconds: float | None = None
-    simulated_rounds: dict[int, SimulatedRound] = field(default_factory=dict)
-    devices: DevicesRow | None = None
-    advice: str | None = None
-    """To switch overlap on or off."""
 
     def relayed_by_pair(self) -> list[tuple[int, int, int]]:
         """Return ``relayed`` with one entry for each pair, sorted."""
@@ -227,31 +237,79 @@ class Outcome:
         return [(*pair, num_bytes) for pair, num_bytes in sorted(totals.items()) if num_bytes]
 
 
-_APPENDED = [one.name for one in fields(Outcome) if one.default == ()]
-_UPDATED = [one.name for one in fields(Outcome) if one.default_factory is dict]
-_REPLACED = [one.name for one in fields(Outcome) if one.default is None]
+class ClockChange(Change, frozen=True):
+    """The time on a simulated network."""
+
+    seconds: float | None = None
+    rounds: dict[int, SimulatedRound] = {}
+    devices: DevicesRow | None = None
+    advice: str | None = None
+    """To switch overlap on or off."""
 
 
-def merged(outcomes: Iterable[Outcome]) -> Outcome:
-    """Return one outcome with the effect of all these, in their order."""
-    appended: dict[str, list[Any]] = {name: [] for name in _APPENDED}
-    changes: dict[str, Any] = {name: {} for name in _UPDATED}
-    for outcome in outcomes:
-        given = vars(outcome)
-        for name in _APPENDED:
-            appended[name] += given[name]
-        for name in _UPDATED:
-            changes[name].update(given[name])
-        for name in _REPLACED:
-            if given[name] is not None:
-                changes[name] = given[name]
-    for name, entries in appended.items():
-        changes[name] = tuple(entries)
-    return Outcome(**changes)
+# Only an add-on or a tool makes the following. They are here since results and checkpoints have
+# their values.
+
+
+class OrderedChange(Change, frozen=True):
+    """The models that a project's strategy orders, and the sites that are late for them."""
+
+    current: ModelAtNodes | None = None
+    """The model with which a project's strategy goes on after the last round."""
+    without_final_model: frozenset[int] | None = None
+    """The late sites that were given up, and those that were to save it but have not got it."""
+    late_updates: tuple[LateUpdate, ...] = ()
+    updates: Mapping[int, Update] | None = None
+    """Node -> the update that stands in for it if it is late in the next round."""
+
+
+class SecureChange(Change, frozen=True):
+    """Secure sums by round."""
+
+    trainings: dict[int, SecureSum] = {}
+    evaluations: dict[int, SecureSum] = {}
+    participation: Participation | None = None
+    """Which nodes were in the same secure sums; given if that has changed."""
+
+
+class PrivacyChange(Change, frozen=True):
+    """The privacy that each node has used up."""
+
+    spent: dict[int, PrivacySpent] = {}
+
+
+class ComparisonChange(Change, frozen=True):
+    """The results of the option ``compare``."""
+
+    alone: GossipResult | None = None
+    cross_site: dict[int, dict[int, Metrics]] = {}
+
+
+C = TypeVar("C", bound=Change)
+
+
+def merged(kind: type[C], changes: Sequence[Change]) -> C:
+    """Return one change with the effect of all those of this ``kind``, in their order."""
+    own = [change for change in changes if isinstance(change, kind)]
+    values: dict[str, Any] = {}
+    for name, default in msgspec.structs.asdict(kind()).items():
+        given = [value for change in own if (value := getattr(change, name)) is not None]
+        if isinstance(default, tuple):
+            values[name] = tuple(chain(*given))
+        elif isinstance(default, dict):
+            values[name] = {key: value for entries in given for key, value in entries.items()}
+        elif given:
+            values[name] = given[-1]
+    return kind(**values)
+
+
+def compacted(changes: Sequence[Change]) -> Outcome:
+    """Return an outcome with the effect of all these, and one change of each kind."""
+    return [merged(kind, changes) for kind in dict.fromkeys(map(type, changes))]
 
 
 class RunObserver(Protocol):
     """Follows a run, to store it or to show it."""
 
-    def add(self, outcome: Outcome) -> None:
-        """Take the outcome of a step."""
+    def add(self, change: Change) -> None:
+        """Take a change."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import TypeVar
 
 from flwr.app import ArrayRecord
 
@@ -16,8 +17,27 @@ from ...server_free.runs.rows import DevicesRow
 from ...server_free.schedules import AllActive, Chosen
 from ...server_free.sections.ordered_models import ModelAtNodes, Update
 from ..results import GossipResult, SearchResult
-from .outcome import Contributions, Members, Outcome, Participation, ServedModel
+from .outcome import (
+    Change,
+    ClockChange,
+    ComparisonChange,
+    Contributions,
+    CostChange,
+    Members,
+    MetricChange,
+    MixingChange,
+    ModelChange,
+    NodeChange,
+    OrderedChange,
+    Participation,
+    PrivacyChange,
+    ProgressChange,
+    SecureChange,
+    ServedModel,
+)
 from .spec import Reshaped, RunSpec
+
+T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -79,45 +99,100 @@ class RunState:
         """Put a model into the result that is fetched only if a callback reads it."""
         self.result.arrays = arrays
 
-    def apply(self, outcome: Outcome) -> None:
-        """Change the state and the result as the outcome says."""
-        if outcome.plan is not None:
-            self.plan = outcome.plan
-        if outcome.last is not None:
-            self.last = outcome.last
-        if outcome.reached is not None:
-            self.reached = outcome.reached
-        if outcome.members is not None:
-            self.members = outcome.members
-        if outcome.end is not None:
-            self.absent = outcome.end.absent
-        if outcome.failing is not None:
-            self.failing = outcome.failing
-        if outcome.participation is not None:
-            self.participation = outcome.participation
-        if outcome.needs_initial is not None:
-            self.needs_initial = outcome.needs_initial
-        if outcome.names is not None:
-            self.names = outcome.names
-        if outcome.unreturned is not None:
-            self.unreturned = outcome.unreturned
-        if outcome.current is not None:
-            self.current = outcome.current
-        if outcome.without_final_model is not None:
-            self.without_final_model = outcome.without_final_model
-        if outcome.updates is not None:
-            self.updates = outcome.updates
-        if outcome.reshaped is not None:
-            self.reshaped = outcome.reshaped
-        if outcome.served is not None:
-            self.served = outcome.served
-        if outcome.devices is not None:
-            self.devices = outcome.devices
-        self.cuttings = self.cuttings | outcome.cuttings
-        self.first_trained.update(outcome.first_trained)
-        self.statuses.update(outcome.statuses)
-        self.contributions += outcome.contributions
-        _add_to_result(self.result, outcome, self.plan)
+    def apply(self, *changes: Change) -> None:
+        """Change the state and the result. Changes of other kinds are only for the records."""
+        result = self.result
+        for change in changes:
+            match change:
+                case ProgressChange():
+                    self._add_progress(change)
+                case ModelChange():
+                    self._add_models(change)
+                case NodeChange():
+                    self._add_nodes(change)
+                case MixingChange():
+                    _add_mixing(result, change)
+                case MetricChange():
+                    for name, by_round in change.by_field().items():
+                        getattr(result, name).update(by_round)
+                case CostChange():
+                    result.traffic = change.traffic or result.traffic
+                    for reader, holder, num_bytes in change.relayed:
+                        result.relayed[reader, holder] += num_bytes
+                case ClockChange():
+                    result.simulated_seconds = _newer(change.seconds, result.simulated_seconds)
+                    self.devices = change.devices or self.devices
+                case OrderedChange():
+                    self.current = change.current or self.current
+                    self.without_final_model = (
+                        change.without_final_model or self.without_final_model
+                    )
+                    self.updates = _newer(change.updates, self.updates)
+                    result.late_updates.extend(change.late_updates)
+                case SecureChange():
+                    self.participation = change.participation or self.participation
+                    result.secure_sums.update(change.trainings)
+                    result.secure_evaluations.update(change.evaluations)
+                case PrivacyChange():
+                    result.privacy.update(change.spent)
+                case ComparisonChange():
+                    result.alone = change.alone or result.alone
+                    result.cross_site.update(change.cross_site)
+
+    def _add_progress(self, change: ProgressChange) -> None:
+        if change.plan:
+            self.plan = change.plan
+            self.result.plan = _for_result(change.plan)
+        self.last = _newer(change.last, self.last)
+        self.reached = _newer(change.reached, self.reached)
+        self.result.verdict = _newer(change.verdict, self.result.verdict)
+        if change.end:
+            self.absent = change.end.absent
+
+    def _add_models(self, change: ModelChange) -> None:
+        result = self.result
+        if served := change.served:
+            self.served = served
+            result.arrays = served.arrays
+            result.served_round = served.round
+            result.served_slots = served.slots
+            result.digest = served.digest
+        if change.best_slots is not None and isinstance(result, SearchResult):
+            result.slots = change.best_slots
+        self.reshaped = change.reshaped or self.reshaped
+        self.needs_initial = _newer(change.needs_initial, self.needs_initial)
+        self.names = _newer(change.names, self.names)
+        self.unreturned = change.unreturned or self.unreturned
+        self.cuttings = self.cuttings | change.cuttings
+        result.codecs.update(change.codecs)
+
+    def _add_nodes(self, change: NodeChange) -> None:
+        self.members = change.members or self.members
+        self.failing = _newer(change.failing, self.failing)
+        self.first_trained.update(change.first_trained)
+        self.statuses.update(change.statuses)
+        self.contributions += change.contributions
+        for node, reason in change.failures:
+            self.result.failures.setdefault(node, []).append(reason)
+        for node, evaluation in change.node_evaluations.items():
+            if evaluation is None:
+                self.result.node_evaluations.pop(node, None)
+            else:
+                self.result.node_evaluations[node] = evaluation
+
+
+def _newer(given: T | None, before: T) -> T:
+    return before if given is None else given
+
+
+def _add_mixing(result: GossipResult, change: MixingChange) -> None:
+    result.missing_models.extend(change.missing_models)
+    result.stale_models.extend(change.stale_models)
+    result.consensus_distance.update(change.consensus_distance)
+    result.mixer_metrics.update(change.mixer_metrics)
+    result.unreachable = _newer(change.unreachable, result.unreachable)
+    for node, count in change.clipped.items():
+        result.clipped[node] = count
 
 
 def _for_result(plan: Plan) -> Plan:
@@ -126,51 +201,3 @@ def _for_result(plan: Plan) -> Plan:
     if isinstance(plan.schedule, Chosen) and plan.schedule.turns == everyone.turns:
         return replace(plan, schedule=everyone)
     return plan
-
-
-def _add_to_result(result: GossipResult, outcome: Outcome, plan: Plan) -> None:
-    if outcome.plan is not None or result.plan is None:
-        result.plan = _for_result(plan)
-    if outcome.served is not None:
-        result.arrays = outcome.served.arrays
-        result.served_round = outcome.served.round
-        result.served_slots = outcome.served.slots
-        result.digest = outcome.served.digest
-    if outcome.best_slots is not None and isinstance(result, SearchResult):
-        result.slots = outcome.best_slots
-    if outcome.verdict is not None:
-        result.verdict = outcome.verdict
-    if outcome.unreachable is not None:
-        result.unreachable = outcome.unreachable
-    if outcome.traffic is not None:
-        result.traffic = outcome.traffic
-    if outcome.simulated_seconds is not None:
-        result.simulated_seconds = outcome.simulated_seconds
-    if outcome.alone is not None:
-        result.alone = outcome.alone
-
-    result.missing_models.extend(outcome.missing_models)
-    result.stale_models.extend(outcome.stale_models)
-    result.late_updates.extend(outcome.late_updates)
-    for node, reason in outcome.failures:
-        result.failures.setdefault(node, []).append(reason)
-    for reader, holder, num_bytes in outcome.relayed:
-        result.relayed[reader, holder] += num_bytes
-
-    result.train_metrics_clientapp.update(outcome.train_metrics)
-    result.evaluate_metrics_clientapp.update(outcome.evaluate_metrics)
-    result.evaluate_metrics_serverapp.update(outcome.server_metrics)
-    result.consensus_distance.update(outcome.consensus_distance)
-    result.mixer_metrics.update(outcome.mixer_metrics)
-    result.secure_sums.update(outcome.secure_sums)
-    result.secure_evaluations.update(outcome.secure_evaluations)
-    result.cross_site.update(outcome.cross_site)
-    result.codecs.update(outcome.codecs)
-    result.privacy.update(outcome.privacy)
-    for node, count in outcome.clipped.items():
-        result.clipped[node] = count
-    for node, evaluation in outcome.node_evaluations.items():
-        if evaluation is None:
-            result.node_evaluations.pop(node, None)
-        else:
-            result.node_evaluations[node] = evaluation

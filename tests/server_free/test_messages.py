@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import zlib
+from importlib import import_module
 from inspect import get_annotations
+from pkgutil import iter_modules
 from typing import Any
 
 import msgspec
@@ -16,6 +19,7 @@ from hypothesis import strategies as st
 
 from flwr_gossip.server_free import messages as orders
 from flwr_gossip.server_free import reports, requests
+from flwr_gossip.server_free import sections as section_types
 from flwr_gossip.server_free.arrays.models import TensorSpec
 from flwr_gossip.server_free.backoff import Backoff
 from flwr_gossip.server_free.errors import ModelError, PlanError, PlanMismatch, one_line
@@ -230,10 +234,39 @@ def test_every_message_fits_into_a_flower_record(kind: type[Payload]) -> None:
     assert again == sample(kind)
 
 
-def test_no_message_has_more_than_15_fields() -> None:
-    kinds = [*KINDS, *PARTS, RunSetup, ExchangeOptions]
-    stored = {JoinReply}
-    assert {one for one in kinds if len(one.__struct_fields__) > 15} == stored
+WITH_MESSAGES = [
+    "addons.resume.section",
+    "addons.resume.server.journal",
+    "addons.secure.notes",
+    "clients.exchange.notes",
+    "clients.outcomes",
+    "server_free.lease_messages",
+    "server_free.messages",
+    "server_free.orders",
+    "server_free.peers.types",
+    "server_free.plans",
+    "server_free.reports",
+    "server_free.requests",
+    "strategies.nodes.interims",
+    "strategies.nodes.messenger",
+    "strategies.nodes.replies",
+    "strategies.values.order",
+    "strategies.values.outcome",
+]
+
+
+def test_no_message_or_outcome_has_more_than_15_fields() -> None:
+    sections = [f"server_free.sections.{one.name}" for one in iter_modules(section_types.__path__)]
+    large = set()
+    for name in [*WITH_MESSAGES, *sections]:
+        module = import_module(f"flwr_gossip.{name}")
+        for kind in vars(module).values():
+            if isinstance(kind, type) and kind.__module__ == module.__name__:
+                names = getattr(kind, "__struct_fields__", getattr(kind, "_fields", ()))
+                if len(dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else names) > 15:
+                    large.add(kind.__name__)
+    # These are stored, and must open in every later release.
+    assert large == {"JoinReply", "Notes", "PlanContent", "RunContext", "SavedSegment"}
 
 
 def test_an_add_on_gets_its_section_only_if_that_is_valid() -> None:

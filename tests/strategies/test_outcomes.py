@@ -10,12 +10,13 @@ from flwr.app import MetricRecord
 
 from common.apps import Crash, initial, play, quadratic_app
 from flwr_gossip.addons.resume.server.journal import SavedOrder
+from flwr_gossip.server_free.backoff import Backoff
 from flwr_gossip.server_free.requests import EvaluationRequest, Mix, SegmentRequest, Train
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.nodes import messenger
-from flwr_gossip.strategies.results import NodeEvaluation, TrafficTotal
+from flwr_gossip.strategies.results import NodeEvaluation
 from flwr_gossip.strategies.values.order import (
     EvaluationOrder,
     EvaluationTask,
@@ -23,7 +24,14 @@ from flwr_gossip.strategies.values.order import (
     SegmentOrder,
     Task,
 )
-from flwr_gossip.strategies.values.outcome import Outcome, merged
+from flwr_gossip.strategies.values.outcome import (
+    CostChange,
+    MixingChange,
+    NodeChange,
+    ProgressChange,
+    compacted,
+    merged,
+)
 from flwr_gossip.strategies.values.state import RunState
 
 pytestmark = pytest.mark.usefixtures("running_clock")
@@ -59,21 +67,30 @@ def test_a_task_has_the_fields_and_the_defaults_of_its_request(task, kinds):
 
 
 def test_merging_appends_updates_and_replaces():
-    first = Outcome(last=1, failures=((0, "a"),), clipped={0: 1, 1: 1}, traffic=TrafficTotal(1))
-    second = Outcome(last=2, failures=((0, "b"),), clipped={1: 3})
-    assert merged([first, second]) == Outcome(
-        last=2, failures=((0, "a"), (0, "b")), clipped={0: 1, 1: 3}, traffic=TrafficTotal(1)
-    )
+    changes = [
+        ProgressChange(last=1, reached=1),
+        NodeChange(failures=((0, "a"),), failing={0: Backoff()}),
+        MixingChange(clipped={0: 1, 1: 1}),
+        ProgressChange(last=2),
+        NodeChange(failures=((0, "b"),), failing={}),
+        MixingChange(clipped={1: 3}),
+    ]
+    assert compacted(changes) == [
+        ProgressChange(last=2, reached=1),
+        NodeChange(failures=((0, "a"), (0, "b")), failing={}),
+        MixingChange(clipped={0: 1, 1: 3}),
+    ]
+    assert merged(CostChange, changes) == CostChange()
 
 
 def test_a_deleted_evaluation_stays_deleted_in_a_merged_outcome():
     state = RunState(Gossip().plan(2, 2), GossipResult())
-    state.apply(Outcome(node_evaluations={0: NodeEvaluation(1, {}), 1: NodeEvaluation(1, {})}))
+    state.apply(NodeChange(node_evaluations={0: NodeEvaluation(1, {}), 1: NodeEvaluation(1, {})}))
     later = [
-        Outcome(node_evaluations={0: NodeEvaluation(2, {})}),
-        Outcome(node_evaluations={0: None}),
+        NodeChange(node_evaluations={0: NodeEvaluation(2, {})}),
+        NodeChange(node_evaluations={0: None}),
     ]
-    state.apply(merged(later))
+    state.apply(merged(NodeChange, later))
     assert list(state.result.node_evaluations) == [1]
 
 
@@ -86,18 +103,18 @@ def test_a_deleted_evaluation_stays_deleted_in_a_merged_outcome():
 )
 @pytest.mark.slow_but_first
 def test_outcomes_give_the_whole_result_live_merged_and_stored(make, tmp_path, monkeypatch):
-    outcomes, apply = [], TrainingRun.apply
+    changes, apply = [], TrainingRun.apply
 
-    def noting(run, outcome):
-        outcomes.append(outcome)
-        apply(run, outcome)
+    def noting(run, *outcome):
+        changes.extend(outcome)
+        apply(run, *outcome)
 
     monkeypatch.setattr(TrainingRun, "apply", noting)
     result = train(make(checkpoint=tmp_path))
     assert result.failures and result.missing_models
 
     replayed = RunState(result.plan, GossipResult())
-    replayed.apply(merged(outcomes))
+    replayed.apply(*compacted(changes))
     assert contents(replayed.result) == contents(result)
     stored = train(make(resume=tmp_path))  # it is complete, so nothing is trained
     assert stored.plan.to_json() == result.plan.to_json()

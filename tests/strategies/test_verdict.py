@@ -34,7 +34,7 @@ from flwr_gossip.strategies import (
 )
 from flwr_gossip.strategies.records.provenance import Provenance
 from flwr_gossip.strategies.strategy import Decentralized
-from flwr_gossip.strategies.values.outcome import Outcome
+from flwr_gossip.strategies.values.outcome import NodeChange
 from flwr_gossip.tools.report import page, read_all
 from flwr_gossip.tools.report.verdicts import headline, odd_nodes_text, problems
 from proxies import free_port
@@ -245,7 +245,7 @@ def test_an_old_checkpoint_accuses_no_node_that_was_never_drawn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patched:  # as before there were verdicts
-        patched.setattr(Provenance, "add_segment", lambda *_: Outcome())
+        patched.setattr(Provenance, "add_segment", lambda *_: NodeChange())
         play(Teleportation(3, "ring", checkpoint=tmp_path), quadratic_app(), 30, 2)
     result = play(Teleportation(3, "ring", resume=tmp_path), quadratic_app(), 30, 4)
     assert not result.verdict.left_out

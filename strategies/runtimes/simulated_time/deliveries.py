@@ -18,7 +18,7 @@ from ....server_free.messages import (
 from ....server_free.peers.types import Kind, ModelId
 from ....server_free.plans import VACANT, Plan, Source
 from ....server_free.simulation.network.timeline import Step
-from ...values.outcome import Outcome
+from ...values.outcome import MixingChange, Outcome
 
 
 @dataclass(slots=True)
@@ -101,7 +101,7 @@ class Deliveries:
                 missing.append(entry)
             older = arrived.older.items()
             stale += [StaleModel(node, round, *one, round + 1) for one in older]
-        return Outcome(missing_models=tuple(missing), stale_models=tuple(stale))
+        return [MixingChange(missing_models=tuple(missing), stale_models=tuple(stale))]
 
     def has_lost_all(self, readers: Collection[int]) -> bool:
         """Return whether models were trained, but none reaches these slots from an online node."""

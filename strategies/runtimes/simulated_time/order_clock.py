@@ -82,7 +82,7 @@ from ...nodes.roster import Roster
 from ...planning.codec_choice import CodecChoice
 from ...results import TrafficTotal
 from ...values.order import Order, SegmentOrder, UserRecords
-from ...values.outcome import Outcome, SimulatedRound
+from ...values.outcome import ClockChange, CostChange, MixingChange, Outcome, SimulatedRound
 from ...values.spec import RunSpec
 from ...values.state import RunState
 from ..runtime import Send
@@ -356,12 +356,11 @@ class OrderClock(Timekeeper):
         """Return the totals, with the rounds and the missing models since the last call."""
         rows, missing = self._rows, tuple(self._missing)
         self._rows, self._missing = {}, []
-        return Outcome(
-            simulated_rounds=rows,
-            simulated_seconds=self.clock.now,
-            traffic=self._traffic.totals(bool(self._network.relay_bytes_per_s)),
-            missing_models=missing,
-        )
+        return [
+            ClockChange(seconds=self.clock.now, rounds=rows),
+            CostChange(traffic=self._traffic.totals(bool(self._network.relay_bytes_per_s))),
+            MixingChange(missing_models=missing),
+        ]
 
     def end_segment(self, plan: Plan, answers: Answers, codecs: CodecChoice) -> Outcome:
         """Return the time and the traffic so far."""
@@ -399,7 +398,10 @@ class OrderClock(Timekeeper):
         warn_of_waiting(self.clock.waited_s)
         warn_of_absent_model(self.clock.waited_for_model_s)
         states, seconds = self._traffic.states, self.clock.now
-        return replace(self.take(), devices=states.row(seconds) if states and seconds else None)
+        return [
+            *self.take(),
+            ClockChange(devices=states.row(seconds) if states and seconds else None),
+        ]
 
     def _as_averaged(self, plan: Plan, model: ModelAtNodes, is_read: bool) -> ModelAtNodes:
         """Play the averaging of a new mean, and return it without the models that it lacks."""

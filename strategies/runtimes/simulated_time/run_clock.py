@@ -122,7 +122,7 @@ from ...planning.mean_model import held_slots, is_common, spread
 from ...planning.scheduler import SegmentScheduler
 from ...results import TrafficTotal
 from ...values.order import Policy
-from ...values.outcome import Outcome, SimulatedRound, merged
+from ...values.outcome import ClockChange, CostChange, Outcome, SimulatedRound
 from ...values.spec import RunSpec
 from ...values.state import RunState
 from ..timekeeper import Timekeeper
@@ -281,11 +281,8 @@ class Totals:
             self.by_round[round] = replace(self.by_round[round], received={}, sent={})
         latest = self.by_round[-1]
         between = latest.bytes_between_clients
-        return Outcome(
-            simulated_rounds=rounds,
-            simulated_seconds=latest.seconds,
-            traffic=TrafficTotal(between, latest.bytes_through_server, between * self.is_relayed),
-        )
+        traffic = TrafficTotal(between, latest.bytes_through_server, between * self.is_relayed)
+        return [ClockChange(seconds=latest.seconds, rounds=rounds), CostChange(traffic=traffic)]
 
 
 class RunClock(Timekeeper):
@@ -388,7 +385,7 @@ class RunClock(Timekeeper):
             )
             warn_once(self._warned, "offline", text, round)
         if self.deliveries is None:
-            return Outcome()
+            return []
         if self.deliveries.has_lost_all(readers):
             warn_once(self._warned, "gone", _GONE, round)
         return self.deliveries.outcome(readers, self.spec.settings.weighting == EXAMPLES)
@@ -488,7 +485,7 @@ class RunClock(Timekeeper):
         """Add the last exchange, and the final model's way to the server if it ``is_complete``."""
         deliveries, ahead, trained = self.deliveries, self._ahead, self._trained
         if self._is_finished or deliveries is None or ahead is None:
-            return Outcome()
+            return []
         self._is_finished = True
         if not self._behind and self._is_guess(trained + 1):  # no decision has followed
             self.totals.add(self._play(trained + 1))
@@ -499,7 +496,7 @@ class RunClock(Timekeeper):
             self._end()
         self._catch_up(to_the_end=True)
         seconds = self.totals.by_round[-1].seconds
-        missing, advice = Outcome(), ""
+        missing, advice = [], ""
         if is_complete:
             served, holders = state.result.served_slots, deliveries.plan.active(trained)
             slots = served or range(len(holders))
@@ -514,8 +511,8 @@ class RunClock(Timekeeper):
             advice = self._advice([*(one.seconds for one in self.totals.by_round[1:-1]), seconds])
         states = (self._behind or ahead).states
         devices = states.row(seconds) if states and seconds else None
-        end = Outcome(simulated_seconds=seconds, devices=devices, advice=advice)
-        return merged([missing, self.totals.take(), end])
+        end = ClockChange(seconds=seconds, devices=devices, advice=advice)
+        return [*missing, *self.totals.take(), end]
 
     def _timeline(self, segments: Segments, replans: bool, measures: bool = True) -> AppTimeline:
         states = None

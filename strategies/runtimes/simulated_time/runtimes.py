@@ -102,7 +102,7 @@ class SimulatedNetwork(SharedPeer):
 
     def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return no change: only what the clock has moved counts."""
-        return Outcome()
+        return []
 
     def _start_s(self, spec: RunSpec) -> float:
         return _CLOCK_START_S
@@ -139,7 +139,7 @@ class OrderedNetwork(SharedPeer):
 
     def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return no change: only what the clock has moved counts."""
-        return Outcome()
+        return []
 
     def _start_s(self, spec: RunSpec) -> float:
         return _CLOCK_START_S

@@ -13,6 +13,7 @@ from common.apps import peers
 from flower_projects import Project, assert_close
 from flwr_gossip.addons.resume.server.checkpoint import Checkpoint
 from flwr_gossip.strategies import serverless
+from flwr_gossip.strategies.values.outcome import ProgressChange
 
 
 @contextmanager
@@ -20,9 +21,9 @@ def killed_after(round):
     """End a run as soon as its checkpoint has this round."""
     add = Checkpoint.add
 
-    def add_and_die(checkpoint, outcome):
-        add(checkpoint, outcome)
-        if checkpoint.round >= round and outcome.end:
+    def add_and_die(checkpoint, change):
+        add(checkpoint, change)
+        if checkpoint.round >= round and isinstance(change, ProgressChange) and change.end:
             raise KeyboardInterrupt
 
     with patch.object(Checkpoint, "add", add_and_die), pytest.raises(KeyboardInterrupt):

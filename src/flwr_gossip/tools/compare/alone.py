@@ -26,7 +26,7 @@ from ...strategies.records.run_log import RunLog
 from ...strategies.results import GossipResult
 from ...strategies.settings import without_exchange
 from ...strategies.values.order import EvaluationOrder, UserRecords
-from ...strategies.values.outcome import Outcome
+from ...strategies.values.outcome import ComparisonChange, NodeChange, Outcome, PrivacyChange
 
 
 class Alone(SegmentStrategy):
@@ -54,12 +54,12 @@ def compare(together: TrainingRun, arguments: StartArguments) -> Outcome:
         alone = _train_alone(together, arguments)
     except GossipError as error:  # the app still gets the model that it has trained
         log(WARNING, "The nodes could not be compared: %s", error)
-        return Outcome(failures=_later_failures(together))
-    return Outcome(
-        alone=alone,
-        privacy=together.addon(PrivacyLedger).add_comparison(alone),
-        failures=_later_failures(together),
-    )
+        return [NodeChange(failures=_later_failures(together))]
+    return [
+        ComparisonChange(alone=alone),
+        PrivacyChange(together.addon(PrivacyLedger).add_comparison(alone)),
+        NodeChange(failures=_later_failures(together)),
+    ]
 
 
 def _later_failures(run: TrainingRun) -> tuple[tuple[int, str], ...]:
@@ -111,7 +111,7 @@ def _train_alone(together: TrainingRun, arguments: StartArguments) -> GossipResu
             # As a finished run, it would make the common model look better than it is.
             raise GossipError(f"their training was stopped after round {run.state.last}.")
         if settings.compare == "cross-site":
-            run.apply(Outcome(cross_site=_evaluate_across_sites(run)))
+            run.apply(ComparisonChange(cross_site=_evaluate_across_sites(run)))
     return run.state.result
 
 

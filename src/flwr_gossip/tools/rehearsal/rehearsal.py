@@ -77,7 +77,7 @@ from ...strategies.planning.site_names import by_name
 from ...strategies.results import GossipResult
 from ...strategies.runtimes.simulated_time.run_clock import lease_times
 from ...strategies.values.order import Policy, Task
-from ...strategies.values.outcome import Outcome
+from ...strategies.values.outcome import Change, CostChange
 from ..compare.alone import Alone
 from . import late_forecast
 from .traffic_forecast import TrafficForecast
@@ -131,9 +131,9 @@ class Measurements:
     call_s: dict[int, float] = field(default_factory=dict)
     """Node -> the seconds of the latest call of its train function."""
 
-    def add(self, outcome: Outcome) -> None:
-        """Keep the measurements of an outcome."""
-        for node, report in outcome.reports:
+    def add(self, change: Change) -> None:
+        """Keep the measurements in a change."""
+        for node, report in change.reports if isinstance(change, CostChange) else ():
             self.by_node.setdefault(node, []).append(report.measured)
             if report.trainings.call_s is not None:
                 self.call_s[node] = report.trainings.call_s

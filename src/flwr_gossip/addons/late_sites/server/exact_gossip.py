@@ -13,7 +13,7 @@ from ....strategies.loop.segments import SegmentLoop
 from ....strategies.loop.start_arguments import StartArguments
 from ....strategies.loop.training_run import TrainingRun
 from ....strategies.values.order import EvaluationOrder, Policy, SegmentOrder, Task
-from ....strategies.values.outcome import Outcome
+from ....strategies.values.outcome import ModelChange
 from ...serverless.server.ending import served_model
 from ...serverless.server.ordered_steps import OrderedSteps, Wave
 
@@ -90,5 +90,5 @@ class ExactGossip:
         if state.is_over:
             steps.finish(self._model, type(self._strategy).__name__)
         elif evaluate_fn:
-            run.apply(Outcome(served=served_model(steps.store, self._model)))
+            run.apply(ModelChange(served=served_model(steps.store, self._model)))
         evaluate_at_server(run, evaluate_fn, is_due=False)

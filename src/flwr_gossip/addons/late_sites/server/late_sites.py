@@ -26,7 +26,7 @@ from ....server_free.support.logs import listed, log, node_list, warn_once
 from ....strategies.loop.training_run import TrainingRun
 from ....strategies.nodes.messenger import Answers
 from ....strategies.results import LateUpdate
-from ....strategies.values.outcome import Contributions, Outcome
+from ....strategies.values.outcome import Contributions, NodeChange, OrderedChange, Outcome
 from ..closing import catch_up
 
 MAX_AGE = 20
@@ -101,11 +101,10 @@ class Attendance:
             late.append(LateUpdate(self.round, node, *about))
         left_out = (self.nodes[slot] for slot, one in self.late.items() if not one)
         skipped = tuple((self.round, node) for node in left_out)
-        return Outcome(
-            updates=reusable if self.reuses else None,
-            late_updates=tuple(late),
-            contributions=(Contributions(skipped=skipped),) if skipped else (),
-        )
+        return [
+            OrderedChange(updates=reusable if self.reuses else None, late_updates=tuple(late)),
+            NodeChange(contributions=(Contributions(skipped=skipped),) if skipped else ()),
+        ]
 
 
 @dataclass(slots=True)

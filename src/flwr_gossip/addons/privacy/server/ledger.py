@@ -37,7 +37,6 @@ With ``compare="alone"``, the second model stays at its node, and no sketch of i
 
 from __future__ import annotations
 
-import dataclasses
 import math
 import re
 from collections import Counter
@@ -59,7 +58,7 @@ from ....strategies.results import GossipResult, SearchResult, rounds_left, with
 from ....strategies.seams import AddOn
 from ....strategies.settings import Settings
 from ....strategies.values.order import Order, SegmentOrder
-from ....strategies.values.outcome import Outcome
+from ....strategies.values.outcome import Outcome, PrivacyChange
 from ....strategies.values.spec import RunSpec
 from ....strategies.values.state import RunState
 from ...secure.noise import epsilon_of, multipliers
@@ -111,15 +110,15 @@ class PrivacyLedger(AddOn):
     interrupted: Set[int] = frozenset()
     """The nodes of the earlier run's unfinished order, until this run's first training."""
 
-    def read(self, state: RunState, order: Order, answers: Answers, outcome: Outcome) -> Outcome:
-        """Return the outcome with the new bounds."""
-        return self.read_discarded(order, answers, outcome)
+    def read(self, state: RunState, order: Order, answers: Answers) -> Outcome:
+        """Return the new bounds."""
+        return self.read_discarded(order, answers)
 
-    def read_discarded(self, order: Order, answers: Answers, outcome: Outcome) -> Outcome:
+    def read_discarded(self, order: Order, answers: Answers) -> Outcome:
         """Do the same: models that were published cost privacy even if they are not used."""
         num_rounds = order.last - order.first + 1 if isinstance(order, SegmentOrder) else 0
         asked = set(answers.asked if num_rounds > 0 else ())
-        return dataclasses.replace(outcome, privacy=self.add(asked, num_rounds, answers.reports))
+        return [PrivacyChange(self.add(asked, num_rounds, answers.reports))]
 
     def last_round(self, state: RunState, rounds: range) -> int:
         """Return the round after which the budgets are expected to end the segment."""

@@ -29,7 +29,7 @@ sites have finished since are adopted; see :mod:`.adoption`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from logging import WARNING
@@ -53,13 +53,26 @@ from ....server_free.files import (
 from ....server_free.flower_internals import from_record
 from ....server_free.messages import MAX_TEXT
 from ....server_free.plans import Plan, turns_of, with_turns
+from ....server_free.reports import Report
 from ....server_free.runs.events import Event
 from ....server_free.runs.writer import RunFolder
 from ....server_free.support.logs import brief, log, warn_once
 from ....server_free.support.versions import plugin_version
 from ....strategies.nodes.joining import Member
 from ....strategies.settings import Settings
-from ....strategies.values.outcome import Members, Outcome, SegmentEnd, merged
+from ....strategies.values.outcome import (
+    Change,
+    CostChange,
+    Members,
+    ModelChange,
+    NewEvents,
+    NodeChange,
+    Outcome,
+    ProgressChange,
+    SegmentEnd,
+    compacted,
+    merged,
+)
 from ....strategies.values.spec import RunSpec
 from ..migrations import CHECKPOINT, FIRST_WITH_STATES
 from ..section import section_in
@@ -101,7 +114,7 @@ class Checkpoint:
         self.round = 0
         self._journal = Journal(folder / _JOURNAL)
         self._upgraded: list[Record] = []  # the records, if the journal has an older format
-        self._unsaved: list[Outcome] = []
+        self._unsaved: Outcome = []
         self._events: tuple[Event, ...] = ()  # those that are not written yet
         self._members = Members()  # as last written
         self._plan: Plan | None = None  # likewise
@@ -176,56 +189,69 @@ class Checkpoint:
                 self._append(caller)
                 self._caller = caller
 
-    def add(self, outcome: Outcome) -> None:
-        """Keep an outcome, and write all of a segment in one line when it ends.
+    def add(self, change: Change) -> None:
+        """Keep a change, and write all of a segment in one line when it ends.
 
         Changes of the members are written at once, before the segment in which the run may die. A
         removed node would otherwise be back after a resume, and a new one could get another number
         than that under which its peer counts its privacy budget.
         """
-        self._unsaved.append(outcome)
-        for node, report in outcome.reports:
-            if warning := section_in(report).warning:
-                text = brief(warning, MAX_TEXT)
-                warn_once(self._warned, str(node), "node %d: %s", node, text)
-        self._events += outcome.events
+        self._unsaved.append(change)
+        if isinstance(change, NewEvents):
+            self._events += change.events
         if self._events and (self.saved or self._plan):  # the head must be the first line
-            with suppress(OSError):  # the next outcome tries again
+            with suppress(OSError):  # the next change tries again
                 self._append(SavedEvents(self._events))
                 self._events = ()
-        if outcome.reached:  # its time tells a resumed run how long this one has lived
-            with suppress(OSError):
-                (self.folder / _JOURNAL).touch()
-        if outcome.order:
-            with suppress(OSError):  # the segment's outcome meets the same error, and reports it
-                self._append(SavedOrder.of(outcome.order))
-        if outcome.members:
-            with suppress(OSError):  # the end of the segment tries again, and reports it
-                self._write_members(outcome.members)
-        if outcome.end:
-            self._save(merged(self._unsaved), outcome.end)
+        match change:
+            case CostChange():
+                self._log_warnings(change.reports)
+            case NodeChange() if change.members:
+                with suppress(OSError):  # the end of the segment tries again, and reports it
+                    self._write_members(change.members)
+            case ProgressChange() if change.order:
+                with suppress(
+                    OSError
+                ):  # the segment's outcome meets the same error, and reports it
+                    self._append(SavedOrder.of(change.order))
+            case ProgressChange() if change.reached:
+                with suppress(OSError):  # its time tells a resumed run how long this one has lived
+                    (self.folder / _JOURNAL).touch()
+            case ProgressChange() if change.end:
+                self._save(self._unsaved, change.end)
+
+    def _log_warnings(self, reports: Iterable[tuple[int, Report]]) -> None:
+        for node, report in reports:
+            if warning := section_in(report).warning:
+                warn_once(self._warned, str(node), "node %d: %s", node, brief(warning, MAX_TEXT))
 
     def _save(self, outcome: Outcome, end: SegmentEnd) -> None:
         """Write a segment; log an error, such as a full disk, and continue."""
-        last = self.round if outcome.last is None else outcome.last
-        plan = outcome.plan or self._plan
+        progress = merged(ProgressChange, outcome)
+        last = self.round if progress.last is None else progress.last
+        plan = progress.plan or self._plan
+        served = merged(ModelChange, outcome).served
         try:
-            self._write_members(outcome.members or self._members)
+            self._write_members(merged(NodeChange, outcome).members or self._members)
             if not end.has_stored_models:
                 raise OSError(f"the nodes' models could not be saved in {self.folder}")
-            if outcome.served:
-                self._write_model(mean_file(outcome.served.round), outcome.served.arrays)
+            if served:
+                self._write_model(mean_file(served.round), served.arrays)
             self._append(self._segment(last, outcome, plan))
         except OSError as error:
             text = "could not write the checkpoint after round %d, so it stays at round %d: %s"
             log(WARNING, text, last, self.round, error)
-            self._unsaved = [replace(outcome, reports=())]  # the next segment writes these as well
+            # The next segment writes these as well. The reports are large, and are not stored.
+            self._unsaved = [
+                msgspec.structs.replace(one, reports=()) if isinstance(one, CostChange) else one
+                for one in compacted(outcome)
+            ]
             return
         self._unsaved = []
         self.round = last
         self._plan = plan
-        if outcome.served:  # only now that the journal names the new model can the old one go
-            self._delete_means_except(outcome.served.round)
+        if served:  # only now that the journal names the new model can the old one go
+            self._delete_means_except(served.round)
 
     def _segment(self, last: int, outcome: Outcome, plan: Plan | None) -> SavedSegment:
         """Return the line of a segment, with only those parts of the plan that are new."""

@@ -10,7 +10,7 @@ from typing import Any
 from ....server_free.support.logs import log, warn_once
 from ....strategies.loop.training_run import Checkpointer, TrainingRun
 from ....strategies.values.order import SegmentOrder, UserRecords
-from ....strategies.values.outcome import HistoryMethod, Outcome
+from ....strategies.values.outcome import Change, HistoryMethod, MetricChange
 from ...privacy.server.ledger import PrivacyLedger
 from ..own_state.snapshots import OwnState
 from ..own_state.values import Unstorable
@@ -47,10 +47,10 @@ class RunCheckpointer(Checkpointer):
         """The order of the earlier run whose rounds the next one is to adopt."""
         return self._adoption.work.order if self._adoption and self._adoption.work else None
 
-    def add(self, outcome: Outcome) -> None:
-        """Pass an outcome on to the checkpoint."""
+    def add(self, change: Change) -> None:
+        """Pass a change on to the checkpoint."""
         if self._checkpoint:
-            self._checkpoint.add(outcome)
+            self._checkpoint.add(change)
         if self.round > self._to_exceed:
             self._to_exceed = inf
             log(INFO, "%s", PROGRESS)
@@ -117,7 +117,7 @@ class RunCheckpointer(Checkpointer):
         if self._checkpoint is None or (isinstance(value, dict | None) and not value):
             return
         try:
-            self.add(Outcome(history=(history_entry(round, method, value),)))
+            self.add(MetricChange(history=(history_entry(round, method, value),)))
         except Unstorable as reason:
             text = "The History of a resumed run will lack the %s of round %d (%s)."
             warn_once(self._warned, method, text, method, round, reason)

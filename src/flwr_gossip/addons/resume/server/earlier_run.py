@@ -23,6 +23,7 @@ from ....strategies.records.recording import Recording
 from ....strategies.results import GossipResult
 from ....strategies.settings import Settings
 from ....strategies.values.initial import InitialModel
+from ....strategies.values.outcome import MetricChange, NewEvents, merged
 from ....strategies.values.spec import RunSpec
 from ...privacy.server.ledger import lacks_quorum
 from ..own_state.snapshots import OwnState
@@ -53,7 +54,11 @@ def open_earlier_run(
 
 
 class EarlierRun(Resuming):
-    """The run in a ``checkpoint``, if there is a checkpoint and it has one."""
+    """Lets a call of ``start`` write to a ``checkpoint``, and go on from the run in it.
+
+    A new checkpoint has no such run yet. Under ``flwr-gossip run``, ``checkpoint`` is None if the
+    app cannot be resumed; the command still has to learn that a training has begun.
+    """
 
     def __init__(self, checkpoint: Checkpoint | None) -> None:
         self._checkpoint = checkpoint
@@ -88,7 +93,7 @@ class EarlierRun(Resuming):
         found = history() if self._saved else None
         try:
             if found is not None:
-                fill_history(found, self.outcome.history)
+                fill_history(found, merged(MetricChange, self.outcome).history)
         except Unstorable as reason:
             log(WARNING, "The History lacks rounds before the checkpoint: %s.", reason)
 
@@ -184,7 +189,8 @@ class EarlierRun(Resuming):
         round = saved.state.last + 1
         resume = Event.now("resume", round, since_s=max(0.0, time.time() - saved.written)).over()
         # The nodes that were lost in the last segment return later, as in an unbroken run.
-        back = still_absent(saved.outcome.events).intersection(live).difference(saved.state.absent)
+        events = merged(NewEvents, saved.outcome).events
+        back = still_absent(events).intersection(live).difference(saved.state.absent)
         return (resume, Event.now("return", round, back)) if back else (resume,)
 
     def checkpointer(self, strategy: str) -> Checkpointer:

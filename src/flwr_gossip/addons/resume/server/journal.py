@@ -40,12 +40,22 @@ from ....strategies.settings import Settings
 from ....strategies.values.order import SegmentOrder, Task
 from ....strategies.values.outcome import (
     Contributions,
+    CostChange,
     HistoryEntry,
     Members,
+    MetricChange,
+    MixingChange,
+    ModelChange,
+    NodeChange,
+    OrderedChange,
     Outcome,
     Participation,
+    PrivacyChange,
+    ProgressChange,
+    SecureChange,
     SegmentEnd,
     ServedModel,
+    merged,
 )
 from ....strategies.values.spec import Reshaped
 from ..migrations import CHECKPOINT
@@ -113,7 +123,7 @@ class SavedOrder(msgspec.Struct, tag="order"):
 
 
 class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segment"):
-    """The stored form of a segment's :class:`.Outcome`. Its mean model has a file of its own."""
+    """The stored form of a segment's outcome. Its mean model has a file of its own."""
 
     last: int
     plan: str = ""
@@ -159,52 +169,59 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
 
     @staticmethod
     def of(last: int, outcome: Outcome, plan: str, turns: Turns = ()) -> SavedSegment:
-        """Return the stored form of all outcomes of the segment that ends with round ``last``."""
+        """Return the stored form of all changes in the segment that ends with round ``last``."""
+        progress = merged(ProgressChange, outcome)
+        models = merged(ModelChange, outcome)
+        mixing = merged(MixingChange, outcome)
+        nodes = merged(NodeChange, outcome)
+        metrics = merged(MetricChange, outcome)
+        costs = merged(CostChange, outcome)
+        ordered = merged(OrderedChange, outcome)
+        secure = merged(SecureChange, outcome)
         failures: dict[int, list[str]] = {}
-        for node, reason in outcome.failures:
+        for node, reason in nodes.failures:
             failures.setdefault(node, []).append(reason)
-        by_field = (outcome.train_metrics, outcome.evaluate_metrics, outcome.server_metrics)
-        served = outcome.served
+        served = models.served
         return SavedSegment(
             last=last,
             plan=plan,
             served_slots=served.slots if served else (),
             served_round=served.round if served else 0,
             digest=served.digest if served else "",
-            traffic=outcome.traffic,
-            missing_models=outcome.missing_models,
+            traffic=costs.traffic,
+            missing_models=mixing.missing_models,
             failures=failures,
-            consensus_distance=outcome.consensus_distance,
+            consensus_distance=mixing.consensus_distance,
             metrics={
                 name: {round: storable(one) for round, one in by_round.items()}
-                for name, by_round in zip(METRICS, by_field, strict=True)
+                for name, by_round in metrics.by_field().items()
             },
-            clipped=outcome.clipped,
-            relayed=outcome.relayed_by_pair(),
-            privacy=outcome.privacy,
-            stale_models=outcome.stale_models,
-            codecs=outcome.codecs,
-            cuttings=outcome.cuttings,
-            node_evaluations=outcome.node_evaluations,
-            first_trained=list(outcome.first_trained.items()),
-            contributions=outcome.contributions,
-            verdict=outcome.verdict or Verdict(),
-            absent=outcome.end.absent if outcome.end else (),
-            failing=dict(outcome.failing or {}),
-            participation=outcome.participation,
-            names=outcome.names,
-            unreturned=outcome.unreturned,
-            reshaped=outcome.reshaped,
+            clipped=mixing.clipped,
+            relayed=costs.relayed_by_pair(),
+            privacy=merged(PrivacyChange, outcome).spent,
+            stale_models=mixing.stale_models,
+            codecs=models.codecs,
+            cuttings=models.cuttings,
+            node_evaluations=nodes.node_evaluations,
+            first_trained=list(nodes.first_trained.items()),
+            contributions=nodes.contributions,
+            verdict=progress.verdict or Verdict(),
+            absent=progress.end.absent if progress.end else (),
+            failing=dict(nodes.failing or {}),
+            participation=secure.participation,
+            names=models.names,
+            unreturned=models.unreturned,
+            reshaped=models.reshaped,
             turns=turns,
-            current=outcome.current,
-            unaggregated=outcome.unaggregated,
-            history=outcome.history,
-            late_updates=outcome.late_updates,
-            updates=dict(outcome.updates or {}),
-            secure_sums=outcome.secure_sums,
-            secure_evaluations=outcome.secure_evaluations,
-            statuses=outcome.statuses,
-            mixer_metrics=outcome.mixer_metrics,
+            current=ordered.current,
+            unaggregated=metrics.unaggregated,
+            history=metrics.history,
+            late_updates=ordered.late_updates,
+            updates=dict(ordered.updates or {}),
+            secure_sums=secure.trainings,
+            secure_evaluations=secure.evaluations,
+            statuses=nodes.statuses,
+            mixer_metrics=mixing.mixer_metrics,
         )
 
     def outcome(self) -> Outcome:
@@ -216,42 +233,41 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             {round: MetricRecord(one) for round, one in self.metrics.get(name, {}).items()}
             for name in METRICS
         )
-        return Outcome(
-            last=self.last,
-            served=served,
-            traffic=self.traffic,
-            missing_models=self.missing_models,
-            failures=tuple((node, one) for node, own in self.failures.items() for one in own),
-            consensus_distance=self.consensus_distance,
-            train_metrics=train,
-            evaluate_metrics=evaluate,
-            server_metrics=server,
-            clipped=self.clipped,
-            relayed=tuple(self.relayed),
-            privacy=self.privacy,
-            stale_models=self.stale_models,
-            codecs=self.codecs,
-            cuttings=self.cuttings,
-            node_evaluations=self.node_evaluations,
-            first_trained=dict(self.first_trained),
-            contributions=self.contributions,
-            verdict=self.verdict,
-            end=SegmentEnd(self.absent),
-            failing=self.failing,
-            participation=self.participation,
-            names=self.names,
-            unreturned=self.unreturned,
-            reshaped=self.reshaped,
-            current=self.current,
-            unaggregated=self.unaggregated,
-            history=self.history,
-            late_updates=self.late_updates,
-            updates=self.updates,
-            secure_sums=self.secure_sums,
-            secure_evaluations=self.secure_evaluations,
-            statuses=self.statuses,
-            mixer_metrics=self.mixer_metrics,
-        )
+        return [
+            ProgressChange(last=self.last, verdict=self.verdict, end=SegmentEnd(self.absent)),
+            ModelChange(
+                served=served,
+                reshaped=self.reshaped,
+                names=self.names,
+                unreturned=self.unreturned,
+                codecs=self.codecs,
+                cuttings=self.cuttings,
+            ),
+            MixingChange(
+                missing_models=self.missing_models,
+                stale_models=self.stale_models,
+                clipped=self.clipped,
+                consensus_distance=self.consensus_distance,
+                mixer_metrics=self.mixer_metrics,
+            ),
+            NodeChange(
+                failures=tuple((node, one) for node, own in self.failures.items() for one in own),
+                failing=self.failing,
+                first_trained=dict(self.first_trained),
+                contributions=self.contributions,
+                statuses=self.statuses,
+                node_evaluations=self.node_evaluations,
+            ),
+            MetricChange(
+                train, evaluate, server, unaggregated=self.unaggregated, history=self.history
+            ),
+            CostChange(traffic=self.traffic, relayed=tuple(self.relayed)),
+            OrderedChange(
+                current=self.current, late_updates=self.late_updates, updates=self.updates
+            ),
+            SecureChange(self.secure_sums, self.secure_evaluations, self.participation),
+            PrivacyChange(self.privacy),
+        ]
 
 
 class Resumption(msgspec.Struct, tag="resumption"):

@@ -31,7 +31,16 @@ from ....strategies.planning.site_names import by_name
 from ....strategies.results import GossipResult
 from ....strategies.settings import Settings
 from ....strategies.values.order import SegmentOrder
-from ....strategies.values.outcome import Members, Outcome, merged
+from ....strategies.values.outcome import (
+    Members,
+    ModelChange,
+    NewEvents,
+    NodeChange,
+    Outcome,
+    ProgressChange,
+    compacted,
+    merged,
+)
 from ....strategies.values.state import RunState
 from .earlier_order import ending_order
 from .journal import (
@@ -66,7 +75,7 @@ class SavedRun:
     head: RunHead
     initial: Model
     outcome: Outcome
-    """The sum of all its outcomes."""
+    """The sum of all its changes."""
     state: RunState
     """The state after these, from which the resumed run goes on."""
     run_no: int
@@ -83,7 +92,7 @@ class SavedRun:
     @property
     def examples(self) -> dict[int, float]:
         """Node -> the weight of its latest training; empty unless the run weights by examples."""
-        return {node: size for part in self.outcome.contributions for _, node, size in part.sizes}
+        return {node: size for part in self.state.contributions for _, node, size in part.sizes}
 
     def check(
         self,
@@ -219,7 +228,7 @@ def read_run(folder: Path, records: Sequence[Record], written: float) -> SavedRu
     orders: list[SavedOrder] = []  # since the last segment
     is_spoilt = False  # a run has given these up
     caller = None
-    outcomes = [Outcome(unreturned=head.unreturned)]
+    changes: Outcome = [ModelChange(unreturned=head.unreturned)]
     turns: list[tuple[int, tuple[int, ...]]] = []
     decided: list[Decision] = []
     for entry in msgspec.convert(others, list[Entry], str_keys=True):
@@ -234,26 +243,27 @@ def read_run(folder: Path, records: Sequence[Record], written: float) -> SavedRu
         elif isinstance(entry, Caller):
             caller = entry
         elif isinstance(entry, SavedSegment):
-            outcomes.append(entry.outcome())
+            changes += entry.outcome()
             plan_json = entry.plan or plan_json
             turns += entry.turns
             decided += entry.decided
             orders = []
         elif isinstance(entry, SavedEvents):
-            outcomes.append(Outcome(events=entry.events))
+            changes.append(NewEvents(entry.events))
         else:
-            outcomes.append(Outcome(members=entry))
-    outcome = merged(outcomes)
+            changes.append(NodeChange(members=entry))
 
     plan = replace(with_turns(Plan.from_json(plan_json), tuple(turns)), decided=tuple(decided))
     # Nodes may have joined for a segment that has no outcome.
-    plan = plan.with_newcomers((outcome.members or Members()).joined[len(plan.joined) :])
+    members = merged(NodeChange, changes).members or Members()
+    plan = plan.with_newcomers(members.joined[len(plan.joined) :])
     initial = _read_model(folder / INITIAL)
-    if served := outcome.served:
+    if served := merged(ModelChange, changes).served:
         arrays = to_record(_read_model(folder / mean_file(served.round)))
-        outcome = replace(outcome, served=replace(served, arrays=arrays))
+        changes.append(ModelChange(served=replace(served, arrays=arrays)))
+    outcome = compacted([*changes, ProgressChange(plan=plan)])
     state = RunState(plan, GossipResult(arrays=to_record(initial)))
-    state.apply(outcome)
+    state.apply(*outcome)
     order = orders[-1].order() if orders else None
     is_next = order is not None and order.first == state.last + 1
     adoptable = order if is_next and _is_one_order(orders) and not is_spoilt else None

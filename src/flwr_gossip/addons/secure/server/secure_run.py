@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 
 from flwr.app import Message, MessageType, MetricRecord, RecordDict
 
+from ....server_free.messages import MissingModel
 from ....server_free.peers.types import FAILED
 from ....server_free.sections.secure_sums import SUM_SKIPPED
 from ....strategies.loop.contract import mean_metrics
@@ -15,7 +15,7 @@ from ....strategies.nodes.interims import EndedRounds
 from ....strategies.nodes.messenger import Answers
 from ....strategies.seams import AddOn, Aggregate
 from ....strategies.values.order import Order, SegmentOrder
-from ....strategies.values.outcome import Outcome
+from ....strategies.values.outcome import Outcome, SecureChange, merged
 from ....strategies.values.spec import RunSpec
 from ....strategies.values.state import RunState
 from .causes import Causes
@@ -39,8 +39,8 @@ class SecureRun(AddOn):
         self._reads_trainings = reads_trainings
         self._sums = SumWatch(warned)
 
-    def read(self, state: RunState, order: Order, answers: Answers, outcome: Outcome) -> Outcome:
-        """Return the outcome with the sums, and with the nodes' reasons for missing models."""
+    def read(self, state: RunState, order: Order, answers: Answers) -> Outcome:
+        """Return the sums of an order, and who has been in which."""
         trains = isinstance(order, SegmentOrder) and order.has_rounds
         reports = {node: one.report for node, one in answers.reports.items()}
         classes = add_sums(state.participation, reports.values(), trains, state.plan.num_nodes)
@@ -49,24 +49,23 @@ class SecureRun(AddOn):
             summed = self._sums.trainings(state.result, sums_in(reports))
         else:
             summed = self._sums.evaluations(sums_in(reports))
-        missing = [self.causes.explained(one) for one in outcome.missing_models]
-        if self._spec.orders_models:
-            missing += self.causes.unread(state.plan, summed.secure_sums)
-        return replace(
-            outcome,
-            events=outcome.events + summed.events,
-            secure_sums=summed.secure_sums,
-            secure_evaluations=summed.secure_evaluations,
-            participation=None if classes == state.participation else classes,
-            # A skipped sum is no fault of the model's holder.
-            missing_models=tuple(
-                one for one in missing if one.kind != FAILED or SUM_SKIPPED not in one.reason
-            ),
-        )
+        if classes != state.participation:
+            summed.append(SecureChange(participation=classes))
+        return summed
 
-    def read_rounds(self, state: RunState, ended: EndedRounds) -> Outcome | None:
+    def read_rounds(self, state: RunState, ended: EndedRounds) -> Outcome:
         """Return the sums of rounds that have ended in the middle of a segment."""
-        return self._sums.trainings(state.result, ended.sums) if ended.sums else None
+        return self._sums.trainings(state.result, ended.sums)
+
+    def explain(
+        self, state: RunState, missing: Sequence[MissingModel], outcome: Outcome
+    ) -> Sequence[MissingModel]:
+        """Return the entries with the nodes' own reasons."""
+        explained = [self.causes.explained(one) for one in missing]
+        if self._spec.orders_models:
+            explained += self.causes.unread(state.plan, merged(SecureChange, outcome).trainings)
+        # A skipped sum is no fault of the model's holder.
+        return [one for one in explained if one.kind != FAILED or SUM_SKIPPED not in one.reason]
 
     def check_messages(self, messages: Sequence[Message], round: int, evaluating: bool) -> str:
         """Return why the nodes could not add up their results in a secure sum, or ""."""

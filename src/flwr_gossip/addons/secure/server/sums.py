@@ -23,7 +23,7 @@ from ....server_free.runs.events import Event
 from ....server_free.sections.secure_sums import MOST_WITHHELD, SumReport
 from ....server_free.support.logs import brief, counted, listed, log, node_list, warn_once
 from ....strategies.results import GossipResult, SecureSum
-from ....strategies.values.outcome import Outcome
+from ....strategies.values.outcome import NewEvents, Outcome, SecureChange
 
 MOST_SKIPPED = 10
 MOST_REFUSED = 2
@@ -81,7 +81,7 @@ class SumWatch:
                 events.append(Event.now("group", round, one.members))
             if one.retries and not one.skipped:
                 events.append(Event.now("retry", round, one.members, _times(one.retries)))
-        return Outcome(secure_sums=sums, events=tuple(events))
+        return [SecureChange(trainings=sums), NewEvents(tuple(events))]
 
     def evaluations(self, reported: Reported) -> Outcome:
         """Return the sums of the metrics of an evaluation."""
@@ -91,7 +91,7 @@ class SumWatch:
             self._log(f"the evaluation after round {round}", "evaluation", one, reported[round])
             if one.skipped:
                 events.append(Event.now("evaluation skip", round, reported[round], one.skipped))
-        return Outcome(secure_evaluations=sums, events=tuple(events))
+        return [SecureChange(evaluations=sums), NewEvents(tuple(events))]
 
     def why_stuck(self, result: GossipResult, resumed: int) -> str:
         """Return why further rounds are useless, or ""; only those after ``resumed`` count."""

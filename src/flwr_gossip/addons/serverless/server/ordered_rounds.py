@@ -21,7 +21,7 @@ from ....strategies.bridge.rounds import Reply, Rounds, Sent, records_of
 from ....strategies.loop.evaluating import Evaluated, add_evaluation
 from ....strategies.loop.preparation import readmit
 from ....strategies.loop.segments import SegmentLoop
-from ....strategies.values.outcome import Outcome
+from ....strategies.values.outcome import MixingChange, ModelChange, ProgressChange
 from ...secure.server.conduct import unequal
 from .ending import served_model
 from .held_model import HeldModel
@@ -188,7 +188,7 @@ class OrderedRounds(Rounds):
         self._steps.end_round()
         is_measured = is_done or self._loop.policy.evaluates(state.last, state.plan.num_rounds)
         if state.last and is_measured and len(self._means) <= 1:  # all go on from one model
-            self._run.apply(Outcome(consensus_distance={state.last: 0.0}))
+            self._run.apply(MixingChange(consensus_distance={state.last: 0.0}))
         if self._run.checkpointer.is_saving:
             self._steps.secure(self._ref_of(self._held.model, state.last))
         if state.is_over:
@@ -225,7 +225,7 @@ class OrderedRounds(Rounds):
         self._fetch_kept()
         if self._run.state.last:
             ref = self._known.ref_of(self._held.confirmed().model)
-            self._run.apply(Outcome(served=served_model(self._store, ref)))
+            self._run.apply(ModelChange(served=served_model(self._store, ref)))
 
     def _without_result(self, sent: Sent, silent: Silent) -> Reply | None:
         """Return the failure of a message; None if ``wait_for`` has closed its order before."""
@@ -254,7 +254,7 @@ class OrderedRounds(Rounds):
         )
         if trains and (has_returned or -1 in nodes):
             readmit(run)
-            run.apply(Outcome(plan=run.planner.next_plan(run.spec, run.state)))
+            run.apply(ProgressChange(plan=run.planner.next_plan(run.spec, run.state)))
         elif has_returned or run.state.is_over:  # a removed node must not get the final model
             readmit(run)
 

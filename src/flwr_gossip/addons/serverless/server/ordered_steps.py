@@ -26,7 +26,14 @@ from ....strategies.values.order import (
     Task,
     UserRecords,
 )
-from ....strategies.values.outcome import Contributions, Outcome
+from ....strategies.values.outcome import (
+    Contributions,
+    ModelChange,
+    NewEvents,
+    NodeChange,
+    OrderedChange,
+    ProgressChange,
+)
 from ...late_sites.server.late_sites import Attendance, LateSites
 from .ending import save_at_nodes, served_model
 from .model_store import ModelRef, ModelStore
@@ -97,7 +104,7 @@ class OrderedSteps:
         run, store = self._run, self.store
         is_one_order = len(waves) == 1 and self._late.working.busy.isdisjoint(nodes)
         fused = [store.make_ready(w.model, nodes if is_one_order else (), True) for w in waves]
-        run.apply(Outcome(plan=with_turn(run.state.plan, round, nodes)))
+        run.apply(ProgressChange(plan=with_turn(run.state.plan, round, nodes)))
         order = run.planner.next_order(run.spec, run.state, self._loop.policy)
         self._attendance, self._averaged = None, frozenset()
         trained: dict[int, TrainedReply] = {}
@@ -132,7 +139,7 @@ class OrderedSteps:
         if complete is None:
             return None
         self._averaged = frozenset(complete)
-        self._run.apply(Outcome(contributions=(Contributions(weights={round: complete}),)))
+        self._run.apply(NodeChange(contributions=(Contributions(weights={round: complete}),)))
         mean = ModelAtNodes(round=round, weights=complete, names=names)
         if attendance and attendance.stand_ins:
             return structs.replace(
@@ -166,17 +173,17 @@ class OrderedSteps:
         """Record which updates have stood in for late nodes, and which may do so from now on."""
         attendance, self._attendance = self._attendance, None
         if attendance:
-            self._run.apply(attendance.outcome(self._averaged))
+            self._run.apply(*attendance.outcome(self._averaged))
 
     def secure(self, ref: ModelRef) -> None:
         """Let a resumed run go on with this model."""
-        self._run.apply(Outcome(current=self.store.secured(ref)))
+        self._run.apply(OrderedChange(current=self.store.secured(ref)))
 
     def finish(self, ref: ModelRef, strategy: str) -> None:
         """Fetch the final model, and let the nodes save it under the name of the ``strategy``."""
         run, roster = self._run, self._run.roster
         readmit(run)
-        run.apply(Outcome(served=served_model(self.store, ref)))
+        run.apply(ModelChange(served=served_model(self.store, ref)))
         self._loop.check_exchange()
         # Only now: the peers must not take a late node for absent while its update is read.
         self._check_late()
@@ -184,7 +191,7 @@ class OrderedSteps:
         self._check_late()  # a late site has saved only after its training has ended
         self._late.finish()
         lacking |= self._late.working.busy - roster.live
-        run.apply(Outcome(without_final_model=frozenset(lacking - roster.removed)))
+        run.apply(OrderedChange(without_final_model=frozenset(lacking - roster.removed)))
 
     def _check_late(self) -> None:
         run = self._run
@@ -192,7 +199,7 @@ class OrderedSteps:
             late.check()
         if failures := run.roster.take_failures():
             events = absences(run.roster, failures, (), run.state.last + 1)
-            run.apply(Outcome(failures=failures, events=events))
+            run.apply(NodeChange(failures=failures), NewEvents(events))
 
     def _train_wave(
         self, order: SegmentOrder, wave: Wave, averagers: tuple[int, ...], turn: Sequence[int]
