@@ -6,7 +6,7 @@ import dataclasses
 import secrets
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from flwr.app import ConfigRecord, Message, MessageType, RecordDict
 from msgspec.structs import asdict, replace
@@ -14,6 +14,7 @@ from msgspec.structs import asdict, replace
 from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.parts import Cutting
 from ...server_free.arrays.weighting import EXAMPLES
+from ...server_free.backoff import Backoff
 from ...server_free.compression.codec import NONE
 from ...server_free.decisions import Decision
 from ...server_free.membership import Membership
@@ -50,8 +51,6 @@ from ..nodes.roster import Roster
 from ..runtimes.runtime import Runtime
 from ..values.order import EvaluationOrder, Header, Order, SegmentOrder, Task, UserRecords
 from ..values.spec import RunSpec
-
-W = TypeVar("W", Train, Mix)
 
 _LOOK_BACK = 70
 """Rounds of the plan before a segment that a client gets, to find its own last model."""
@@ -143,7 +142,7 @@ class MessageCarrier:
         mean_holder = next(averagers, -1) if is_final else -1
         save_as = self.strategy if mean_holder >= 0 else ""
         save = Save(final_key=final_key, mean_holder=mean_holder, save_as=save_as)
-        train = Train(max_epsilon=spec.settings.max_epsilon or 0.0, order=order.id)
+        max_epsilon = spec.settings.max_epsilon or 0.0
         # A project's strategy decides by itself whom it asks again.
         failing = {} if spec.orders_models else briefing.failing
         return [
@@ -155,8 +154,8 @@ class MessageCarrier:
                 first=order.first,
                 last=order.last,
                 digest=briefing.plan.digest(node, order.first, order.last),
-                train=_with_task(replace(train, backoff=failing.get(node)), order.tasks[node]),
-                mix=_with_task(Mix(), order.tasks[node]),
+                train=_train(order.tasks[node], failing.get(node), max_epsilon, order.id),
+                mix=_mix(order.tasks[node]),
                 save=save,
                 survey=order.tasks[node].survey,
                 **further.get(node, {}),
@@ -314,10 +313,29 @@ class MessageCarrier:
         return message
 
 
-def _with_task(work: W, task: Task) -> W:
-    """Return a kind of work with those fields of a task that belong to it."""
-    given = asdict(task)
-    return replace(work, **{name: given[name] for name in work.__struct_fields__ if name in given})
+def _train(task: Task, backoff: Backoff | None, max_epsilon: float, order: str) -> Train:
+    return Train(
+        evaluate_after=task.evaluate_after,
+        evaluate_idle=task.evaluate_idle,
+        sketch_after=task.sketch_after,
+        sits_out=task.sits_out,
+        trains_slot=task.trains_slot,
+        backoff=backoff,
+        max_epsilon=max_epsilon,
+        order=order,
+    )
+
+
+def _mix(task: Task) -> Mix:
+    return Mix(
+        slot=task.slot,
+        sketch=task.sketch,
+        collect=task.collect,
+        offer=task.offer,
+        average=task.average,
+        closes=task.closes,
+        team=task.team,
+    )
 
 
 def _needed(plan: Plan, first: int, last: int) -> range:
