@@ -124,7 +124,7 @@ def exhaustive(
         pairs = product((one for one in entrants if one != OWN), SEEDS)
         runs += trials.run([Trial(entrant=one, seed=seed, **common) for one, seed in pairs])
     return {
-        entrant: median(one.result.seconds_to(goal) for one in runs if one.trial.entrant == entrant)
+        entrant: median(one.finish(goal).seconds for one in runs if one.trial.entrant == entrant)
         for entrant in entrants
     }
 

@@ -145,6 +145,9 @@ def test_the_command_answers_changes_no_file_and_goes_on_after_ctrl_c(tmp_path):
     assert answer["winner"] == answer["rows"][0]["name"]
     assert answer["headline"] in Path(answer["report"]).read_text()
     assert not any(out.glob("unfinished-*"))
+    runs = [str(file.parent) for file in out.glob("trial-*/*/config.json")]
+    words = ["report", *runs, "--target", "loss=0.15", "--out", str(tmp_path / "report.html")]
+    assert CliRunner().invoke(app, words).stdout.startswith(answer["headline"].rstrip("."))
 
 
 @pytest.mark.slow

@@ -1,6 +1,8 @@
 """The decisions of ``flwr-gossip compare``, on trials whose results are made up."""
 
 import math
+from dataclasses import replace
+from random import Random
 
 import msgspec
 import pytest
@@ -27,6 +29,9 @@ from flwr_gossip.tools.compare.values import (
     sampling,
 )
 from flwr_gossip.tools.compare.wording import code_of, name_of
+from flwr_gossip.tools.report import read_all
+from flwr_gossip.tools.report.race import race_of
+from report_pages import write_on_network
 
 NODES = 8
 FEDAVG = StrategyFacts(
@@ -60,26 +65,32 @@ class MadeUp:
         seconds = self.round_s(trial)
         if seconds is None:
             return "its process has died."
-        result = TrialResult(error=seconds, lacks_nodes=seconds == "too few")
+        result = TrialResult(error=seconds, cause="too few nodes" if seconds == "too few" else "")
         if not isinstance(seconds, str):
             curve = [Point(t, t * seconds, {"accuracy": t * self.gain}) for t in range(11)]
             curve = [one for one in curve if one.seconds <= (trial.max_seconds or math.inf)]
             result = TrialResult(strategy=self.strategy, work=WORK, judge="a test", curve=curve)
-            (folder / "run").mkdir()
-            (folder / "run" / "config.json").touch()
+            self.write_run(folder / "run", trial, curve)
         (folder / RESULT).write_bytes(msgspec.json.encode(result))
         return ""
+
+    def write_run(self, folder, trial, curve):
+        folder.mkdir()
+        (folder / "config.json").touch()
 
     def close(self):
         pass
 
 
-def answer(folder, runner, target=None, network=HOME):
+def play(folder, runner, target=None, network=HOME):
     progress = ProgressLine(NODES, runner.width, None)
     setup = Setup(nodes=NODES, run_config=[], node_config=[], network={})
     trials = Trials(folder, "digest", runner, progress)
-    tournament = Tournament(trials, setup, network, target, None, None, progress.begin_stage)
-    return answer_of(tournament.play(), was_scripts=False)
+    return Tournament(trials, setup, network, target, None, None, progress.begin_stage).play()
+
+
+def answer(*args, **kwargs):
+    return answer_of(play(*args, **kwargs), was_scripts=False)
 
 
 def sides(with_server, without):
@@ -103,6 +114,46 @@ def sides(with_server, without):
 )
 def test_a_side_wins_only_clearly_and_in_every_draw(tmp_path, without, verdict):
     assert answer(tmp_path, MadeUp(sides((1.0, 1.0, 1.0), without))).verdict == verdict
+
+
+class WithFolders(MadeUp):
+    """Also writes run folders that a report can read."""
+
+    def write_run(self, folder, trial, curve):
+        name = "FedAvg" if trial.entrant.has_server else "Gossip"
+        values = [point.metrics["accuracy"] for point in curve[1:]]
+        write_on_network(folder, name, curve[1].seconds, values, seed=trial.seed)
+
+
+def by_chance(seed):
+    """Return the seconds of a round, which differ by side, entrant and draw."""
+
+    def round_s(trial):
+        side = Random(f"{seed} {trial.entrant.has_server}").uniform(1, 2)
+        return side * Random(f"{seed} {trial.entrant} {trial.seed}").uniform(1, 1.5)
+
+    return round_s
+
+
+def test_a_report_of_the_same_runs_gives_the_same_answer(tmp_path):
+    verdicts = set()
+    for seed in range(12):
+        (tmp_path / str(seed)).mkdir()
+        standings = play(tmp_path / str(seed), WithFolders(by_chance(seed)))
+        found = answer_of(standings, was_scripts=False)
+        readings = [
+            replace(reading, name=standings.name(entrant))
+            for entrant, runs in standings.results.items()
+            for reading in read_all([one.run_folder for one in runs])
+        ]
+
+        race = race_of(readings, repr(found.target.value))
+
+        assert f"{race.headline}." == found.headline
+        assert race.finalists[0].name == found.winner
+        assert found.reason.startswith(race.facts)
+        verdicts.add(found.verdict)
+    assert verdicts == {"keep-server", "drop-server", "no-clear-difference"}
 
 
 def test_the_server_is_as_fast_as_its_best_settings(tmp_path):

@@ -117,11 +117,11 @@ def draws(root: Path, name: str, times: dict[int, float]) -> list[Path]:
 @pytest.mark.parametrize(
     ("gossip", "headline"),
     [
-        ({0: 18, 1: 36, 2: 50}, "Faster without a server"),
+        ({0: 18, 1: 34, 2: 50}, "Faster without a server"),
         ({0: 30, 1: math.inf, 2: 70}, "Faster with a server"),
         ({0: 21, 1: 21, 2: 21}, "No clear difference"),
         ({0: 10, 1: 10, 2: math.inf}, "No clear difference"),
-        ({0: 19, 1: 39, 2: 59}, "No clear difference"),
+        ({0: 18, 1: 36, 2: 54}, "No clear difference"),  # within the clock's error
         ({2: 50}, "Faster without a server"),
         ({3: 10, 4: 10}, "These runs cannot tell if a server is faster."),
     ],
@@ -225,7 +225,7 @@ def test_losses_fall_to_a_default_target_that_the_server_reaches(tmp_path: Path)
     gossip = {"values": [900.0, 1.0, 0.5, 0.1], "metric": "loss"}
     found = race(tmp_path, gossip, values=[2.0, 0.55, 0.5, 0.7], metric="loss")
     assert found.target == 0.6
-    costs = [(one.reading.name, one.seconds, one.reached.bytes) for one in found.arrivals]
+    costs = [(one.name, one.seconds, one.typical.reached.bytes) for one in found.contestants]
     assert costs == [("FedAvg", 20, 2000), ("Gossip", 30, 3000)]
 
 
@@ -243,7 +243,7 @@ def test_other_networks_and_real_times_are_named(tmp_path: Path) -> None:
     other = write_on_network(tmp_path / "other", "Teleportation", server_bytes_per_s=125e6)
     readings = read_all([one, other, real])
     found = race_of(readings)
-    assert found and len(found.arrivals) == 2
+    assert found and len(found.contestants) == 2
     networks, clocks = found.warnings
     assert networks.endswith("differ in the server's link.") and clocks.endswith(": FedAvg.")
     assert ["the server's link", "8,000 Mbit/s", "1,000 Mbit/s"] in assumptions(readings[:2])

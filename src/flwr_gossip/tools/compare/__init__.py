@@ -5,7 +5,7 @@
 - :mod:`.forecast` predicts times by theory and the clock, and :mod:`.entrants` chooses by them;
 - :mod:`.tournament` decides which trials run;
 - :mod:`.trials` keeps their results, and has :mod:`.runners` and :mod:`.worker` run them;
-- :mod:`.answer` draws the conclusion with :mod:`.turning`, and :mod:`.output` prints it;
+- :mod:`.answer` asks the report's judge and :mod:`.turning`, and :mod:`.output` prints it;
 - :mod:`.wording` has the names of the entrants, and their code.
 
 The code of a single trial is in :mod:`.in_app`, and both sides share :mod:`.values`. :mod:`.alone`

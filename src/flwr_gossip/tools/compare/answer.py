@@ -10,20 +10,18 @@ from typing import Any, Literal
 import msgspec
 
 from ...server_free.support.logs import brief, listed, time_text
-from ..report.race import target_text
-from ..report.race_rules import faster
+from ..report.judge import Judgement, arrival_text, judge, spread_text
+from ..report.targets import target_text
 from .entrants import PEER_TIMEOUT_S
 from .tournament import NUM_DRAWS, Standings
 from .trials import FinishedTrial
 from .turning import message_warning, turning_point
 from .values import OWN, Entrant, Goal, StrategyFacts
-from .wording import code_of, name_of
+from .wording import code_of
 
 Verdict = Literal["drop-server", "keep-server", "no-clear-difference", "incomplete"]
 Status = Literal["finished", "dropped", "skipped", "failed"]
 
-CLEAR = 1.15
-"""The factor by which a winner has to be faster: the clock's own error, at most."""
 
 _TOO_FEW_ROUNDS = 2
 _PROTECTING = ("secure", "robust", "max_epsilon")
@@ -99,24 +97,11 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     cpu_seconds: float = 0.0
 
 
-def goal_text(goal: Goal) -> str:
-    """Return a target in words, such as "90.0 % accuracy" or "loss 0.3"."""
-    return target_text(goal.metric, goal.value)
-
-
-def range_text(seconds: Sequence[float]) -> str:
-    """Return the spread of some draws, such as "9.1 s to 12 s"."""
-    low, high = (
-        time_text(one) if isfinite(one) else "never" for one in (min(seconds), max(seconds))
-    )
-    return low if low == high else f"{low} to {high}"
-
-
 def answer_of(standings: Standings, was_scripts: bool) -> Answer:
     """Return the conclusion, without the flags' assumptions. The project may be plain scripts."""
     finalists = standings.ranked(NUM_DRAWS)
     others = [one for one in standings.results if one not in finalists]
-    others.sort(key=lambda one: (standings.cannot_run(one), median(standings.times(one))))
+    others.sort(key=lambda one: (standings.cannot_run(one), standings.score(one)))
     rows = {one: _row(standings, one) for one in [*finalists, *others]}
     common: dict[str, Any] = {
         "target": standings.goal,
@@ -126,7 +111,9 @@ def answer_of(standings: Standings, was_scripts: bool) -> Answer:
         "cpu_seconds": sum(one.result.cpu_s for own in standings.results.values() for one in own),
     }
     if not standings.is_complete:
-        is_lost = any(one.result.is_lost for own in standings.results.values() for one in own)
+        is_lost = any(
+            one.result.cause == "lost" for own in standings.results.values() for one in own
+        )
         reason = "A run has died." if is_lost else "The budget has run out."
         reason += " Run the same command again to go on."
         warnings = _warnings(standings, None)
@@ -134,21 +121,23 @@ def answer_of(standings: Standings, was_scripts: bool) -> Answer:
         return Answer(
             verdict="incomplete", headline=headline, reason=reason, warnings=warnings, **common
         )
-    winner, *rival = standings.leaders(NUM_DRAWS)
-    verdict = _verdict(standings, winner)
-    protection = [one for one in _strategy(standings).kept_code if one.startswith(_PROTECTING)]
-    is_tie = verdict == "no-clear-difference" and isfinite(rows[rival[0]].median_seconds)
-    if protection and winner.has_server and is_tie:
-        winner, rival = rival[0], [winner]
+    winner, *rival = standings.leaders()
+    judgement, strategy = _judged(standings), standings.forecast.strategy
+    verdict: Verdict = "keep-server" if winner.has_server else "drop-server"
+    protection = [one for one in strategy.kept_code if one.startswith(_PROTECTING)]
+    if not judgement.is_clear:
+        verdict = "no-clear-difference"
+        if protection and winner.has_server and isfinite(standings.score(rival[0])):
+            winner = rival[0]
     rounds = max(count for count in rows[winner].rounds if count is not None)
     turning_mbits, turning = turning_point(standings)
     return Answer(
         verdict=verdict,
-        headline=_HEADLINES[verdict],
-        reason=_reason(standings.goal, [rows[one] for one in dict.fromkeys([winner, *rival, OWN])]),
+        headline=f"{judgement.headline}.",
+        reason=f"{judgement.facts} {judgement.advice}".strip(),
         winner=rows[winner].name,
-        code=code_of(winner, _strategy(standings), standings.forecast.num_nodes, rounds),
-        where=_where(winner, _strategy(standings), was_scripts),
+        code=code_of(winner, strategy, standings.forecast.num_nodes, rounds),
+        where=_where(winner, strategy, was_scripts),
         num_rounds=rounds,
         turning_mbits=turning_mbits,
         turning=turning,
@@ -156,17 +145,6 @@ def answer_of(standings: Standings, was_scripts: bool) -> Answer:
         warnings=_warnings(standings, winner),
         **common,
     )
-
-
-_HEADLINES = {
-    "drop-server": "Faster without a server.",
-    "keep-server": "Keep your server.",
-    "no-clear-difference": "No clear difference.",
-}
-
-
-def _strategy(standings: Standings) -> StrategyFacts:
-    return standings.forecast.strategy
 
 
 def _where(winner: Entrant, strategy: StrategyFacts, was_scripts: bool) -> str:
@@ -185,12 +163,12 @@ def _row(standings: Standings, entrant: Entrant) -> EntrantRow:
     arrivals = [one.result.arrival(standings.goal) for one in runs]
     status: Status = "finished" if len(runs) == NUM_DRAWS else "dropped"
     return EntrantRow(
-        name=name_of(entrant, _strategy(standings), standings.forecast.num_nodes),
+        name=standings.name(entrant),
         has_server=entrant.has_server,
         settings=entrant,
         status="failed" if standings.cannot_run(entrant) else status,
-        seconds=standings.times(entrant),
-        median_seconds=median(standings.times(entrant)),
+        seconds=standings.contestant(entrant).times,
+        median_seconds=standings.score(entrant),
         rounds=[point.round if point else None for point in arrivals],
         limit_seconds=_limit_s(runs[-1], standings.horizon_s),
         through_server=int(median(one.result.through_server for one in runs)),
@@ -209,7 +187,7 @@ def _limit_s(run: FinishedTrial, horizon_s: float) -> float:
 
 def _skipped_row(standings: Standings, entrant: Entrant) -> EntrantRow:
     return EntrantRow(
-        name=name_of(entrant, _strategy(standings), standings.forecast.num_nodes),
+        name=standings.name(entrant),
         has_server=entrant.has_server,
         settings=entrant,
         status="skipped",
@@ -217,38 +195,20 @@ def _skipped_row(standings: Standings, entrant: Entrant) -> EntrantRow:
     )
 
 
-def _verdict(standings: Standings, winner: Entrant) -> Verdict:
-    """Return the winner's side if it clearly beats every finalist of the other."""
-    own = standings.times(winner)
-    for one in standings.ranked(NUM_DRAWS):
-        theirs = standings.times(one)
-        is_beaten = faster(own, theirs) and CLEAR * median(own) <= median(theirs)
-        if one.has_server != winner.has_server and not is_beaten:
-            return "no-clear-difference"
-    return "keep-server" if winner.has_server else "drop-server"
-
-
-def _reason(goal: Goal, rows: Sequence[EntrantRow]) -> str:
-    """Return the times of the winner, of its rival if there is one, and of the own strategy."""
-    winner, *others = rows
-    text = f"{winner.name} reaches {goal_text(goal)} in {_time(winner)}."
-    if all(row.has_server for row in rows):
-        text += " No run without a server has succeeded."
-    for row in others:
-        if row.has_server == winner.has_server or (row.settings == OWN and row is not others[0]):
-            subject = f"{row.name} as it is"
-        else:
-            subject = f"{'With' if row.has_server else 'Without'} a server, {row.name}"
-        if isfinite(row.median_seconds):
-            text += f" {subject} needs {_time(row)}."
-        else:
-            text += f" {subject} does not get there in {time_text(row.limit_seconds)}."
-    return text
-
-
-def _time(row: EntrantRow) -> str:
-    typical, spread = time_text(row.median_seconds), range_text(row.seconds)
-    return typical if spread == typical else f"{typical} ({spread})"
+def _judged(standings: Standings) -> Judgement:
+    """Return the judge's words, with the time of the own strategy if it is no finalist."""
+    goal = target_text(standings.goal.metric, standings.goal.value)
+    first, *rivals = map(standings.contestant, standings.leaders())
+    if rivals:
+        field = map(standings.contestant, standings.ranked(NUM_DRAWS))
+        found = judge(first, rivals[0], field, goal)
+    else:
+        facts = f"{arrival_text(first, goal)}. {spread_text(first)}"
+        found = Judgement("Keep your server", facts, "No run without a server has succeeded.", True)
+    if OWN in standings.leaders():
+        return found
+    own = f"{standings.name(OWN)} as it is needs {time_text(standings.score(OWN))}."
+    return found._replace(facts=f"{found.facts} {own}")
 
 
 def _cautions(winner: Entrant, protection: Sequence[str]) -> list[str]:
@@ -267,12 +227,11 @@ def _cautions(winner: Entrant, protection: Sequence[str]) -> list[str]:
 
 
 def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
-    strategy = _strategy(standings)
+    strategy = standings.forecast.strategy
     failed: dict[str, list[str]] = {}  # error -> names
     for entrant in standings.results:
         if failure := standings.failure(entrant):
-            name = name_of(entrant, strategy, standings.forecast.num_nodes)
-            failed.setdefault(brief(failure.result.error, 400), []).append(name)
+            failed.setdefault(brief(failure.result.error, 400), []).append(standings.name(entrant))
     found = [f"{listed(names)} failed: {error}" for error, names in failed.items()]
     if broken := next((one for one in standings.results[OWN] if one.result.client_error), None):
         error = brief(broken.result.client_error, 200)
@@ -309,11 +268,11 @@ def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
 
 
 def _assumptions(standings: Standings) -> list[str]:
-    strategy = _strategy(standings)
-    judge = standings.results[OWN][0].result.judge
+    strategy = standings.forecast.strategy
+    evaluation = standings.results[OWN][0].result.judge
     found = [
-        f"Each round's mean model is judged by {judge}, at no cost. A run has arrived when the "
-        "ServerApp holds that model. Runs end there, so their final quality is not compared."
+        f"Each round's mean model is judged by {evaluation}, at no cost. A run has arrived when "
+        "the ServerApp holds that model. Runs end there, so their final quality is not compared."
     ]
     if strategy.is_stand_in:
         found.append(f"FedAvg stands in for the project's {strategy.written} with a server.")

@@ -13,7 +13,9 @@ from rich.table import Table
 from rich.text import Text
 
 from ...server_free.support.logs import counted, printable, size_text, time_text
-from .answer import Answer, EntrantRow, goal_text, range_text
+from ..report.judge import range_text
+from ..report.targets import target_text
+from .answer import Answer, EntrantRow
 from .trials import FinishedTrial
 from .values import Goal, StrategyFacts
 from .wording import name_of
@@ -88,7 +90,7 @@ class ProgressLine:
             return "; first the app's own strategy"
         goal, seed = self._goal, min(one.trial.seed for one in self._finished)
         first_draw = [one for one in self._finished if one.trial.seed == seed]
-        best = min(first_draw, key=lambda one: one.result.seconds_to(goal))
+        best = min(first_draw, key=lambda one: one.finish(goal).seconds)
         return f"; ahead: {name_of(best.trial.entrant, strategy, self._num_nodes)}"
 
 
@@ -101,7 +103,7 @@ def print_answer(answer: Answer) -> None:
         lines = textwrap.wrap(printable(text), console.width, break_on_hyphens=False)
         console.print(Text("\n".join(lines), style), soft_wrap=True)
 
-    say(f"Simulated time to {goal_text(answer.target)}", "bold")
+    say(f"Simulated time to {target_text(answer.target.metric, answer.target.value)}", "bold")
     console.print(_table(answer))
     console.print()
     say(answer.headline, "bold")

@@ -24,13 +24,15 @@ from msgspec import structs
 from ...server_free.errors import RunError
 from ...server_free.schedules import SMALLEST_GROUP
 from ...server_free.simulation.network.networks import Network
-from ..report.race_rules import default_target, parse_target, wrong_direction
+from ..report.judge import Contestant, Finish, finalists
 from ..report.reading import is_loss, metric_kind
+from ..report.targets import default_target, parse_target, wrong_direction
 from ..report.verdicts import as_text
 from .entrants import first_entrants, variation
 from .forecast import Predictor
 from .trials import FinishedTrial, Trials
 from .values import CONVERTED, OWN, Entrant, Goal, Setup, Trial
+from .wording import name_of
 
 NUM_DRAWS = 3
 
@@ -65,26 +67,30 @@ class Standings:
         """Return the best time in the first draw."""
         return self.score(self.ranked(1)[0], 1)
 
-    def times(self, entrant: Entrant) -> list[float]:
-        """Return the seconds to the target in each draw; infinite if it was not reached."""
-        return [one.result.seconds_to(self.goal) for one in self.results[entrant]]
+    def name(self, entrant: Entrant) -> str:
+        """Return the name of an entrant."""
+        return name_of(entrant, self.forecast.strategy, self.forecast.num_nodes)
+
+    def contestant(self, entrant: Entrant, num_draws: int = NUM_DRAWS) -> Contestant[Finish]:
+        """Return an entrant in its first draws, as the judge sees it."""
+        runs = self.results[entrant][:num_draws]
+        draws: dict[object, Finish] = {one.trial.seed: one.finish(self.goal) for one in runs}
+        return Contestant(self.name(entrant), entrant.has_server, draws)
 
     def ranked(self, num_draws: int) -> list[Entrant]:
         """Return the entrants that have so many draws, the fastest in these first."""
         able = [one for one, own in self.results.items() if len(own) >= num_draws]
         able = [one for one in able if not self.cannot_run(one)]
-        return sorted(able, key=lambda one: self.score(one, num_draws))
+        return sorted(able, key=lambda one: self.contestant(one, num_draws).rank)
 
-    def score(self, entrant: Entrant, num_draws: int) -> float:
+    def score(self, entrant: Entrant, num_draws: int = NUM_DRAWS) -> float:
         """Return the median time of the first draws."""
-        return median(self.times(entrant)[:num_draws])
+        return self.contestant(entrant, num_draws).seconds
 
-    def leaders(self, num_draws: int) -> list[Entrant]:
+    def leaders(self, num_draws: int = NUM_DRAWS) -> list[Entrant]:
         """Return the fastest entrant of each side that has one, the faster of them first."""
-        sides: dict[bool, Entrant] = {}
-        for one in self.ranked(num_draws):
-            sides.setdefault(one.has_server, one)
-        return list(sides.values())
+        entrants = {self.contestant(one, num_draws): one for one in self.ranked(num_draws)}
+        return [entrants[one] for one in finalists(entrants)]
 
     def cannot_run(self, entrant: Entrant) -> bool:
         """Return True if an entrant fails in its first draw. A later failure counts as slow."""
@@ -93,7 +99,7 @@ class Standings:
     def failure(self, entrant: Entrant) -> FinishedTrial | None:
         """Return the first trial of an entrant that has ended with an error."""
         failed = (one for one in self.results[entrant] if one.result.error)
-        return next((one for one in failed if not one.result.is_too_slow), None)
+        return next((one for one in failed if one.result.cause != "too slow"), None)
 
 
 @dataclass
@@ -128,7 +134,7 @@ class Tournament:
             finished = self.trials.run(trials)
             for one in finished:
                 standings.results.setdefault(one.trial.entrant, []).append(one)
-            if len(finished) < len(trials) or any(one.result.is_lost for one in finished):
+            if len(finished) < len(trials) or any(one.result.cause == "lost" for one in finished):
                 return standings
         standings.skipped = [one for one in others if one not in standings.results]
         standings.is_complete = True
@@ -137,7 +143,7 @@ class Tournament:
     def _own_runs(self) -> Standings:
         self.on_stage(sum(_STAGES[1:]), None)
         runs = self.trials.run(self._own_trials(self.setup))
-        if self.network.availability and any(one.result.lacks_nodes for one in runs):
+        if self.network.availability and any(one.result.cause == "too few nodes" for one in runs):
             least = max(SMALLEST_GROUP, self.setup.nodes // 2)
             runs = self.trials.run(self._own_trials(structs.replace(self.setup, least=least)))
         _check(runs, self.budget_s)
@@ -193,7 +199,7 @@ class Tournament:
 
 def _survivors(standings: Standings, num_draws: int) -> list[Entrant]:
     """Return the entrants that run on the next draw; the project's own has done so."""
-    own = standings.times(OWN)
+    own = standings.contestant(OWN).times
     chance = min(_BEHIND, max(own) / min(own) / _EQUALLY_GOOD)
     ranked = standings.ranked(num_draws)[: _MOST_CLOSE[num_draws - 1]]
     limit_s = chance * standings.score(ranked[0], num_draws)

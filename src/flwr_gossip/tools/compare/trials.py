@@ -17,8 +17,9 @@ from typing import Protocol
 import msgspec
 
 from ...server_free.runs.reader import CONFIG
+from ..report.judge import Finish
 from .runners import Runner
-from .values import LOG, RESULT, Trial, TrialResult
+from .values import LOG, RESULT, Goal, Trial, TrialResult
 
 _TICK_S = 0.5
 _UNFINISHED = "unfinished-trial-"
@@ -43,6 +44,15 @@ class FinishedTrial:
     def log(self) -> Path:
         """The file with all that the app has printed."""
         return self.folder / LOG
+
+    def finish(self, goal: Goal) -> Finish:
+        """Return the run as the judge sees it. One that has failed counts as slow."""
+        curve = self.result.curve
+        values = (one.metrics[goal.metric] for one in curve if goal.metric in one.metrics)
+        gain = max((-value if goal.is_loss else value for value in values), default=-inf)
+        if point := self.result.arrival(goal):
+            return Finish(point.seconds, point.not_before or point.seconds, gain)
+        return Finish(inf, curve[-1].seconds if curve else self.trial.max_seconds or inf, gain)
 
 
 class Progress(Protocol):
@@ -109,14 +119,14 @@ class Trials:
             with suppress(OSError, msgspec.MsgspecError):
                 result = _read(folder)
                 found = FinishedTrial(trial, result, folder, is_reused=True)
-                if found.run_folder or result.is_too_slow:
+                if found.run_folder or result.cause == "too slow":
                     return found
         return None
 
     def _run(self, trial: Trial) -> FinishedTrial:
         unfinished = Path(tempfile.mkdtemp(prefix=_UNFINISHED, dir=self._folder))
         failure = self._runner.run(trial, unfinished)
-        result = TrialResult(error=failure, is_lost=True) if failure else _read(unfinished)
+        result = TrialResult(error=failure, cause="lost") if failure else _read(unfinished)
         folder = self._place(trial, result.was_cut)
         shutil.rmtree(folder, ignore_errors=True)
         unfinished.rename(folder)

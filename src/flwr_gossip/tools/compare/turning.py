@@ -13,7 +13,7 @@ from statistics import median
 
 from ...server_free.support.logs import BYTES_PER_MBIT, time_text
 from .entrants import resampled
-from .tournament import NUM_DRAWS, Standings
+from .tournament import Standings
 from .values import Entrant
 
 _SLOWEST_MBITS, _FASTEST_MBITS = 1.0, 100_000.0
@@ -24,8 +24,8 @@ _CHECK = "That is computed; --server-mbits checks it."
 
 def turning_point(standings: Standings) -> tuple[float | None, str]:
     """Return the Mbit/s at which both sides take equally long, if there are any, and a sentence."""
-    sides = {one.has_server: one for one in standings.leaders(NUM_DRAWS)}
-    if len(sides) < 2 or inf in (standings.score(one, NUM_DRAWS) for one in sides.values()):
+    sides = {one.has_server: one for one in standings.leaders()}
+    if len(sides) < 2 or inf in (standings.score(one) for one in sides.values()):
         return None, ""
 
     def server_wins(mbits: float) -> bool:
@@ -44,10 +44,10 @@ def turning_point(standings: Standings) -> tuple[float | None, str]:
 
 def message_warning(standings: Standings) -> str:
     """Return a sentence if the server is ahead only since Flower's messages count as free."""
-    leaders = standings.leaders(NUM_DRAWS)
+    leaders = standings.leaders()
     if standings.forecast.message_s or len(leaders) < 2 or not leaders[0].has_server:
         return ""
-    lead_s = standings.score(leaders[1], NUM_DRAWS) - standings.score(leaders[0], NUM_DRAWS)
+    lead_s = standings.score(leaders[1]) - standings.score(leaders[0])
     further = _rounds(standings, leaders[0]) - _MESSAGES_WITHOUT_SERVER
     if further <= 0 or lead_s > further * _REAL_MESSAGE_S:
         return ""
@@ -66,7 +66,7 @@ def _rounds(standings: Standings, entrant: Entrant) -> float:
 def _without_s(standings: Standings, leader: Entrant, bytes_per_s: float) -> float:
     through = median(one.result.through_server for one in standings.results[leader])
     change_s = through * (1 / bytes_per_s - 1 / standings.forecast.server_bytes_per_s)
-    return standings.score(leader, NUM_DRAWS) + change_s
+    return standings.score(leader) + change_s
 
 
 def _with_server_s(standings: Standings, leader: Entrant, bytes_per_s: float) -> float:
@@ -84,7 +84,7 @@ def _with_server_s(standings: Standings, leader: Entrant, bytes_per_s: float) ->
     # hopeful by that much, since the leader has won there.
     unconfirmed_s = now[leader] - min(now.values())
     best_s = min(then[leader], min(then.values()) + unconfirmed_s)
-    return standings.score(leader, NUM_DRAWS) + best_s - now[leader]
+    return standings.score(leader) + best_s - now[leader]
 
 
 def _bisect(is_above: Callable[[float], bool], low: float, high: float) -> float:

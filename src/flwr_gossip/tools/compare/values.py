@@ -6,8 +6,7 @@ is a seed of the network. A *trial* is the run of one entrant on one draw.
 
 from __future__ import annotations
 
-from math import inf
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -180,11 +179,15 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Point(msgspec.Struct, frozen=True):
-    """The metrics of the mean model after a round, and the time at which the ServerApp has it."""
+    """The metrics of the mean model after a round, and the time at which the ServerApp has it.
+
+    If the rounds before it were not evaluated, ``not_before`` is the end of the first of these.
+    """
 
     round: int
     seconds: float
     metrics: dict[str, float]
+    not_before: float | None = None
 
 
 class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -192,12 +195,9 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes
     ----------
-    is_too_slow : bool
-        True if the error is that not even one round fits into ``max_seconds``.
-    lacks_nodes : bool
-        True if the error is that too few nodes are online.
-    is_lost : bool
-        True if the error is that its process has died, which says nothing of the entrant.
+    cause : str
+        The kind of the error: "too slow" if not even one round fits into ``max_seconds``, "too few
+        nodes" are online, or "lost" if its process has died, which says nothing of the entrant.
     judge : str
         How the models were evaluated, in words.
     seconds : float
@@ -215,9 +215,7 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     error: str = ""
-    is_too_slow: bool = False
-    lacks_nodes: bool = False
-    is_lost: bool = False
+    cause: Literal["", "too slow", "too few nodes", "lost"] = ""
     strategy: StrategyFacts | None = None
     work: Work | None = None
     judge: str = ""
@@ -234,11 +232,6 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
     def arrival(self, goal: Goal) -> Point | None:
         """Return the first point that reaches the goal."""
         return next((point for point in self.curve if goal.is_met(point.metrics)), None)
-
-    def seconds_to(self, goal: Goal) -> float:
-        """Return the time of the arrival; infinite if there is none."""
-        point = self.arrival(goal)
-        return inf if point is None else point.seconds
 
 
 def sampling(strategy: StrategyFacts, entrant: Entrant, num_nodes: int) -> dict[str, float]:

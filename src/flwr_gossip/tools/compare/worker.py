@@ -110,10 +110,11 @@ def _result(run_trial: RunTrial, trial: Trial, folder: Path) -> TrialResult:
         configs = node_configs(setup.node_config, setup.nodes) if setup.node_config else None
         return run_trial(trial, folder, flags.build(), configs and configs.__getitem__, gossip_mod)
     except NoRoundFits as error:
-        return TrialResult(error=str(error), is_too_slow=True)
+        return TrialResult(error=str(error), cause="too slow")
     except GossipError as error:
         traceback.print_exc()
-        return TrialResult(error=str(error), lacks_nodes=isinstance(error, NoNodesLeft))
+        lacks_nodes = isinstance(error, NoNodesLeft)
+        return TrialResult(error=str(error), cause="too few nodes" if lacks_nodes else "")
     except (Exception, SystemExit) as error:
         traceback.print_exc()
         return TrialResult(error=f"the app's code failed: {with_place(error)}")

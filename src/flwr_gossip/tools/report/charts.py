@@ -94,7 +94,7 @@ def _end(readings: Sequence[Reading], metric: str, axis: str, race: Race | None)
     lasts = [cost for cost in lasts if 0 < cost < math.inf] or [1.0]
     if not race or len(readings) == 1:
         return float(max(lasts))
-    arrivals = [getattr(one.reached, axis) for one in race.arrivals if one.reached]
+    arrivals = [getattr(one.typical.reached, axis, 0) for one in race.contestants]
     costs = [cost for cost in arrivals if 0 < cost < math.inf] or lasts
     # The fastest run comes first, although another may need far less of this cost.
     first = costs[0] if costs is not lasts else median(lasts)
@@ -146,7 +146,7 @@ def draw(
         ends.append(means[-1])
     if race and race.metric == metric:
         axes.axhline(race.target, color=_GREY, linestyle="--", linewidth=1.2)
-        reached = {id(one.reading): one.reached for one in race.arrivals}
+        reached = {id(one.typical.reading): one.typical.reached for one in race.contestants}
         for reading, color, _ in curves:
             if (point := reached.get(id(reading))) and getattr(point, axis) <= end:
                 place = getattr(point, axis) / unit, point.metrics[metric].mean

@@ -11,12 +11,11 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import median
 
 from ...server_free.errors import PlanError
 from ...server_free.plans import VACANT
-from ...server_free.runs.display import time_text
 from ...server_free.support.logs import size_text
+from .judge import Contestant, Finish
 from .reading import Evaluation, Reading, is_loss
 from .simulated_network import differences, is_random
 
@@ -24,73 +23,17 @@ Draw = tuple[object, int]
 """The seed of a network, None if it has no randomness, and the number of earlier runs with it."""
 
 
-@dataclass(frozen=True, slots=True)
-class Arrival:
-    """The first evaluation of a run that ``reached`` the target, if any, and its ``best`` value.
-
-    Between two evaluations nothing is known, so the run may have got there from ``not_before`` on.
-    """
+@dataclass(frozen=True)
+class Arrival(Finish):
+    """The finish of a run, with its first evaluation that ``reached`` the target, if any."""
 
     reading: Reading
     reached: Evaluation | None
-    not_before: float
-    best: float
-
-    @property
-    def seconds(self) -> float:
-        """The simulated time of the arrival; infinite if there was none."""
-        return self.reached.seconds if self.reached else math.inf
 
     @property
     def round(self) -> int:
         """The round of the arrival, or else that of the last evaluation."""
         return (self.reached or self.reading.evaluations[-1]).round
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Contestant:
-    """A strategy with its settings, and its arrival in each draw of the network."""
-
-    draws: dict[Draw, Arrival]
-
-    @property
-    def arrivals(self) -> list[Arrival]:
-        """The arrivals, the earliest first."""
-        return sorted(self.draws.values(), key=lambda one: one.seconds)
-
-    @property
-    def typical(self) -> Arrival:
-        """The median draw; of two in the middle, the slower one."""
-        return self.arrivals[len(self.draws) // 2]
-
-    @property
-    def name(self) -> str:
-        """The name of its runs."""
-        return self.typical.reading.name
-
-    @property
-    def has_server(self) -> bool:
-        """True if a server averages its models."""
-        return self.typical.reading.has_server
-
-    @property
-    def seconds(self) -> float:
-        """The median time of the arrivals."""
-        return median(one.seconds for one in self.draws.values())
-
-    @property
-    def range_text(self) -> str:
-        """The earliest and the latest arrival, as in "5 s to 7 s"; "" for a single draw."""
-        if len(self.draws) == 1:
-            return ""
-        ends = self.arrivals[0], self.arrivals[-1]
-        texts = (time_text(one.seconds) if one.reached else "never" for one in ends)
-        return " to ".join(dict.fromkeys(texts))
-
-    def against(self, other: Contestant) -> Contestant:
-        """Return this contestant in the draws that the other has too; in all if there is none."""
-        shared = sorted(self.draws.keys() & other.draws.keys(), key=repr)
-        return Contestant({draw: self.draws[draw] for draw in shared}) if shared else self
 
 
 def draws_of(readings: Iterable[Reading]) -> list[dict[Draw, Reading]]:
@@ -117,7 +60,7 @@ def sign(metric: str) -> int:
 def arrival(reading: Reading, metric: str, target: float) -> Arrival:
     """Return when a run that has the metric reached the target."""
     found = gains(reading, metric)
-    best = sign(metric) * max(gain for _, gain in found)
+    best = max(gain for _, gain in found)
     ends = {row.round: row.simulated_seconds for row in reading.run.rounds}
     round, seconds = 0, 0.0
     for one, gain in found:
@@ -127,9 +70,9 @@ def arrival(reading: Reading, metric: str, target: float) -> Arrival:
                 collection_s = one.collection_s if one.collection_s > 0 else 0.0
                 end = ends.get(round + 1)
                 earliest = min(earliest, end + collection_s if end else seconds)
-            return Arrival(reading, one, earliest, best)
+            return Arrival(one.seconds, earliest, best, reading, one)
         round, seconds = one.round, one.seconds
-    return Arrival(reading, None, seconds, best)
+    return Arrival(math.inf, seconds, best, reading, None)
 
 
 def mismatches(a: dict[Draw, Reading], b: dict[Draw, Reading]) -> list[str]:
@@ -170,9 +113,9 @@ def _shapes(model: Path | None) -> list[list[int]]:
         return []
 
 
-def isolation(contestant: Contestant) -> str:
+def isolation(contestant: Contestant[Arrival]) -> str:
     """Return how a contestant's devices failed to train together until it arrived, or ""."""
-    for one in contestant.arrivals:
+    for one in contestant.draws.values():
         if reason := how_isolated(one.reading, one.round):
             return f"In {one.reading.name}, {reason}."
     return ""

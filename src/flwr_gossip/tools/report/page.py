@@ -29,8 +29,10 @@ from .charts import (
     time_ticks,
     window,
 )
+from .contestants import sign
 from .faults import link_text
 from .graph import graph_of
+from .judge import range_text
 from .race import Race, race_of
 from .reading import Reading, common_metrics, is_finite, is_loss, plain
 from .sites import baseline, overall, sites
@@ -134,9 +136,11 @@ def page(
         overall=overall,
         points=points,
         race=race,
+        range_text=range_text,
         readings=readings,
         settings=_settings(readings),
         shares=_shares,
+        sign=sign,
         sites=sites,
         span=_span(device_runs),
         states=STATES,
@@ -150,7 +154,9 @@ def page(
 def _typical(readings: Sequence[Reading], race: Race | None) -> list[Reading]:
     """Return the runs, but of each contestant only the median draw."""
     contestants = race.contestants if race else []
-    others = {id(one.reading) for c in contestants for one in c.arrivals if one is not c.typical}
+    others = {
+        id(one.reading) for c in contestants for one in c.draws.values() if one is not c.typical
+    }
     return [reading for reading in readings if id(reading) not in others]
 
 

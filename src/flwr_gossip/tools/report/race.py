@@ -3,18 +3,12 @@
 The answer compares the fastest contestant with a server and the fastest without one, by the time
 at which somebody first held a model that reaches the target (:mod:`.delivery`). A metric whose name
 suggests a loss has to fall to it, and any other has to rise. The default target comes from the best
-contestant with a server, or else from the best of all (:mod:`.race_rules`). Contestants that cannot
+contestant with a server, or else from the best of all (:mod:`.targets`). Contestants that cannot
 be compared with that one, or whose devices trained alone, count only if their side has no other.
 Runs without a simulated network are left out, with a warning.
 
-- "Faster": first in each draw of the network that both have, and by over 5 % in the median, even
-  if the other got there in the round after its previous evaluation. If less than half as many
-  devices took part as in the other, the headline says so.
-- "No clear difference": neither is faster, with several draws.
-- "As fast": the times of a single draw differ by at most 5 %.
-- "Too close to call": the evaluations are too far apart. Lower ``evaluate_every``.
-- "Not clear yet": one run has not reached the target, but it ended before the other did.
-- "These runs cannot tell": see :mod:`.contestants`.
+The verdict is that of :mod:`.judge`. If less than half as many devices took part in the winner as
+in the other, the headline says so. For "These runs cannot tell", see :mod:`.contestants`.
 
 If another contestant got over 5 % further in the time that the first one ran, the answer says that
 too. The traffic to the target is that between clients and through the server together.
@@ -26,14 +20,13 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from statistics import median
-from typing import NamedTuple
 
 from ...server_free.errors import RunError
 from ...server_free.runs.display import time_text
-from ...server_free.support.logs import counted, listed
+from ...server_free.support.logs import listed
+from . import judge
 from .contestants import (
     Arrival,
-    Contestant,
     Draw,
     arrival,
     draws_of,
@@ -43,11 +36,15 @@ from .contestants import (
     num_devices,
     sign,
 )
-from .race_rules import MARGIN, default_target, faster, parse_target, wrong_direction
+from .judge import Judgement
 from .reading import SERVED, Reading, common_metrics, is_loss, metric_kind
 from .simulated_network import is_random, late_start
+from .targets import default_target, parse_target, target_text, wrong_direction
 from .verdicts import as_text
 
+_FURTHER = 0.05  # a smaller share of a better value is not worth a word
+
+Contestant = judge.Contestant[Arrival]
 Runs = dict[Draw, Reading]
 """The runs of one contestant."""
 
@@ -74,17 +71,6 @@ class Race:
         """The headline and the facts."""
         separator = " " if self.headline.endswith(".") else ": "
         return self.headline + separator + self.facts if self.facts else self.headline
-
-    @property
-    def arrivals(self) -> list[Arrival]:
-        """The median draw of each contestant."""
-        return [one.typical for one in self.contestants]
-
-
-class _Answer(NamedTuple):
-    headline: str
-    facts: str = ""
-    advice: str = ""
 
 
 def race_of(readings: Sequence[Reading], wanted: str | None = None) -> Race | None:
@@ -113,18 +99,24 @@ def race_of(readings: Sequence[Reading], wanted: str | None = None) -> Race | No
     reference_name = next(iter(reference.values())).name
     obstacles: dict[Contestant, list[str]] = {}
     for runs in field:
-        contestant = Contestant({draw: arrival(one, metric, target) for draw, one in runs.items()})
+        reading = next(iter(runs.values()))
+        arrivals: dict[object, Arrival] = {
+            d: arrival(one, metric, target) for d, one in runs.items()
+        }
+        contestant = Contestant(reading.name, reading.has_server, arrivals)
         obstacles[contestant] = [*filter(None, [isolation(contestant)])]
         if runs is not reference and (unequal := mismatches(runs, reference)):
             text = f"{contestant.name} and {reference_name} differ in {listed(unequal)}."
             obstacles[contestant].append(text)
-    finalists = _finalists(obstacles, metric)
+    fair = [one for one in obstacles if not obstacles[one]]
+    fair_sides = {one.has_server for one in fair}
+    finalists = judge.finalists(
+        fair + [one for one in obstacles if one.has_server not in fair_sides]
+    )
     others = [one for one in obstacles if one not in finalists]
     contestants = sorted(finalists + others, key=lambda one: one.seconds)
 
-    fair = [one for one in contestants if not obstacles[one]]
-    is_fair = not any(obstacles[one] for one in finalists)
-    headline, facts, advice = _answer(finalists, target_text(metric, target), is_fair, len(fair))
+    headline, facts, advice, _ = _answer(finalists, fair, target_text(metric, target))
     facts = " ".join(filter(None, [facts, _further(finalists[0], fair, metric)]))
     warnings = [text for one in contestants for text in obstacles[one]]
     warnings += filter(None, [wrong_direction(metric, curves)])
@@ -163,108 +155,33 @@ def _reference(field: Sequence[Runs], metric: str) -> Runs:
     return max(rivalled or with_server or field, key=least_gain)
 
 
-def _finalists(obstacles: dict[Contestant, list[str]], metric: str) -> list[Contestant]:
-    """Return the fastest contestant of each side, the faster one first."""
-    finalists = []
-    for has_server in (True, False):
-        side = [one for one in obstacles if one.has_server == has_server]
-        fair = [one for one in side if not obstacles[one]]
-        if side:
-            finalists.append(_fastest(fair or side, metric))
-    first = _fastest(finalists, metric)
-    return [first, *(one for one in finalists if one is not first)]
-
-
-def _fastest(contestants: Sequence[Contestant], metric: str) -> Contestant:
-    """Compare by shared draws, or one that was tried only in an easy draw would win."""
-
-    def order(one: Contestant) -> tuple[float, float, float]:
-        return one.seconds, one.arrivals[0].seconds, -sign(metric) * one.typical.best
-
-    best, *others = sorted(contestants, key=lambda one: -len(one.draws))
-    for other in others:
-        if order(other.against(best)) < order(best.against(other)):
-            best = other
-    return best
-
-
-def target_text(metric: str, target: float) -> str:
-    """Return a target as in "90.0 % accuracy" or "loss 0.3 (mean model)"."""
-    name, value = metric.removesuffix(SERVED), as_text(metric, target)
-    goal = f"{value} {name}" if value.endswith("%") else f"{name} {value}"
-    return goal if name == metric else f"{goal} (mean model)"
-
-
-def _answer(finalists: Sequence[Contestant], goal: str, is_fair: bool, count: int) -> _Answer:
-    """Return whether the app is faster without a server; ``count`` is that of fair contestants."""
+def _answer(finalists: Sequence[Contestant], fair: Sequence[Contestant], goal: str) -> Judgement:
+    """Return whether the app is faster without a server, or why these runs do not tell."""
     first = finalists[0].against(finalists[-1])
-    earliest = first.arrivals[0].reached
-    if not earliest:
-        subject = "No run reaches" if count > 1 else f"{first.name} never reaches"
-        return _Answer(f"{subject} {goal}.", advice="Choose an easier --target, or train longer.")
-    if not earliest.round:
-        return _Answer(f"The untrained model has {goal} already, so there is nothing to compare.")
-    if math.isfinite(first.seconds):
-        facts = f"{first.name} reaches {goal} in {time_text(first.seconds)} of simulated time"
-    else:
-        facts = f"{first.name} reaches {goal} in only {_reached_text(first)}"
+    if not first.num_reached:
+        subject = "No run reaches" if fair[1:] else f"{first.name} never reaches"
+        return Judgement(f"{subject} {goal}.", advice="Choose an easier --target, or train longer.")
+    if any(one.reached and not one.round for one in first.draws.values()):
+        return Judgement(f"The untrained model has {goal} already, so there is nothing to compare.")
     if len(finalists) == 1:
         other = "Gossip or Teleportation" if first.has_server else "FedAvg"
         advice = f"To see if the app is faster without a server, add a run of {other}."
-        facts += ", and no other run does so earlier." if count > 1 else "."
-        return _Answer(facts, _spread_text([first]), advice)
+        end = ", and no other run does so earlier." if fair[1:] else "."
+        return Judgement(judge.arrival_text(first, goal) + end, judge.spread_text(first), advice)
     rival = finalists[1].against(first)
-    if math.isfinite(rival.seconds):
-        facts += f", {rival.name} in {time_text(rival.seconds)}."
-    elif rival.arrivals[0].reached:
-        facts += f", {rival.name} in only {_reached_text(rival)}."
-    else:
-        facts += f"; {rival.name} does not in {time_text(rival.typical.not_before)}."
-    facts = f"{facts} {_spread_text([first, rival])}".strip()
-    if not is_fair:
-        return _Answer("These runs cannot tell if a server is faster.", facts)
-    return _decision(first, rival, facts)
-
-
-def _decision(first: Contestant, rival: Contestant, facts: str) -> _Answer:
-    """Judge two contestants that can be compared, and have the same draws."""
-    own, others = [*first.draws.values()], [*rival.draws.values()]
-    times = [one.seconds for one in own]
-    if faster(times, [one.not_before for one in others]):
-        headline = "Faster with a server" if first.has_server else "Faster without a server"
-        most = median(num_devices(one)[1] for one in own)
-        least = median(num_devices(one)[0] for one in others)
-        if 2 * most < least:
-            headline += ", but with far fewer devices"
-            facts += (
-                f" Until then, at most {most:,.0f} devices trained in {first.name}, and at least "
-                f"{least:,.0f} in {rival.name}."
-            )
-        return _Answer(headline, facts)
-    seems_faster = faster(times, [one.seconds for one in others])
-    if len(own) > 1 and not seems_faster:
-        return _Answer("No clear difference", facts)
-    pairs = zip(times, others, strict=True)
-    if any(not one.reached and one.not_before <= MARGIN * seconds for seconds, one in pairs):
-        return _Answer("Not clear yet", facts, f"Let {rival.name} train for longer.")
-    if not seems_faster and rival.seconds <= MARGIN * first.typical.not_before:
-        return _Answer("As fast without a server as with one", facts)
-    advice = "The evaluations are too far apart to tell. Evaluate more often, with evaluate_every."
-    return _Answer("Too close to call", facts, advice)
-
-
-def _reached_text(contestant: Contestant) -> str:
-    count = sum(bool(one.reached) for one in contestant.arrivals)
-    return f"{count} of {counted(len(contestant.draws), 'draw')}"
-
-
-def _spread_text(contestants: Sequence[Contestant]) -> str:
-    """Return the ranges of those with several draws, or ""."""
-    several = [one for one in contestants if len(one.draws) > 1]
-    ranges = ", ".join(f"{one.name} {one.range_text}" for one in several)
-    if not ranges:
-        return ""
-    return f"These are medians of {len(several[0].draws)} draws of the network: {ranges}."
+    if any(one not in fair for one in finalists):
+        facts = judge.facts_of(first, rival, goal)
+        return Judgement("These runs cannot tell if a server is faster.", facts)
+    found = judge.judge(first, rival, fair, goal)
+    most = median(num_devices(one)[1] for one in first.draws.values())
+    least = median(num_devices(one)[0] for one in rival.draws.values())
+    if not found.is_clear or 2 * most >= least:
+        return found
+    return Judgement(
+        f"{found.headline}, but with far fewer devices",
+        f"{found.facts} Until then, at most {most:,.0f} devices trained in {first.name}, and at "
+        f"least {least:,.0f} in {rival.name}.",
+    )
 
 
 def _further(first: Contestant, others: Sequence[Contestant], metric: str) -> str:
@@ -276,13 +193,13 @@ def _further(first: Contestant, others: Sequence[Contestant], metric: str) -> st
         one.name: gain
         for one in others
         if (found := [g for e, g in gains(one.typical.reading, metric) if e.seconds <= end])
-        if (gain := max(found)) > sign(metric) * first.typical.best
+        if (gain := max(found)) > first.typical.gain
     }
     if not values:
         return ""
     name = max(values, key=values.__getitem__)
-    top, own = sign(metric) * values[name], first.typical.best
-    if math.isclose(top, own, rel_tol=MARGIN - 1):
+    top, own = sign(metric) * values[name], sign(metric) * first.typical.gain
+    if math.isclose(top, own, rel_tol=_FURTHER):
         return ""
     return f"But {name} gets further: to {as_text(metric, top)}, against {as_text(metric, own)}."
 
@@ -292,12 +209,14 @@ def _warnings(
 ) -> Iterator[str]:
     """Yield the reasons to distrust single runs, and name those that were left out."""
     for contestant in finalists:
-        verdicts = (str(one.reading.verdict) for one in (contestant.typical, *contestant.arrivals))
+        verdicts = (
+            str(one.reading.verdict) for one in (contestant.typical, *contestant.draws.values())
+        )
         if text := next(filter(None, verdicts), ""):
             yield f"{contestant.name}: {text}"
     if doubted := [one.name for one in others if str(one.typical.reading.verdict)]:
         yield f"The report has doubts about the final model of {listed(doubted, 2)}."
-    arrivals = [one for contestant in finalists + others for one in contestant.arrivals]
+    arrivals = [one for contestant in finalists + others for one in contestant.draws.values()]
     statuses = [(one.reading, one.reading.run.config.status) for one in arrivals]
     groups = {
         "Failed early": [one for one, status in statuses if status == "failed"],

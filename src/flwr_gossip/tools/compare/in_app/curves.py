@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import pairwise
 
 from ....server_free.files import write_whole
 from ....server_free.plans import VACANT
@@ -19,7 +20,8 @@ def curve_of(
     run: Run, metrics: Mapping[int, Metrics], network: Network, model_bytes: int
 ) -> list[Point]:
     """Return the evaluations at the times at which a run that ended there would have its model."""
-    times = {row.round: row.simulated_seconds or 0.0 for row in run.rounds}
+    ends = {row.round: row.simulated_seconds or 0.0 for row in run.rounds}
+    times = dict(ends)
     if run.config.plan_json and times and run.end and run.end.simulated_seconds:
         last = max(times)
         # If a strategy orders each step, the time of the last round includes the upload.
@@ -32,10 +34,10 @@ def curve_of(
         served = ((row.round, row.simulated_seconds) for row in run.server_evaluations)
         times |= {round: seconds for round, seconds in served if seconds}
     times[0] = 0.0
+    rounds = sorted(round for round in metrics if metrics[round] and round in times)
     return [
-        Point(round, times[round], found)
-        for round, found in sorted(metrics.items())
-        if found and round in times
+        Point(round, times[round], metrics[round], ends.get(last + 1) if round > last + 1 else None)
+        for last, round in pairwise([0, *rounds])
     ]
 
 

@@ -1,8 +1,4 @@
-"""The rules of a race, on plain numbers: its target, and when one contestant is faster.
-
-A contestant is a strategy with its settings. Its draws are runs that differ only in the seed of
-the simulated network.
-"""
+"""The target of a race, on plain numbers: its default, and its text in a flag and in an answer."""
 
 from __future__ import annotations
 
@@ -13,8 +9,8 @@ from statistics import median
 from ...server_free.errors import RunError
 from ...server_free.support.logs import listed
 from . import reading
+from .verdicts import as_text
 
-MARGIN = 1.05  # times within this factor count as equal
 _PROGRESS = 0.95  # the default target lies before the plateau, where chance decides the time
 
 
@@ -85,11 +81,8 @@ def parse_target(text: str, values: Mapping[str, Sequence[float]]) -> tuple[str,
     return metric, value
 
 
-def faster(a: Sequence[float], b: Sequence[float]) -> bool:
-    """Return whether ``a`` arrives first in every draw, and by over 5 % in the median.
-
-    Both have the seconds to the target for the same draws in the same order, and infinity for a
-    draw that never arrives. Raises ``ValueError`` if their lengths differ.
-    """
-    wins = [own < other for own, other in zip(a, b, strict=True)]
-    return bool(wins) and all(wins) and median(b) > MARGIN * median(a)
+def target_text(metric: str, target: float) -> str:
+    """Return a target as in "90.0 % accuracy" or "loss 0.3 (mean model)"."""
+    name, value = metric.removesuffix(reading.SERVED), as_text(metric, target)
+    goal = f"{value} {name}" if value.endswith("%") else f"{name} {value}"
+    return goal if name == metric else f"{goal} (mean model)"

@@ -7,7 +7,8 @@ from math import inf, nan
 import pytest
 
 from flwr_gossip.server_free.errors import RunError
-from flwr_gossip.tools.report.race_rules import default_target, faster, parse_target
+from flwr_gossip.tools.report.judge import faster
+from flwr_gossip.tools.report.targets import default_target, parse_target
 
 SEEN = {
     "accuracy of the mean model": [0.1, 0.8],
@@ -59,8 +60,8 @@ def test_a_target_that_makes_no_sense_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     ("a", "b", "is_faster"),
     [
-        ([10], [10.6], True),
-        ([10], [10.4], False),
+        ([10], [11.6], True),
+        ([10], [11.4], False),
         ([10, 20, 30], [10.1, 25, inf], True),
         ([10, 10, 13], [23, 23, 12], False),
         ([10, 10, inf], [23, 23, inf], False),

@@ -1,0 +1,186 @@
+"""The judge of "faster without a server", for the report and for ``flwr-gossip compare``.
+
+A contestant is a strategy with its settings. Its draws are runs that differ only in the seed of
+the simulated network. The fastest contestants of the two sides meet in the draws that both have.
+
+- "Faster": first in each draw, and by over 15 % in the median, even if the other got there in the
+  round after its previous evaluation. It must also beat the rest of that side in these draws.
+- "No clear difference": neither is faster, with several draws.
+- "As fast": the times of a single draw differ by at most 15 %.
+- "Too close to call": the evaluations are too far apart. Lower ``evaluate_every``.
+- "Not clear yet": one run has not reached the target, but it ended before the other did.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, replace
+from statistics import median
+from typing import Generic, NamedTuple, TypeVar
+
+from ...server_free.support.logs import counted, time_text
+
+MARGIN = 1.15
+"""The factor by which a winner has to be faster: the clock's own error, at most."""
+
+
+@dataclass(frozen=True)
+class Finish:
+    """The simulated time at which a run reached the target; infinite if it never did.
+
+    Between two evaluations nothing is known, so the run may have got there from ``not_before`` on.
+    ``gain`` is its best value, negated for a loss, so that more is better.
+    """
+
+    seconds: float
+    not_before: float
+    gain: float
+
+
+F = TypeVar("F", bound=Finish)
+
+
+@dataclass(frozen=True, eq=False)
+class Contestant(Generic[F]):
+    """A strategy with its settings, and its finish in each draw of the network."""
+
+    name: str
+    has_server: bool
+    draws: dict[object, F]
+
+    @property
+    def times(self) -> list[float]:
+        """The seconds to the target in each draw."""
+        return [one.seconds for one in self.draws.values()]
+
+    @property
+    def seconds(self) -> float:
+        """The median time to the target."""
+        return median(self.times)
+
+    @property
+    def typical(self) -> F:
+        """The median draw; of two in the middle, the slower one."""
+        return sorted(self.draws.values(), key=lambda one: one.seconds)[len(self.draws) // 2]
+
+    @property
+    def num_reached(self) -> int:
+        """The number of draws in which it reaches the target."""
+        return sum(map(math.isfinite, self.times))
+
+    @property
+    def rank(self) -> tuple[float, float, float]:
+        """The key that sorts contestants with the same draws, the fastest first."""
+        return self.seconds, min(self.times), -self.typical.gain
+
+    def against(self, other: Contestant[F]) -> Contestant[F]:
+        """Return this contestant in the draws that the other has too; in all if there is none."""
+        shared = sorted(self.draws.keys() & other.draws.keys(), key=repr)
+        return replace(self, draws={draw: self.draws[draw] for draw in shared} or self.draws)
+
+
+class Judgement(NamedTuple):
+    """A verdict in a few words, the figures behind it, and what would make it clearer."""
+
+    headline: str
+    facts: str = ""
+    advice: str = ""
+    is_clear: bool = False
+    """True if the first finalist has won."""
+
+
+def finalists(field: Collection[Contestant[F]]) -> list[Contestant[F]]:
+    """Return the fastest contestant of each side that has one, the faster of them first."""
+    sides = ([one for one in field if one.has_server == side] for side in (True, False))
+    found = [_fastest(side) for side in sides if side]
+    return found if _fastest(found) is found[0] else found[::-1]
+
+
+def _fastest(field: Sequence[Contestant[F]]) -> Contestant[F]:
+    """Compare by shared draws, or one that was tried only in an easy draw would win."""
+    ordered = sorted(field, key=lambda one: -len(one.draws))
+    best = ordered[0]
+    for one in ordered:
+        # With fewer draws, it must be ahead of all that have more: the best may have been unlucky.
+        rivals = [best, *(other for other in field if len(other.draws) > len(one.draws))]
+        if all(one.against(other).rank < other.against(one).rank for other in rivals):
+            best = one
+    return best
+
+
+def faster(a: Sequence[float], b: Sequence[float]) -> bool:
+    """Return whether ``a`` arrives first in every draw, and by over 15 % in the median.
+
+    Both have the seconds to the target for the same draws in the same order, and infinity for a
+    draw that never arrives. Raises ``ValueError`` if their lengths differ.
+    """
+    wins = [own < other for own, other in zip(a, b, strict=True)]
+    return bool(wins) and all(wins) and median(b) > MARGIN * median(a)
+
+
+def judge(
+    first: Contestant[F], rival: Contestant[F], field: Iterable[Contestant[F]], goal: str
+) -> Judgement:
+    """Judge the two :func:`finalists` of a ``field``; ``goal`` is the target in words."""
+    first, rival = first.against(rival), rival.against(first)
+    for one in field:
+        # The second of a side may be the only one that wins a draw.
+        if one.has_server == rival.has_server and one.draws.keys() >= first.draws.keys():
+            other = one.against(first)
+            if faster(first.times, rival.times) and not faster(first.times, other.times):
+                rival = other
+    facts = facts_of(first, rival, goal)
+    others = rival.draws.values()
+    if faster(first.times, [one.not_before for one in others]):
+        headline = "Faster with a server" if first.has_server else "Faster without a server"
+        return Judgement(headline, facts, is_clear=True)
+    seems_faster = faster(first.times, rival.times)
+    if len(others) > 1 and not seems_faster:
+        return Judgement("No clear difference", facts)
+    pairs = zip(first.times, others, strict=True)
+    if any(math.isinf(one.seconds) and one.not_before <= MARGIN * own for own, one in pairs):
+        return Judgement("Not clear yet", facts, f"Let {rival.name} train for longer.")
+    if not seems_faster and rival.seconds <= MARGIN * first.typical.not_before:
+        return Judgement("As fast without a server as with one", facts)
+    advice = "The evaluations are too far apart to tell. Evaluate more often, with evaluate_every."
+    return Judgement("Too close to call", facts, advice)
+
+
+def facts_of(first: Contestant[F], rival: Contestant[F], goal: str) -> str:
+    """Return the times of two contestants that have the same draws."""
+    text = arrival_text(first, goal)
+    if math.isfinite(rival.seconds):
+        text += f", {rival.name} in {time_text(rival.seconds)}."
+    elif rival.num_reached:
+        text += f", {rival.name} in only {_reached_text(rival)}."
+    else:
+        text += f"; {rival.name} does not in {time_text(rival.typical.not_before)}."
+    return f"{text} {spread_text(first, rival)}".strip()
+
+
+def arrival_text(one: Contestant[F], goal: str) -> str:
+    """Return a clause on the time of a contestant that reaches the target in some draw."""
+    if math.isfinite(one.seconds):
+        return f"{one.name} reaches {goal} in {time_text(one.seconds)} of simulated time"
+    return f"{one.name} reaches {goal} in only {_reached_text(one)}"
+
+
+def spread_text(*contestants: Contestant[F]) -> str:
+    """Return a sentence with the ranges of those that have several draws, or ""."""
+    several = [one for one in contestants if len(one.draws) > 1]
+    ranges = ", ".join(f"{one.name} {range_text(one.times)}" for one in several)
+    if not ranges:
+        return ""
+    return f"These are medians of {len(several[0].draws)} draws of the network: {ranges}."
+
+
+def range_text(seconds: Sequence[float]) -> str:
+    """Return the earliest and the latest of some times, as in "5 s to 7 s"."""
+    ends = min(seconds), max(seconds)
+    texts = (time_text(one) if math.isfinite(one) else "never" for one in ends)
+    return " to ".join(dict.fromkeys(texts))
+
+
+def _reached_text(one: Contestant[F]) -> str:
+    return f"{one.num_reached} of {counted(len(one.draws), 'draw')}"
