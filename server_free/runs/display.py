@@ -12,17 +12,15 @@ from __future__ import annotations
 
 import logging
 import math
-import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
-from ..support.logs import counted, printable, size_text
-from ..support.logs import time_text as time_text
+from ..support.logs import counted, printable, size_text, time_text
 from .events import Event
-from .log_table import metric_text, metric_texts, weighted
+from .log_table import MAIN, find_metric, metric_text, metric_texts, weighted
 from .reader import RunConfig
 from .rows import (
     EndRow,
@@ -34,6 +32,7 @@ from .rows import (
     SegmentRow,
     ServerEvaluationRow,
     SimulatedRow,
+    simulated_metrics,
 )
 
 if TYPE_CHECKING:
@@ -65,10 +64,11 @@ class RunProgress:
     active: int = 0
     away: set[int] = field(default_factory=set)
     """The nodes that are absent or removed, by the events so far."""
-    train: Metrics = field(default_factory=dict)
+    train: Mapping[str, Any] = field(default_factory=dict)
     evaluated: Metrics = field(default_factory=dict)
     evaluated_after: int = 0
-    on_server: ServerEvaluationRow | None = None
+    served: Mapping[str, Any] = field(default_factory=dict)
+    served_after: int = 0
     distance: float | None = None
     between: int = 0
     through: int | None = None
@@ -94,7 +94,7 @@ class RunProgress:
             elif isinstance(row, EvaluationRow):
                 self.evaluated, self.evaluated_after = self._as_logged(row.metrics), row.round
             elif isinstance(row, ServerEvaluationRow):
-                self.on_server = row
+                self.served, self.served_after = row.metrics, row.round
             elif isinstance(row, SimulatedRow):
                 self._simulated(row.record)
             elif isinstance(row, EventRow):
@@ -111,7 +111,8 @@ class RunProgress:
         self.train = self._as_logged(row.train)
         if row.active is not None:  # nodes may have joined or returned since the last segment
             self.active = row.active
-            self._count_live(max(self.live, row.active))
+            self.live = max(self.live, row.active)
+            self._grow_to(self.live)
 
     def _event(self, event: Event) -> None:
         """Count the nodes that come or go. The next row of a segment may be minutes away."""
@@ -126,10 +127,6 @@ class RunProgress:
         self.live = self.config.num_nodes - len(self.away)
         self.active = min(self.active, self.live)
 
-    def _count_live(self, live: int) -> None:
-        self.live = live
-        self._grow_to(live)
-
     def _grow_to(self, num_nodes: int) -> None:
         if num_nodes > (before := self.config).num_nodes:  # nodes have joined
             slots = num_nodes if before.num_slots == before.num_nodes else before.num_slots
@@ -137,7 +134,8 @@ class RunProgress:
 
     def _segment(self, row: SegmentRow) -> None:
         self.round, self.seconds = row.last, row.seconds
-        self._count_live(row.live)
+        self.live = row.live
+        self._grow_to(row.live)
         self.active = min(row.live, self.config.num_slots) if row.active is None else row.active
         self.missing, self.epsilon = row.missing, row.epsilon
         self.between, self.through = row.bytes_between_clients, row.bytes_through_server
@@ -152,10 +150,8 @@ class RunProgress:
         self.missing_models += int(record.get("missing", 0))
         self.simulated_seconds = record.get("seconds")
         self.distance = record.get("consensus_distance", self.distance)
-        tested = {k.removeprefix("test_"): v for k, v in record.items() if k.startswith("test_")}
-        if tested:  # written as in the other runtimes: accuracy-min, not accuracy_min
-            names = [re.sub("_(min|max)$", r"-\1", name) for name in tested]
-            self.evaluated = dict(zip(names, tested.values(), strict=True))
+        if tested := simulated_metrics(record, "test_"):
+            self.evaluated = tested
             self.evaluated_after = self.round
 
     @property
@@ -173,16 +169,16 @@ class RunProgress:
     def lines(self) -> list[tuple[str, str]]:
         """Return (label, value) for each known metric, as text."""
         found = [("active", self._nodes())]
-        if (loss := _find_metric(self.train, "loss")) is not None:
-            name = loss[0]  # many apps begin it with "train" already
+        if name := find_metric(self.train, ["loss"]):
+            # Many apps begin the name with "train" already.
             label = name if name.lower().startswith("train") else f"train {name}"
-            found.append((label, metric_text(*loss)))
-        if evaluation := _main_metric(self.evaluated):
-            spread = _spread(self.evaluated, *evaluation)
-            found.append((evaluation[0], f"{spread}, after round {self.evaluated_after}"))
-        if self.on_server and (tested := _main_metric(self.on_server.metrics)):
-            value = f"{tested[0]} {metric_text(*tested)}"
-            found.append(("mean model", f"{value}, after round {self.on_server.round}"))
+            found.append((label, metric_text(name, self.train[name])))
+        if name := find_metric(self.evaluated, MAIN):
+            spread = _spread(self.evaluated, name)
+            found.append((name, f"{spread}, after round {self.evaluated_after}"))
+        if name := find_metric(self.served, MAIN):
+            value = f"{name} {metric_text(name, self.served[name])}"
+            found.append(("mean model", f"{value}, after round {self.served_after}"))
         if self.distance is not None:
             found.append(("consensus distance", f"{self.distance:.3g}"))
         if self.between or self.through:
@@ -231,22 +227,9 @@ class RunProgress:
         return f"{spent}, about {time_text(left)} left, {shown} local updates/s"
 
 
-def _find_metric(metrics: Metrics, wanted: str) -> tuple[str, float] | None:
-    """Return the first numeric metric with ``wanted`` in its name."""
-    for name, value in metrics.items():
-        if wanted in name.lower() and isinstance(value, int | float):
-            return name, float(value)
-    return None
-
-
-def _main_metric(metrics: Metrics) -> tuple[str, float] | None:
-    """Return the metric that the log shows too: the accuracy, else the loss, else the first."""
-    found = (_find_metric(metrics, wanted) for wanted in ("acc", "loss", ""))
-    return next(filter(None, found), None)
-
-
-def _spread(metrics: Metrics, name: str, mean: float) -> str:
+def _spread(metrics: Mapping[str, Any], name: str) -> str:
     """Return the mean and the worst value: the largest loss, or the smallest of another metric."""
+    mean = metrics[name]
     worst = metrics.get(f"{name}-max" if "loss" in name.lower() else f"{name}-min")
     if not isinstance(worst, int | float):
         return f"mean {metric_text(name, mean)}"

@@ -11,9 +11,11 @@ from ..support.logs import brief, log, time_text
 Cells = dict[str, str]
 """Column -> text of a row."""
 
+MAIN = ("acc", "loss", "")
+"""The main metric is the accuracy, else the loss, else the first."""
+
 _ROWS_PER_HEADER = 30
 _WIDTH = 80 - len("INFO :      ")
-_TIME_COLUMNS = {False: "time", True: "simulated time"}
 
 
 class LogTable:
@@ -51,7 +53,7 @@ def _widths(cells: Cells) -> dict[str, int]:
 
 def time_cell(seconds: float, is_simulated: bool) -> Cells:
     """Return the time since the start, in a column whose name tells the clock."""
-    return {_TIME_COLUMNS[is_simulated]: time_text(seconds)}
+    return {"simulated time" if is_simulated else "time": time_text(seconds)}
 
 
 def finished_text(seconds: float, simulated_seconds: float | None) -> str:
@@ -83,19 +85,22 @@ def evaluation_cells(nodes: Mapping[str, Any], server: Mapping[str, Any]) -> Cel
     return cells | {"mean model": next(iter(metric_cells(server).values()), "")}
 
 
+def find_metric(metrics: Mapping[str, Any], parts: Sequence[str]) -> str:
+    """Return the name of a number that has the first of these ``parts`` in it, or ""."""
+    names = [name for name, value in metrics.items() if isinstance(value, int | float)]
+    return next((name for part in parts for name in names if part in name.lower()), "")
+
+
 def metric_cells(metrics: Mapping[str, Any]) -> Cells:
     """Return the most telling metrics: the accuracy, its worst and best node, and the loss.
 
     Without an accuracy these are the loss and its worst and best node, or those of any metric.
     """
     numbers = {name: float(v) for name, v in metrics.items() if isinstance(v, int | float)}
-    accuracy, loss, other = (
-        next((name for name in numbers if part in name.lower()), "") for part in ("acc", "loss", "")
-    )
-    main = accuracy or loss or other
+    accuracy, loss, main = (find_metric(metrics, parts) for parts in (["acc"], ["loss"], MAIN))
     if not main:
         return {}
-    label = "accuracy" if accuracy else "loss" if loss else brief(other, 16)
+    label = "accuracy" if accuracy else "loss" if loss else brief(main, 16)
     worst, best = ("-max", "-min") if main == loss else ("-min", "-max")
     columns = {label: main, "worst": f"{main}{worst}", "best": f"{main}{best}"}
     if f"{main}-active" in numbers:  # instead of the best node, so that a row fits into 80 columns

@@ -266,20 +266,15 @@ def read_config(folder: Path) -> RunConfig:
 def parse_config(content: bytes, path: Path) -> RunConfig:
     """Return the configuration in a ``config.json`` of any release; errors name ``path``."""
     try:
-        fields = msgspec.json.decode(_standard_json(content), type=dict)
+        with suppress(ValueError):  # Python's own module accepts NaN and a byte order mark
+            content = to_json(json.loads(content))
+        fields = msgspec.json.decode(content, type=dict)
         fields = RUN_CONFIG.upgrade(fields, fields.get("format"), path, fields.get("version"))
         return msgspec.convert(fields, RunConfig)
     except RunError:
         raise
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise RunError(f"{path} is damaged: {error}.") from None
-
-
-def _standard_json(content: bytes) -> bytes:
-    """Return JSON without NaN and a byte order mark, which Python's own module accepts."""
-    with suppress(ValueError):
-        return to_json(json.loads(content))
-    return content
 
 
 def _nearby(folder: Path) -> str:

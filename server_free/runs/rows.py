@@ -7,6 +7,7 @@ null, which is read as NaN.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, get_args
 
@@ -178,6 +179,15 @@ class SimulatedRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="s
     """A round of the vectorized runtime, as a record of its history."""
 
     record: dict[str, Number]
+
+
+def simulated_metrics(record: Mapping[str, float], prefix: str) -> dict[str, float]:
+    """Return some metrics of such a record, named as in other rows: loss-min, not test_loss_min."""
+    return {
+        re.sub("_(min|max)$", r"-\1", name.removeprefix(prefix)): value
+        for name, value in record.items()
+        if name.startswith(prefix)
+    }
 
 
 class DevicesRow(msgspec.Struct, frozen=True, tag_field="kind", tag="devices"):

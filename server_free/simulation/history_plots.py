@@ -17,7 +17,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..errors import PlanError
-from ..support.pictures import check_picture, color_of, new_figure, save_picture
+from ..support.pictures import (
+    check_picture,
+    color_of,
+    new_figure,
+    plot_curve,
+    save_picture,
+    style_chart,
+)
 from .vectorized.jsonl import Record, read_jsonl
 
 if TYPE_CHECKING:
@@ -276,18 +283,16 @@ def _plot(
         if logarithmic:
             axes.set_yscale("log", nonpositive="mask")
         for label, runs in drawn.items():
-            curve, color = curve_of(label, runs, x, y, logarithmic), colors[label]
-            short = f" ({curve.num_short} of {len(runs)} runs end early)"
-            name, marker = label + short * bool(curve.num_short), "o" if len(curve.x) <= 25 else ""
-            axes.plot(curve.x, curve.y, color=color, label=name, marker=marker, markersize=3)
+            curve = curve_of(label, runs, x, y, logarithmic)
+            short = f" ({curve.num_short} of {len(runs)} runs end early)" if curve.num_short else ""
             kind = ("nodes" if curve.seeds is None else "seeds") if band == "auto" else band
             edges = {"nodes": curve.nodes, "seeds": curve.seeds}.get(kind)
+            plot_curve(axes, label + short, colors[label], curve.x, curve.y, edges)
             if edges is not None:
-                axes.fill_between(curve.x, *edges, color=color, alpha=0.18, linewidth=0)
                 shaded.add(_SHADED[kind])
         names = [_LABELS.get(name, name.replace("_", " ")) for name in (x, y)]
         axes.set(xlabel=names[0], ylabel=names[1])
-        axes.grid(alpha=0.3)
+        style_chart(axes)
         if x == "bytes":
             axes.xaxis.set_major_formatter(EngFormatter("B"))
     about = f"shaded: {'; '.join(sorted(shaded))}" if shaded else None

@@ -1,4 +1,4 @@
-"""Figures and picture files, shared by all plots.
+"""Figures and picture files, shared by all plots, and the plotter of learning curves.
 
 matplotlib is imported late, since that takes long. pyplot is avoided because of its global state:
 it could open windows, keep figures in memory or interfere with the caller's own figures.
@@ -7,17 +7,20 @@ it could open windows, keep figures in memory or interfere with the caller's own
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from io import BytesIO
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from ..errors import PlanError
 from ..files import FOR_ALL, write_whole
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
+    from numpy.typing import ArrayLike, NDArray
 
-
+GREY = "#888888"
 FORMATS = (".pdf", ".png", ".svg")
 
 # The palette of Okabe & Ito, which colour-blind readers can distinguish too.
@@ -60,3 +63,24 @@ def new_figure(width: float, height: float) -> Figure:
 def color_of(place: int) -> str:
     """Return the colour of the curve with index ``place``; colours repeat after eight."""
     return _COLORS[place % len(_COLORS)]
+
+
+def plot_curve(
+    axes: Axes,
+    label: str,
+    color: str,
+    x: Sequence[float] | NDArray[Any],
+    y: ArrayLike,
+    band: Sequence[ArrayLike] | None,
+) -> None:
+    """Draw a learning curve, and shade the ``band`` between two further curves."""
+    if band is not None:
+        axes.fill_between(x, band[0], band[1], color=color, alpha=0.15, linewidth=0)
+    axes.plot(x, y, color=color, label=label, linewidth=2.2, marker="o" if len(x) == 1 else "")
+
+
+def style_chart(axes: Axes) -> None:
+    """Give a chart of learning curves its look: no frame, and grey numbers and level lines."""
+    axes.spines[:].set_visible(False)
+    axes.tick_params(which="both", length=0, pad=6, labelcolor=GREY, labelsize=11)
+    axes.grid(axis="y", color=GREY, alpha=0.4, linewidth=0.6)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from logging import INFO
 from math import inf
 from pathlib import Path
@@ -102,7 +102,10 @@ class NetworkFlags:
             seed=self.network_seed or 0,
         )
         if self.latencies:
-            return replace(network, latency_s=_read_latencies(self.latencies, self.latency_unit))
+            from ...server_free.simulation import read_latencies
+
+            latencies = read_latencies(self.latencies.expanduser(), self.latency_unit)
+            return replace(network, latency_s=latencies)
         return network
 
     def assumptions(self) -> str:
@@ -138,8 +141,7 @@ class NetworkFlags:
         return {"network": network, "max_seconds": self.max_seconds}
 
     def _given(self) -> dict[str, Any]:
-        values = {name: getattr(self, name) for name in self.__dataclass_fields__}
-        return {name: value for name, value in values.items() if value is not None}
+        return {name: value for name, value in asdict(self).items() if value is not None}
 
     def _check(self) -> None:
         given = self._given()
@@ -179,12 +181,6 @@ class NetworkFlags:
         if not (file := Path(name).expanduser()).is_file():
             raise PlanError(f"--network is {name!r}, allowed are {', '.join(PRESETS)} or a file.")
         return read_network(file, **settings)
-
-
-def _read_latencies(file: Path, unit: str | None) -> Any:
-    from ...server_free.simulation import read_latencies
-
-    return read_latencies(file.expanduser(), unit)
 
 
 def _flag(name: str) -> str:

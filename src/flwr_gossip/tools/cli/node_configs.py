@@ -54,11 +54,11 @@ def node_configs(texts: Sequence[str], num_nodes: int) -> list[dict[str, Any]]:
         unknown = _PLACEHOLDER.search(text)
         if unknown and node == 0:  # no error, since the app may fill it in
             log(WARNING, _NOT_FILLED, unknown[0])
-        advice = "write key=value, without spaces around the = and with text in quotes."
-        if not text.strip() or CONFIG_PAIR.sub("", text).strip():  # Flower would skip the rest
-            raise ValueError(f"--node-config is {text!r}; {advice}")
         try:
+            if not text.strip() or CONFIG_PAIR.sub("", text).strip():
+                raise ValueError("Flower would skip the rest")
             configs.append(dict(parse_config_args([text])))
         except ValueError as error:
+            advice = "write key=value, without spaces around the = and with text in quotes."
             raise ValueError(f"--node-config is {text!r}; {advice}") from error
     return configs

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -125,11 +125,20 @@ def run_supernode(
     with on_stop_signal(events.put), without_repeats(), host, closing(TemporaryFolder()) as folder:
         arguments = add_to_node_config(flower_options or [], host.local_address, folder.path)
         _print_ready(host)
-        child = _spawn([program, *arguments])
+        child = subprocess.Popen(
+            ending_with_parent([program, *arguments]),
+            stdin=subprocess.DEVNULL,
+            # In a process group of its own, it gets a Ctrl-C once, from us, and not from the
+            # terminal too. A second signal would interrupt Flower's shutdown.
+            process_group=0,
+            env={**os.environ, "PATH": own_path()},
+        )
         try:
             return _supervise(child, host, events)
         finally:
-            _terminate(child)
+            end_process(child, GRACE_S)
+            with suppress(ProcessLookupError, PermissionError):  # macOS, for zombies
+                os.killpg(child.pid, signal.SIGTERM)  # the ClientApps that it has left behind
 
 
 def find_program(name: str) -> str:
@@ -181,21 +190,23 @@ def on_stop_signal(
             signal.signal(number, handler)
 
 
+def hangup() -> list[int]:
+    """Return the signal of a closed terminal, or none under nohup."""
+    return [] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]
+
+
+def end_process(process: subprocess.Popen[Any], grace_s: float) -> None:
+    """End a process, by force after ``grace_s``."""
+    process.terminate()
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(grace_s)
+    process.kill()
+    process.wait()
+
+
 def ending_with_parent(command: Sequence[str]) -> list[str]:
     """Return a command that gets SIGTERM when the thread that starts it ends (Linux only)."""
     return [sys.executable, "-P", "-c", _END_WITH_PARENT, str(os.getpid()), *command]
-
-
-def _spawn(command: Sequence[str]) -> subprocess.Popen[bytes]:
-    """Start flower-supernode, which ends when this process does."""
-    return subprocess.Popen(
-        ending_with_parent(command),
-        stdin=subprocess.DEVNULL,
-        # In a process group of its own, it gets a Ctrl-C once, from us, and not from the terminal
-        # too. A second signal would interrupt Flower's shutdown.
-        process_group=0,
-        env={**os.environ, "PATH": own_path()},
-    )
 
 
 def _supervise(
@@ -228,16 +239,3 @@ def _supervise(
         if not host.is_serving:
             print("flwr-gossip supernode: error: the peer has died", file=sys.stderr)
             return PEER_DIED
-
-
-def _terminate(child: subprocess.Popen[bytes]) -> None:
-    """End the child, by force if needed, and the ClientApps that it may have left behind."""
-    if child.poll() is None:
-        child.terminate()
-        try:
-            child.wait(GRACE_S)
-        except subprocess.TimeoutExpired:
-            child.kill()
-            child.wait()
-    with suppress(ProcessLookupError, PermissionError):  # macOS, for zombies
-        os.killpg(child.pid, signal.SIGTERM)

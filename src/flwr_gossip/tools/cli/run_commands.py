@@ -77,14 +77,11 @@ def watch_run(
     folder = (_await_run() if run is None else run.expanduser()).absolute()
     config = read_config(folder)
     _say(f"{folder}, started {_age(config.started)} ago")
-    live = (
-        run_display(config, True, sys.stdout, lambda: _in_progress(folder))
-        if sys.stdout.isatty()
-        else None
-    )
+    is_live = sys.stdout.isatty()
+    live = run_display(config, True, sys.stdout, lambda: _in_progress(folder))
     try:
-        with live or nullcontext(line_printer(config)) as show:
-            end = _follow(folder, show, prints_notes=live is None)
+        with live if is_live else nullcontext(line_printer(config)) as show:
+            end = _follow(folder, show, prints_notes=not is_live)
     except KeyboardInterrupt:
         print("Stopped watching; the run continues.")
         return 0

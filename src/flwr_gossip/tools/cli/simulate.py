@@ -139,11 +139,12 @@ def package_source(project: Mapping[str, Any]) -> str:
     installed from elsewhere, the index may not have it, and ``flwr run`` ends with exit code 608.
     """
     origin = json.loads(distribution("flwr-gossip").read_text("direct_url.json") or "{}")
-    requirement = gossip_requirement(project)
+    dependencies = project.get("project", {}).get("dependencies", [])
+    ours = [text for text in dependencies if re.match(r"(?i)flwr[-_.]gossip(?![-\w.])", text)]
     if (
         not origin
-        or not requirement
-        or "@" in requirement
+        or not ours
+        or "@" in ours[0]
         or "flwr-gossip" in project.get("tool", {}).get("uv", {}).get("sources", {})
         or os.environ.get("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION") == "1"
     ):
@@ -157,10 +158,3 @@ def package_source(project: Mapping[str, Any]) -> str:
     else:
         source = f'url = "{origin["url"]}"'
     return f"flwr-gossip = {{ {source} }}"
-
-
-def gossip_requirement(project: Mapping[str, Any]) -> str:
-    """Return this package's entry in the dependencies of a pyproject.toml; "" if it has none."""
-    dependencies = project.get("project", {}).get("dependencies", [])
-    found = (text for text in dependencies if re.match(r"(?i)flwr[-_.]gossip(?![-\w.])", text))
-    return next(found, "")

@@ -108,12 +108,10 @@ def answer_of(standings: Standings, was_scripts: bool) -> Answer:
         "least_nodes": standings.setup.least,
         "rows": [*rows.values(), *(_skipped_row(standings, one) for one in standings.skipped)],
         "assumptions": _assumptions(standings),
-        "cpu_seconds": sum(one.result.cpu_s for own in standings.results.values() for one in own),
+        "cpu_seconds": sum(one.result.cpu_s for one in standings.runs),
     }
     if not standings.is_complete:
-        is_lost = any(
-            one.result.cause == "lost" for own in standings.results.values() for one in own
-        )
+        is_lost = any(one.result.cause == "lost" for one in standings.runs)
         reason = "A run has died." if is_lost else "The budget has run out."
         reason += " Run the same command again to go on."
         warnings = _warnings(standings, None)

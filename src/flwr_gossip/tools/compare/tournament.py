@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from math import ceil, inf
 from statistics import fmean, median
 
@@ -62,6 +63,11 @@ class Standings:
     def setup(self) -> Setup:
         """The setup of the project's own runs, which may have a lower minimum of nodes."""
         return self.results[OWN][0].trial.setup
+
+    @property
+    def runs(self) -> list[FinishedTrial]:
+        """The trials of all entrants."""
+        return [one for own in self.results.values() for one in own]
 
     def best_s(self) -> float:
         """Return the best time in the first draw."""
@@ -161,9 +167,14 @@ class Tournament:
         share_s = None
         if self.budget_s:  # the other trials are about as long
             share_s = self.budget_s * min(self.trials.width, NUM_DRAWS) / (1.5 * sum(_STAGES))
-        limits = {"max_seconds": self.max_seconds, "budget_s": share_s}
+
         seeds = range(self.network.seed, self.network.seed + NUM_DRAWS)
-        return [structs.replace(Trial(setup=setup, entrant=OWN, seed=s), **limits) for s in seeds]
+        return [
+            Trial(
+                setup=setup, entrant=OWN, seed=seed, max_seconds=self.max_seconds, budget_s=share_s
+            )
+            for seed in seeds
+        ]
 
     def _trial(
         self, standings: Standings, entrant: Entrant, draw: int, limit_s: float = inf
@@ -190,7 +201,7 @@ class Tournament:
         leaders = [one for one in standings.leaders(1) if standings.score(one, 1) <= limit_s]
         found = (variation(standings.forecast, one, standings.results) for one in leaders)
         trials = self._challenges(standings, filter(None, found))
-        trial_s = fmean(one.result.wall_s for own in standings.results.values() for one in own)
+        trial_s = fmean(one.result.wall_s for one in standings.runs)
         num_turns = sum(ceil(count / self.trials.width) for count in _STAGES[-3:])
         if num_turns * trial_s < self.trials.seconds_left():
             return trials
@@ -225,21 +236,24 @@ def _check(runs: Sequence[FinishedTrial], budget_s: float | None) -> None:
 
 def _goal(runs: Sequence[FinishedTrial], target: str | None) -> Goal:
     """Return the target, which each run of the project's own strategy reaches by training."""
-    points = [point for one in runs for point in one.result.curve]
-    names = sorted(dict.fromkeys(name for one in points for name in one.metrics), key=metric_kind)
+    names = (name for one in runs for point in one.result.curve for name in point.metrics)
+    curves = {
+        name: [one.values(name) for one in runs]
+        for name in sorted(dict.fromkeys(names), key=metric_kind)
+    }
     if target is None:
-        metric = names[0]
-        value = default_target([list(_values([one], metric)) for one in runs], is_loss(metric))
+        metric = next(iter(curves))
+        value = default_target(curves[metric], is_loss(metric))
     else:
-        metric, value = parse_target(target, {one: list(_values(runs, one)) for one in names})
-    if reason := wrong_direction(metric, [list(_values([one], metric)) for one in runs]):
+        metric, value = parse_target(target, {name: [*chain(*own)] for name, own in curves.items()})
+    if reason := wrong_direction(metric, curves[metric]):
         raise RunError(reason)
     goal = Goal(metric, value, is_loss(metric))
     for one in runs:
         arrival = one.result.arrival(goal)
         if arrival and arrival.round:
             continue
-        best = (min if goal.is_loss else max)(_values([one], metric), default=None)
+        best = (min if goal.is_loss else max)(one.values(metric), default=None)
         if arrival is None:
             raise RunError(
                 f"--target is {target!r}, but with a server, the {metric} only gets to "
@@ -253,8 +267,3 @@ def _goal(runs: Sequence[FinishedTrial], target: str | None) -> Goal:
             )
         raise RunError(f"--target is {target!r}, which the untrained model reaches already.")
     return goal
-
-
-def _values(runs: Iterable[FinishedTrial], metric: str) -> Iterable[float]:
-    points = (point for one in runs for point in one.result.curve)
-    return (point.metrics[metric] for point in points if metric in point.metrics)

@@ -45,10 +45,14 @@ class FinishedTrial:
         """The file with all that the app has printed."""
         return self.folder / LOG
 
+    def values(self, metric: str) -> list[float]:
+        """Return a metric in the evaluations that have it."""
+        return [one.metrics[metric] for one in self.result.curve if metric in one.metrics]
+
     def finish(self, goal: Goal) -> Finish:
         """Return the run as the judge sees it. One that has failed counts as slow."""
         curve = self.result.curve
-        values = (one.metrics[goal.metric] for one in curve if goal.metric in one.metrics)
+        values = self.values(goal.metric)
         gain = max((-value if goal.is_loss else value for value in values), default=-inf)
         if point := self.result.arrival(goal):
             return Finish(point.seconds, point.not_before or point.seconds, gain)

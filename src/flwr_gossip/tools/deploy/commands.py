@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import sys
 import threading
 from collections.abc import Iterator
@@ -20,7 +19,7 @@ from ...server_free.support.logs import printable
 from ...server_free.support.platforms import check_peers_can_run
 from ..cli.flags import DEFAULT_MAX_MEMORY, parse_size
 from ..cli.node_configs import read_config
-from ..cli.peer import STOP_SIGNALS, on_stop_signal
+from ..cli.peer import STOP_SIGNALS, hangup, on_stop_signal
 from . import sites
 from .invitations import public_address, read_invitation
 from .programs import flower_variables
@@ -164,9 +163,7 @@ def _make_private(file: Path) -> None:
 @contextmanager
 def _until_signal() -> Iterator[threading.Event]:
     """Yield an event that Ctrl-C, SIGTERM and, except under nohup, a closed terminal set."""
-    stop, numbers = threading.Event(), [*STOP_SIGNALS]
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-        numbers.append(signal.SIGHUP)
+    stop, numbers = threading.Event(), [*STOP_SIGNALS, *hangup()]
     # A handler runs in the main thread, which may hold the event's lock at that moment.
     with on_stop_signal(lambda number: threading.Thread(target=stop.set).start(), numbers):
         yield stop

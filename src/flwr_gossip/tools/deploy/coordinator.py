@@ -24,8 +24,6 @@ from packaging.specifiers import SpecifierSet
 
 from ...server_free.errors import RunError
 from ...server_free.files import (
-    FolderInUse,
-    FolderLock,
     flower_home,
     private_folder,
     read_text,
@@ -37,7 +35,7 @@ from ...server_free.support.versions import flower_version
 from ..cli.peer import find_program
 from ..supervisor.flwr_cli import Flwr
 from . import certificates, sites
-from .programs import POLL_S, RESTART_S, Program, end_leftovers, free_port
+from .programs import POLL_S, RESTART_S, Program, end_leftovers, free_port, locked
 
 _START_S = 300.0
 _LOG_BYTES = 10 << 20
@@ -46,6 +44,7 @@ _LAST_MARGIN = timedelta(days=30)
 _RENEWAL_CHECK_S = 3600.0
 _ACTIVATION = re.compile(r"\[Fleet\.\w+\] (Activated|Deactivated) node_id=(\d+)")
 
+_RUNNING = "a coordinator is running already: {}. To add a site, run: flwr-gossip sites --add NAME"
 _NO_NGINX = (
     "nginx is not installed. Without it, whoever reaches the SuperLink could run any code at all "
     "sites. Install it (apt-get install nginx, dnf install nginx, or without root: conda install "
@@ -88,12 +87,7 @@ class Coordinator:
         """Start all programs, invite the new sites, and supervise the programs until ``stop``."""
         folder = private_folder(sites.coordinator_folder(), "the coordinator's folder")
         running = private_folder(folder / sites.RUNNING, "the coordinator's folder")
-        with ExitStack() as stack:
-            try:
-                stack.callback(FolderLock(running, wait_s=3.0).release)
-            except FolderInUse as error:
-                advice = "To add a site, run: flwr-gossip sites --add NAME"
-                raise RunError(f"a coordinator is running already: {error}. {advice}") from None
+        with locked(running, 3.0, _RUNNING), ExitStack() as stack:
             end_leftovers(running)
             stack.callback(end_leftovers, running)
             record = self._record(folder)

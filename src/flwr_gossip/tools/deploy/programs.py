@@ -15,9 +15,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ...server_free.errors import RunError
+from ...server_free.files import FolderInUse, FolderLock
 from ...server_free.support.logs import printable, without_colour
 from ...server_free.support.platforms import own_path
-from ..cli.peer import ending_with_parent
+from ..cli.peer import end_process, ending_with_parent
 
 POLL_S = 0.2
 RESTART_S = 3.0
@@ -73,11 +74,7 @@ class Program:
 
     def close(self) -> None:
         """End the process, by force if needed, and its descendants."""
-        self._process.terminate()
-        with suppress(subprocess.TimeoutExpired):
-            self._process.wait(_GRACE_S)
-        self._process.kill()
-        self._process.wait()
+        end_process(self._process, _GRACE_S)
         end_leftovers(self._owner)
         self._reader.join(_LEFTOVER_GRACE_S)
 
@@ -104,6 +101,19 @@ def end_leftovers(owner: Path) -> None:
                     os.kill(pid, number)
             signalled |= found
             time.sleep(POLL_S)
+
+
+@contextmanager
+def locked(folder: Path, wait_s: float, refusal: str) -> Iterator[None]:
+    """Lock a folder, or raise ``RunError`` with the ``refusal``; its {} is the other process."""
+    try:
+        lock = FolderLock(folder, wait_s)
+    except FolderInUse as error:
+        raise RunError(refusal.format(error)) from None
+    try:
+        yield
+    finally:
+        lock.release()
 
 
 def _processes_of(owner: Path) -> set[int]:

@@ -5,20 +5,20 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, closing
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import tomlkit
 
 from ...server_free.errors import RunError
-from ...server_free.files import FolderInUse, FolderLock, flower_home, private_folder, write_whole
+from ...server_free.files import flower_home, private_folder, write_whole
 from ...server_free.peers.addresses import HostPort, check_can_listen
 from ...server_free.runs.saved_models import sites_folder
 from ..cli.peer import FIELD, find_program
 from . import preflight
 from .invitations import Invitation
-from .programs import POLL_S, RESTART_S, Program, end_leftovers, free_port
+from .programs import POLL_S, RESTART_S, Program, end_leftovers, free_port, locked
 
 ONLINE_S = 65.0
 """Flower counts a SuperNode as online for two heartbeats of 30 s after it has last heard of it."""
@@ -79,11 +79,7 @@ class Site:
     def serve(self, stop: threading.Event, on_online: Callable[[], None]) -> None:
         """Keep the site online until ``stop``; raise ``RunError`` if it cannot join."""
         folder, name = site_folder(self.invitation), self.invitation.name
-        with ExitStack() as stack:
-            try:
-                stack.callback(FolderLock(folder, wait_s=3.0).release)
-            except FolderInUse as error:
-                raise RunError(f"{name} is running already on this machine: {error}.") from None
+        with locked(folder, 3.0, f"{name} is running already on this machine: {{}}."):
             end_leftovers(folder)
             if self.advertise:
                 check_can_listen(self.advertise.for_listening(), "--advertise")

@@ -6,19 +6,20 @@ Only the public key of a site stays here, in the SuperLink's database. The recor
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from ...server_free.errors import RunError
-from ...server_free.files import FolderInUse, FolderLock, flower_home, write_whole
+from ...server_free.files import flower_home, write_whole
 from ...server_free.invited import CoordinatorRecord, InvitedSite, read_record
+from ...server_free.runs.writer import is_held
 from ...server_free.support.logs import listed
 from ..supervisor.flwr_cli import Flwr
 from .certificates import CA
 from .invitations import Invitation, check_name, new_key, read_invitation
+from .programs import locked
 
 CONNECTION = "gossip-coordinator"
 """The name of the SuperLink in Flower's config.toml."""
@@ -27,6 +28,7 @@ RECORD = "coordinator.json"
 RUNNING = "running"
 """The folder with the logs. A running coordinator keeps it locked."""
 
+_WAIT_S = 30.0  # for another command that changes the record
 _STATES = {"registered": "invited", "unregistered": "revoked"}
 
 
@@ -42,11 +44,7 @@ def has_coordinator() -> bool:
 
 def is_running() -> bool:
     """Return whether this user's coordinator is running."""
-    try:
-        FolderLock(coordinator_folder() / RUNNING).release()
-    except OSError as error:
-        return isinstance(error, FolderInUse)
-    return False
+    return bool(is_held(coordinator_folder() / RUNNING))
 
 
 def running_coordinator() -> Path:
@@ -96,7 +94,8 @@ def invite(folder: Path, names: Sequence[str], out: Path) -> dict[Path, Invitati
     The sites get the next free partition-ids in this order. A revoked one gets its numbers again.
     """
     written = {}
-    with _locked(folder) as record:
+    with locked(folder, _WAIT_S, "{}"):
+        record = read_record(folder / RECORD)
         check_new(names, record, out)
         places = {name: (one.partition, one.num_partitions) for name, one in record.sites.items()}
         total = len({*places, *names})
@@ -130,7 +129,8 @@ def describe(written: dict[Path, Invitation]) -> str:
 
 def revoke(folder: Path, name: str) -> None:
     """Make the SuperLink refuse the key of a site, and all runs go on without it."""
-    with _locked(folder) as record:
+    with locked(folder, _WAIT_S, "{}"):
+        record = read_record(folder / RECORD)
         site = record.sites.get(name)
         if site is None:
             raise RunError(f"SITE is {name!r}, but the sites are {listed([*record.sites], 20)}.")
@@ -154,13 +154,3 @@ def site_table(folder: Path) -> str:
             rows.append(("(by hand)", "", state, str(node_id)))
     width = max(len(row[0]) for row in rows)
     return "\n".join(f"{a:{width}}  {b:12}  {c:10}  {d}" for a, b, c, d in rows)
-
-
-@contextmanager
-def _locked(folder: Path) -> Iterator[CoordinatorRecord]:
-    """Yield the record, which no other command changes during the block."""
-    lock = FolderLock(folder, wait_s=30.0)
-    try:
-        yield read_record(folder / RECORD)
-    finally:
-        lock.release()

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from ...server_free.runs.display import time_text
-from ...server_free.support.pictures import color_of, new_figure
+from ...server_free.support.logs import time_text
+from ...server_free.support.pictures import GREY, color_of, new_figure, plot_curve, style_chart
 from .race import Race
 from .reading import Evaluation, Reading, base_of, is_loss, plain
 from .story import LABELS, Episode
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 MAX_RUNS = 8  # as many as there are colours
 MAX_POINTS = 40
 WIDE, NARROW = 12.0, 4.6  # inches, for desktops and phones
-_GREY = "#888888"
 _LETTER = 0.1  # width of a letter in a label, in inches
 _LINE = 0.24  # height of a row of labels, in inches
 _MOST_STRETCH = 4  # the fastest run keeps at least about this part of an axis
@@ -35,7 +34,7 @@ _SPARE_COLORS = (6, 4, 7, 5, 3, 2, 0, 1)
 
 def points(reading: Reading, metric: str) -> list[Evaluation]:
     """Return the evaluations that a chart shows: at most 40, with the last one."""
-    return _thinned([e for e in reading.evaluations if metric in e.metrics])
+    return _thinned(reading.curve(metric))
 
 
 def _thinned(evaluations: Sequence[Evaluation]) -> list[Evaluation]:
@@ -138,14 +137,12 @@ def draw(
             *place, text, color=color, va="center", weight="bold", size=11, parse_math=False
         )
     ends = []
-    for _, color, shown in curves:
-        costs = [getattr(e, axis) / unit for e in shown]
-        means, worst, best = zip(*(e.metrics[metric] for e in shown), strict=True)
-        axes.fill_between(costs, worst, best, color=color, alpha=0.15, linewidth=0)
-        axes.plot(costs, means, color=color, linewidth=2.2, marker="o" if len(shown) == 1 else "")
+    for reading, color, shown in curves:
+        means, *band = zip(*(e.metrics[metric] for e in shown), strict=True)
+        plot_curve(axes, reading.name, color, [getattr(e, axis) / unit for e in shown], means, band)
         ends.append(means[-1])
     if race and race.metric == metric:
-        axes.axhline(race.target, color=_GREY, linestyle="--", linewidth=1.2)
+        axes.axhline(race.target, color=GREY, linestyle="--", linewidth=1.2)
         reached = {id(one.typical.reading): one.typical.reached for one in race.contestants}
         for reading, color, _ in curves:
             if (point := reached.get(id(reading))) and getattr(point, axis) <= end:
@@ -156,10 +153,10 @@ def draw(
         axes.set_ylim(0, 1)
         axes.yaxis.set_major_formatter(lambda value, _: f"{100 * value:.0f} %")
     marks = [
-        (x * unit / end, LABELS[episode.kind], color if len(readings) > 1 else _GREY)
+        (x / end, LABELS[episode.kind], color if len(readings) > 1 else GREY)
         for reading, color, own in zip(readings, palette, episodes, strict=False)
         for episode, x in zip(own, _costs_before(reading, own, axis), strict=True)
-        if 0 <= x <= end / unit
+        if 0 <= x <= end
     ]
     _mark(axes, marks, room)
     if axis == "seconds":
@@ -168,20 +165,17 @@ def draw(
     else:
         axes.locator_params("x", nbins=max(3, int(width)), integer=axis != "bytes")
     axes.locator_params("y", nbins=5)
-    axes.spines[:].set_visible(False)
-    axes.tick_params(length=0, pad=6, labelcolor=_GREY, labelsize=11)
-    axes.grid(axis="y", color=_GREY, alpha=0.4, linewidth=0.6)
+    style_chart(axes)
     name = axes_of(readings)[axis]
     label = f"{metric} against {name}"
     label = label if len(label) <= 10 * width else name
-    axes.set_xlabel(label, loc="left", color=_GREY, size=11, parse_math=False)
+    axes.set_xlabel(label, loc="left", color=GREY, size=11, parse_math=False)
     return figure
 
 
 def _visible(reading: Reading, metric: str, axis: str, end: float) -> list[Evaluation]:
     """Return the points of a run up to the ``end`` of an axis, and one that leads out of it."""
-    known = [e for e in reading.evaluations if metric in e.metrics]
-    known = [e for e in known if math.isfinite(getattr(e, axis))]
+    known = [e for e in reading.curve(metric) if math.isfinite(getattr(e, axis))]
     inside = sum(getattr(e, axis) <= end for e in known)
     return _thinned(known[: inside + 1])
 
@@ -206,8 +200,7 @@ def _costs_before(reading: Reading, episodes: Sequence[Episode], axis: str) -> l
     """Return where on an axis the curve of a run was when each episode began."""
     known = [(e.round, getattr(e, axis)) for e in reading.evaluations]
     rounds, costs = zip((0, 0.0), *(one for one in known if math.isfinite(one[1])), strict=True)
-    found = np.interp([one.first - 1 for one in episodes], rounds, costs, right=math.nan)
-    return list(found / (1e6 if axis == "bytes" else 1))
+    return list(np.interp([one.first - 1 for one in episodes], rounds, costs, right=math.nan))
 
 
 def _mark(axes: Axes, marks: Sequence[tuple[float, str, str]], room: float) -> None:
@@ -248,4 +241,4 @@ def _short(tag: str) -> str:
     tag = re.sub(r' id="[^"]*_\d+"| transform="rotate\(-0[^"]*"|font-family: [^;"]*;?', "", tag)
     for place in range(MAX_RUNS):
         tag = tag.replace(color_of(place), f"var(--c{place})")
-    return " ".join(tag.replace(_GREY, "var(--grey)").split())
+    return " ".join(tag.replace(GREY, "var(--grey)").split())

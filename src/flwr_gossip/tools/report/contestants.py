@@ -16,7 +16,7 @@ from ...server_free.errors import PlanError
 from ...server_free.plans import VACANT
 from ...server_free.support.logs import size_text
 from .judge import Contestant, Finish
-from .reading import Evaluation, Reading, is_loss
+from .reading import Evaluation, Reading, sign
 from .simulated_network import differences, is_random
 
 Draw = tuple[object, int]
@@ -46,25 +46,19 @@ def draws_of(readings: Iterable[Reading]) -> list[dict[Draw, Reading]]:
     return list(found.values())
 
 
-def gains(reading: Reading, metric: str) -> list[tuple[Evaluation, float]]:
-    """Return the evaluations with the metric, negated if it is a loss, so that more is better."""
-    found = (e for e in reading.evaluations if metric in e.metrics)
-    return [(e, sign(metric) * e.metrics[metric].mean) for e in found]
-
-
-def sign(metric: str) -> int:
-    """Return -1 if less of the metric is better, and else 1."""
-    return -1 if is_loss(metric) else 1
+def best_gain(reading: Reading, metric: str, end: float = math.inf) -> float:
+    """Return the best value up to a time, negated if it is a loss, so that more is better."""
+    found = (e.metrics[metric].mean for e in reading.curve(metric) if not e.seconds > end)
+    return max((sign(metric) * value for value in found), default=-math.inf)
 
 
 def arrival(reading: Reading, metric: str, target: float) -> Arrival:
     """Return when a run that has the metric reached the target."""
-    found = gains(reading, metric)
-    best = max(gain for _, gain in found)
+    best = best_gain(reading, metric)
     ends = {row.round: row.simulated_seconds for row in reading.run.rounds}
     round, seconds = 0, 0.0
-    for one, gain in found:
-        if gain >= sign(metric) * target:
+    for one in reading.curve(metric):
+        if sign(metric) * (one.metrics[metric].mean - target) >= 0:
             earliest = one.seconds
             if one.round > round + 1:
                 collection_s = one.collection_s if one.collection_s > 0 else 0.0

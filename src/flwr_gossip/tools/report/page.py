@@ -9,11 +9,11 @@ from pathlib import Path
 
 from ...server_free.errors import RunError
 from ...server_free.files import FOR_ALL, write_whole
-from ...server_free.runs.display import epsilon_text, time_text
+from ...server_free.runs.display import epsilon_text
 from ...server_free.runs.lateness import Lateness
 from ...server_free.runs.rows import DevicesRow
 from ...server_free.runs.verdict import share_text
-from ...server_free.support.logs import counted, size_text
+from ...server_free.support.logs import counted, size_text, time_text
 from ...server_free.support.pictures import save_picture
 from . import simulated_network, verdicts
 from .activity import STATES, activity_of, blocks
@@ -29,12 +29,11 @@ from .charts import (
     time_ticks,
     window,
 )
-from .contestants import sign
 from .faults import link_text
 from .graph import graph_of
 from .judge import range_text
 from .race import Race, race_of
-from .reading import Reading, common_metrics, is_finite, is_loss, plain
+from .reading import Reading, common_metrics, is_finite, plain, sign
 from .sites import baseline, overall, sites
 from .story import MAX_LISTED, Episode, Story, story_of
 
@@ -165,17 +164,13 @@ def _charted(
 ) -> tuple[list[str], dict[str, str], list[Reading]]:
     """Return the metrics, the axes and the runs of the charts; the best run comes first."""
     metrics = common_metrics(readings)
+    order = []
     if race:
         metrics = [*dict.fromkeys([race.metric, *metrics])][: len(metrics)]
-    order = [*_racing(race), *verdicts.ranked(readings, metrics[0] if metrics else "")]
+        order = [one.typical.reading for one in (*race.finalists, *race.contestants)]
+    order += verdicts.ranked(readings, metrics[0] if metrics else "")
     charted = [*{id(reading): reading for reading in order}.values()][:MAX_RUNS]
     return metrics, verdicts.axes_of(charted), charted
-
-
-def _racing(race: Race | None) -> list[Reading]:
-    """Return a run of each contestant: those of the answer, and then the fastest."""
-    contestants = dict.fromkeys([*race.finalists, *race.contestants]) if race else {}
-    return [one.typical.reading for one in contestants]
 
 
 def _device_runs(charted: Sequence[Reading]) -> list[tuple[Reading, DevicesRow]]:
@@ -213,11 +208,11 @@ def _nodes(reading: Reading, metric: str) -> tuple[list[int], int]:
     last = reading.last(metric)
     if not last or not last.nodes:
         return [], 0
-    odd, sign = verdicts.odd_nodes(reading, metric), -1 if is_loss(metric) else 1
+    odd = verdicts.odd_nodes(reading, metric)
 
     def order(node: int) -> tuple[bool, float]:
         value = last.nodes.get(node, {}).get(metric)
-        return node not in odd, sign * value if is_finite(value) else -math.inf
+        return node not in odd, sign(metric) * value if is_finite(value) else -math.inf
 
     nodes, half = sorted({*last.nodes, *odd}, key=order), MAX_NODES // 2
     shown = nodes if len(nodes) <= MAX_NODES else nodes[:half] + nodes[-half:]

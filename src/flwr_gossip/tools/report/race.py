@@ -22,22 +22,20 @@ from dataclasses import dataclass
 from statistics import median
 
 from ...server_free.errors import RunError
-from ...server_free.runs.display import time_text
-from ...server_free.support.logs import listed
+from ...server_free.support.logs import listed, time_text
 from . import judge
 from .contestants import (
     Arrival,
     Draw,
     arrival,
+    best_gain,
     draws_of,
-    gains,
     isolation,
     mismatches,
     num_devices,
-    sign,
 )
 from .judge import Judgement
-from .reading import SERVED, Reading, common_metrics, is_loss, metric_kind
+from .reading import SERVED, Reading, common_metrics, is_loss, metric_kind, sign
 from .simulated_network import is_random, late_start
 from .targets import default_target, parse_target, target_text, wrong_direction
 from .verdicts import as_text
@@ -140,14 +138,14 @@ def _metrics(readings: Sequence[Reading]) -> list[str]:
 
 
 def _values(readings: Sequence[Reading], metric: str) -> list[float]:
-    return [e.metrics[metric].mean for one in readings for e, _ in gains(one, metric)]
+    return [e.metrics[metric].mean for one in readings for e in one.curve(metric)]
 
 
 def _reference(field: Sequence[Runs], metric: str) -> Runs:
     """Return the best contestant with a server, if possible one that has a fair rival."""
 
     def least_gain(runs: Runs) -> float:
-        return min(max(gain for _, gain in gains(one, metric)) for one in runs.values())
+        return min(best_gain(one, metric) for one in runs.values())
 
     with_server = [runs for runs in field if any(one.has_server for one in runs.values())]
     without = [runs for runs in field if not any(one.has_server for one in runs.values())]
@@ -186,22 +184,14 @@ def _answer(finalists: Sequence[Contestant], fair: Sequence[Contestant], goal: s
 
 def _further(first: Contestant, others: Sequence[Contestant], metric: str) -> str:
     """Return a sentence if another contestant got clearly further while the first one ran."""
-    if not first.typical.reached:
+    own = first.typical
+    end = own.reading.curve(metric)[-1].seconds
+    gains = {one.name: best_gain(one.typical.reading, metric, end) for one in others}
+    top = max([own.gain, *gains.values()])
+    if not own.reached or math.isclose(top, own.gain, rel_tol=_FURTHER):
         return ""
-    end = gains(first.typical.reading, metric)[-1][0].seconds
-    values = {
-        one.name: gain
-        for one in others
-        if (found := [g for e, g in gains(one.typical.reading, metric) if e.seconds <= end])
-        if (gain := max(found)) > first.typical.gain
-    }
-    if not values:
-        return ""
-    name = max(values, key=values.__getitem__)
-    top, own = sign(metric) * values[name], sign(metric) * first.typical.gain
-    if math.isclose(top, own, rel_tol=_FURTHER):
-        return ""
-    return f"But {name} gets further: to {as_text(metric, top)}, against {as_text(metric, own)}."
+    best, worse = (as_text(metric, sign(metric) * gain) for gain in (top, own.gain))
+    return f"But {max(gains, key=gains.__getitem__)} gets further: to {best}, against {worse}."
 
 
 def _warnings(

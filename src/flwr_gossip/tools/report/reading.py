@@ -30,6 +30,7 @@ from ...server_free.messages import SITS_OUT, MissingModel
 from ...server_free.plans import Plan
 from ...server_free.reachability import relayed_text
 from ...server_free.runs.reader import ALONE, CONFIG, Run, RunConfig, read_run
+from ...server_free.runs.rows import simulated_metrics
 from ...server_free.runs.single_file import read_single_file
 from ...server_free.runs.verdict import MissingTally, Verdict
 from ...server_free.schedules import Batches, Chosen, Teleport
@@ -111,7 +112,7 @@ class Reading:
         """True if all nodes evaluated the same model at the end, that of a server or the mean."""
         options = self.run.config.strategy.get("settings")
         if self.plan is None or not isinstance(options, dict):
-            return not self.run.config.plan_json
+            return self.has_server
         if self.verdict.no_exchange or self.verdict.without_final_model or self.verdict.older_round:
             return False
         own = options.get("robust") or options.get("private") or not options.get("final_average")
@@ -219,6 +220,10 @@ class Reading:
             return "Without evaluate_nodes, a vectorized simulation shows only the active nodes."
         return ""
 
+    def curve(self, metric: str) -> list[Evaluation]:
+        """Return the evaluations with this metric."""
+        return [e for e in self.evaluations if metric in e.metrics]
+
     def last(self, metric: str) -> Evaluation | None:
         """Return the last evaluation with this metric."""
         return next((e for e in reversed(self.evaluations) if metric in e.metrics), None)
@@ -256,6 +261,11 @@ def plain(text: object, most: int = 80) -> str:
 def is_loss(metric: str) -> bool:
     """Return whether less of the metric is better, judging by its name."""
     return bool(_LOSS.search(metric)) and not _GAIN.search(metric)
+
+
+def sign(metric: str) -> int:
+    """Return -1 if less of the metric is better, and else 1."""
+    return -1 if is_loss(metric) else 1
 
 
 def metric_kind(metric: str) -> int:
@@ -378,8 +388,7 @@ def _reading(run: Run, weighted: bool) -> Reading:
     for record in run.simulated:
         models = "nodes_" if "nodes_loss" in record else "test_"  # of all nodes, or of the slots
         for prefix, suffix in ((models, ""), ("served_", SERVED)):
-            own = {k.removeprefix(prefix): v for k, v in record.items() if k.startswith(prefix)}
-            own = {re.sub("_(min|max)$", r"-\1", name): value for name, value in own.items()}
+            own = simulated_metrics(record, prefix)
             rows.append((int(record["round"]), record.get("seconds", math.nan), own, {}, suffix))
     rounds, *totals = _costs(run, max((row[0] for row in rows), default=0))
     evaluations: dict[int, Evaluation] = {}

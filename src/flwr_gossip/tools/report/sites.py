@@ -24,7 +24,7 @@ import numpy as np
 
 from ...server_free.runs.reader import ALONE
 from ...server_free.support.logs import listed
-from .reading import Reading, is_finite, is_loss, measured
+from .reading import Reading, is_finite, is_loss, measured, sign
 
 FEWEST = 10
 """Examples that a site needs for a verdict of its own."""
@@ -99,7 +99,7 @@ def sites(together: Reading, baseline: Reading, metric: str) -> list[SiteCompari
         alone, with_others = _estimate(own[node], metric), _estimate(common[node], metric)
         gain = with_others.value - alone.value
         margin = _margin(alone, with_others)
-        verdict = _verdict(-gain if is_loss(metric) else gain, margin, alone.value)
+        verdict = _verdict(sign(metric) * gain, margin, alone.value)
         size = _examples(own[node])
         site = SiteComparison(
             node,
@@ -138,7 +138,7 @@ def overall(
     before, after = float(weights @ alone), float(weights @ together)
     verdict = known[0].verdict
     if len(known) > 1 and (verdict == TOO_FEW or any(site.verdict != verdict for site in known)):
-        gains = (alone - together) if is_loss(metric) else (together - alone)
+        gains = sign(metric) * (together - alone)
         gain = float(weights @ gains)
         error = np.linalg.norm(weights * (gains - gain)) * math.sqrt(len(known) / (len(known) - 1))
         combined = np.linalg.norm(weights * [_margin(s.alone, s.together) for s in known])

@@ -24,10 +24,10 @@ from typing import Any
 
 import numpy as np
 
-from ...server_free.runs.display import outlier_text, time_text
-from ...server_free.support.logs import counted, listed, node_list, size_text
+from ...server_free.runs.display import outlier_text
+from ...server_free.support.logs import counted, listed, node_list, size_text, time_text
 from .faults import failure_texts, failures
-from .reading import Evaluation, Reading, is_finite, is_loss, logs_weighted_means, plain
+from .reading import Evaluation, Reading, is_finite, is_loss, logs_weighted_means, plain, sign
 from .sites import BETTER_ALONE, GAINED, NOTHING, SiteComparison, baseline, overall, sites, summary
 from .story import story_of
 
@@ -150,7 +150,7 @@ def ranked(readings: Sequence[Reading], metric: str) -> list[Reading]:
 
     def order(reading: Reading) -> float:
         result = _result(reading, metric)
-        return math.inf if math.isnan(result) else result if is_loss(metric) else -result
+        return math.inf if math.isnan(result) else -sign(metric) * result
 
     return sorted(readings, key=order)
 
@@ -161,7 +161,7 @@ def _beats(one: Evaluation, other: Evaluation, metric: str) -> bool:
     if math.isclose(a, b, rel_tol=1e-5):  # the same training, added up in another order
         return False
     if is_loss(metric) or not (0 <= a <= 1 and 0 <= b <= 1):
-        return a < b if is_loss(metric) else a > b
+        return sign(metric) * (a - b) > 0
     sizes = [[own.get("num-examples") for own in e.nodes.values()] for e in (one, other)]
     totals = [sum(size for size in own if is_finite(size) and size > 0) for own in sizes]
     examples = min(filter(None, totals), default=math.inf)
@@ -317,7 +317,7 @@ def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
         # Simulated times are compared by the race.
         is_timed = all(one.is_timed and not one.is_simulated for one in (best, other))
         cost = getattr(end, axis, math.nan)
-        earlier = [e for e in best.evaluations if metric in e.metrics and getattr(e, axis) <= cost]
+        earlier = [e for e in best.curve(metric) if getattr(e, axis) <= cost]
         if end and earlier and (is_timed or axis != "seconds") and _beats(end, earlier[-1], metric):
             amount = counted(number(cost), "local update")
             if axis != "updates":

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Literal
 
 from ...addons.resume.supervised.notes import LOST_SUPERLINK, NOTE, Note, State, read_stored
-from ...server_free.files import FolderLock
+from ...server_free.runs.writer import is_held
 from .flwr_cli import FlowerRun
 
 _EXCEPTION = "failed with exception"
@@ -41,9 +41,7 @@ def look(folder: Path, run_id: str) -> Seen | None:
     before = read_stored(folder / NOTE, Note)
     if before is None or str(before.flower_run) != run_id:
         return None
-    try:
-        FolderLock(folder).release()
-    except OSError:
+    if is_held(folder) is not False:
         return Seen(before.state, is_alive=True)
     after = read_stored(folder / NOTE, Note) or before  # it may have written this in between
     return Seen(after.state, is_alive=False)

@@ -42,6 +42,7 @@ from ...server_free.errors import PlanError
 from ...server_free.files import TemporaryFolder
 from ...server_free.support.logs import printable, without_colour
 from ..cli.node_configs import node_configs, read_config
+from ..cli.peer import hangup, on_stop_signal
 from ..deploy.programs import flower_variables
 from ..deploy.sites import CONNECTION, has_coordinator, is_running
 
@@ -250,23 +251,15 @@ def _signals() -> Iterator[Callable[[], int]]:
     """
     pressed: list[int] = []
 
-    def terminate(number: int, _: object) -> None:
+    def terminate(number: int) -> None:
         signal.signal(number, signal.SIG_IGN)  # a second one must not interrupt the cleaning up
         raise _Terminated(number)
 
-    handlers = {
-        signal.SIGINT: lambda number, _: pressed.append(number),
-        signal.SIGTERM: terminate,
-        signal.SIGHUP: terminate,
-    }
-    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # under nohup
-        del handlers[signal.SIGHUP]
-    before = {number: signal.signal(number, one) for number, one in handlers.items()}
-    try:
+    with (
+        on_stop_signal(pressed.append, [signal.SIGINT]),
+        on_stop_signal(terminate, [signal.SIGTERM, *hangup()]),
+    ):
         yield lambda: len(pressed)
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 
 def _show(file: TextIO, line: str) -> None:

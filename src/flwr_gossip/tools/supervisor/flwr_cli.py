@@ -137,7 +137,7 @@ class Flwr:
         return LogStream(self._command(["log", run_id], ["--stream"]), on_line)
 
     def _command(self, words: Sequence[str], options: Sequence[str]) -> list[str]:
-        program = shutil.which("flwr", path=_environment()["PATH"])
+        program = shutil.which("flwr", path=own_path())
         if program is None:
             raise FlwrError("the command flwr was not found. Add its folder to PATH.")
         return [program, *words, *([self.connection] if self.connection else []), *options]

@@ -12,11 +12,16 @@ import msgspec
 
 from ...addons.resume.supervised.notes import read_stored, write_stored
 from ...server_free.errors import RunError
-from ...server_free.files import FolderInUse, FolderLock, delete_folder, flower_home, private_folder
+from ...server_free.files import delete_folder, flower_home, private_folder
 from ...server_free.migrations.formats import SUPERVISION
 from ...server_free.runs.writer import now
+from ..deploy.programs import locked
 
 _FILE = "submission.json"
+_RUNNING = (
+    "the same command is running already: {}. For a second run at the same time, give it another "
+    "run config."
+)
 
 
 class TrainingKey(msgspec.Struct, frozen=True):
@@ -79,16 +84,9 @@ def open_submission(request: TrainingKey) -> Iterator[SubmissionFile]:
     field = "the folder for unfinished runs"
     parent = private_folder(flower_home() / "gossip" / "submissions", field)
     folder = private_folder(parent / name, field)
-    try:
-        lock = FolderLock(folder)
-    except FolderInUse as error:
-        raise RunError(
-            f"the same command is running already: {error}. For a second run at the same "
-            "time, give it another run config."
-        ) from None
-    try:
-        yield SubmissionFile(folder, request)
-    finally:
-        if not (folder / _FILE).exists():
-            delete_folder(folder)
-        lock.release()
+    with locked(folder, 0.0, _RUNNING):
+        try:
+            yield SubmissionFile(folder, request)
+        finally:
+            if not (folder / _FILE).exists():
+                delete_folder(folder)
