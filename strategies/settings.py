@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, fields
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, TypedDict, TypeVar
@@ -13,7 +13,6 @@ from typing import Any, TypedDict, TypeVar
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from ..server_free.algorithms import DSGD, Algorithm, Momentum, get_algorithm
-from ..server_free.algorithms.for_devices import ForDevices
 from ..server_free.algorithms.overlap import Overlap
 from ..server_free.arrays.layouts import UNRETURNED
 from ..server_free.arrays.models import check_dtypes
@@ -575,22 +574,6 @@ class Settings:
 
 class _UnknownOption(GossipError, TypeError):
     """A mistake in the user's app, which commands show without a traceback."""
-
-
-def without_exchange(settings: Settings) -> Settings:
-    """Return the settings for nodes that train alone: no model is sent, clipped or compared."""
-    if isinstance(method := settings.method, ForDevices):  # its rule for a node that always trains
-        settings = replace(settings, algorithm=DSGD.name, momentum=method.beta)
-    return replace(
-        settings,
-        codec="none",
-        robust=0,
-        mixer=None,
-        compare="none",
-        admit_new_nodes=False,
-        overlap=False,
-        wait_for=1.0,
-    )
 
 
 def _plain(value: Any) -> Any:

@@ -127,6 +127,11 @@ class Algorithm(ABC):
         """
         return ()
 
+    @property
+    def _options_alone(self) -> dict[str, Any]:
+        """The options that replace this algorithm if each node trains alone, in all rounds."""
+        return {}
+
     def works_with(self, topology: Topology) -> bool:
         """Return whether :meth:`fit` accepts this topology."""
         return True

@@ -22,13 +22,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 
 from ..support.validation import check_number
 from ..topologies import Topology
 from .algorithm import Algorithm, State, Vector, elementwise, zero_where
+from .dsgd import DSGD
 
 TOPOLOGY = "one-peer-exponential"
 
@@ -57,6 +58,10 @@ class ForDevices(Algorithm):
 
     def __post_init__(self) -> None:
         check_number("momentum", self.beta, 0.0, 0.999)
+
+    @property
+    def _options_alone(self) -> dict[str, Any]:
+        return {"algorithm": DSGD.name, "momentum": self.beta}
 
     def works_with(self, topology: Topology) -> bool:
         """Return whether each slot reads one other."""

@@ -295,6 +295,7 @@ def _plot(
         style_chart(axes)
         if x == "bytes":
             axes.xaxis.set_major_formatter(EngFormatter("B"))
+            axes.locator_params("x", nbins=5)  # these labels are long
     about = f"shaded: {'; '.join(sorted(shaded))}" if shaded else None
     figure.axes[0].legend(fontsize=8, title=about, title_fontsize=8, alignment="left")
     if path is not None:

@@ -1,4 +1,4 @@
-"""The rules that the report and ``compare`` share."""
+"""The target of a race, and the margin of its judge."""
 
 from __future__ import annotations
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from dataclasses import replace
 from logging import INFO, WARNING
+from typing import Any
 
 from ...addons.privacy.server.ledger import PrivacyLedger
 from ...server_free.errors import GossipError
@@ -24,9 +25,19 @@ from ...strategies.loop.training_run import TrainingRun
 from ...strategies.records.recording import Recording
 from ...strategies.records.run_log import RunLog
 from ...strategies.results import GossipResult
-from ...strategies.settings import without_exchange
 from ...strategies.values.order import EvaluationOrder, UserRecords
 from ...strategies.values.outcome import ComparisonChange, NodeChange, Outcome, PrivacyChange
+
+_NO_EXCHANGE: dict[str, Any] = {
+    "codec": "none",
+    "robust": 0,
+    "mixer": None,
+    "compare": "none",
+    "admit_new_nodes": False,
+    "overlap": False,
+    "wait_for": 1.0,
+}
+"""No model is sent, clipped or compared."""
 
 
 class Alone(SegmentStrategy):
@@ -77,7 +88,9 @@ def _train_alone(together: TrainingRun, arguments: StartArguments) -> GossipResu
     settings = together.spec.settings
     written = arguments.recording.written
     folder = written[0] / ALONE if written else ""
-    strategy = Alone(replace(without_exchange(settings), folder=folder))
+    strategy = Alone(
+        replace(settings, **_NO_EXCHANGE, **settings.method._options_alone, folder=folder)
+    )
     plan = strategy.plan_after(together.state.plan)
     log(INFO, "For comparison, each node now trains alone for %d rounds.", plan.num_rounds)
     initial = arguments.initial

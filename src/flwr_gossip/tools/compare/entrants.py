@@ -133,7 +133,7 @@ def _with_momentum(forecast: Predictor, entrant: Entrant) -> Entrant:
     After t rounds, the option ``momentum`` makes a step 1 + b / (1 - b) (1 - exp(-(1 - b)^2 t))
     times as long, so b is chosen to build up within the run. FedAvgM soon has 1 / (1 - b).
     """
-    if entrant.mixing and entrant.mixing.for_devices:
+    if entrant.mixing and entrant.mixing.momentum:
         return entrant
     rounds = forecast.own_rounds
     beta = min(0.9, max(0.5, round(1 - 1 / sqrt(rounds), 1)))
@@ -169,14 +169,12 @@ def _is_allowed(forecast: Predictor, entrant: Entrant) -> bool:
     if strategy.has_optimizer and mixing.arguments().keys() - {"peer_timeout"}:
         return False
     is_sampled = forecast.active(entrant) < forecast.num_nodes
-    if mixing.overlap and is_sampled:
+    if mixing.overlap and (is_sampled or mixing.for_devices):
         return False
     if strategy.kept.get("robust") and (is_sampled or mixing.topology != COMPLETE):
         return False  # it needs more neighbours than these have, and always the same
     options = mixing.arguments()
-    if mixing.for_devices:
-        if mixing.overlap:
-            return False
+    if mixing.for_devices:  # its other values belong to the algorithm
         options = {"algorithm": ForDevices(), "codec": mixing.codec}
     try:
         refuse(strategy.kept | options)

@@ -26,7 +26,7 @@ def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
         details = {
             f"{count} active": name != "Gossip",
             mixing.topology: count == num_nodes and "topology" in arguments,
-            "momentum": bool(mixing.momentum) and not mixing.for_devices,
+            "momentum": "momentum" in arguments,
             mixing.codec.removeprefix("update:"): mixing.codec != "none",
             "overlap": mixing.overlap,
             "wait_for": mixing.wait_for < 1,
