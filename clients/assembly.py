@@ -35,7 +35,7 @@ from ..server_free.sections.secure_sums import MIN_GROUP_KEY
 from ..server_free.support.logs import RateLimitedLog
 from ..server_free.support.versions import has_addon
 from .exchange.all_reduce import AllReduce
-from .exchange.averaging import Averaging, Way, way_of
+from .exchange.averaging import Averaging
 from .exchange.bases import Bases
 from .exchange.exchange import Exchange
 from .exchange.fallback import Fallback
@@ -127,7 +127,7 @@ def participant(
 ) -> Participant:
     """Return the node that runs rounds in this session; a ``max_epsilon`` of 0 is no limit."""
     call, budget = _counted_training(session, code, max_epsilon)
-    trainer = LocalTrainer(code, call, budget, session.exchange.check, earlier)
+    trainer = LocalTrainer(code, call, budget, session.exchange.validator.check, earlier)
     return Participant(session, code, trainer, node_group(session, code), [budget])
 
 
@@ -247,29 +247,32 @@ def open_exchange(
         plan, link, signature, options, compressor, fetcher, publisher, fallback, bool(ordered)
     )
     averaging: Averaging = whole
-    way = way_of(plan, options, is_simulated, bool(ordered))
-    if way is Way.USERS_MIXER and plan.mixer:
-        averaging = UsersMixer(plan.mixer, context, whole, validator)
-    elif way is Way.UNMASKED_SUM and options.secure:
+    publishes_start = False
+    # The user's rule comes first. All other ways compute a weighted sum, whatever the plan says,
+    # and so would silently turn a median into a mean.
+    if not plan.is_linear:
+        if plan.mixer:
+            averaging = UsersMixer(plan.mixer, context, whole, validator)
+    elif options.secure and options.secure.in_turn:
         from ..addons.secure.client.unmasked_mean import UnmaskedMean
 
+        publishes_start = True
         averaging = UnmaskedMean(
             plan, link, timeouts, signature, given, options.secure, fetcher, publisher, arrived
         )
-    elif way is Way.SECURE_SUM:
+    elif options.secure:
         from ..addons.secure.client.group_mean import GroupMean
 
         averaging = GroupMean(plan, link, fetcher, publisher, fallback)
-    elif way is Way.IN_PARTS:
+    elif options.in_parts:
         has_late_nodes = stand_ins is not None
         averaging = AllReduce(
             plan, link, parts, options, compressor, fetcher, publisher, whole, has_late_nodes
         )
-    elif way is Way.ONCE_FOR_ALL:
+    elif is_simulated and not ordered:
         averaging = SharedMean(
             plan, link, timeouts, options, compressor, fetcher, fallback, whole, arrived
         )
-
     step = None
     if plan.algorithm.steps_after_mixing:
         from ..addons.serverless.client.server_step import ServerStep
@@ -292,7 +295,9 @@ def open_exchange(
         bases=bases,
         validator=validator,
         fetcher=fetcher,
+        publisher=publisher,
         averaging=averaging,
+        publishes_start=publishes_start,
         mean=MeanExchange(plan, link, timeouts, signature, options, fetcher, log),
         ordered=by_order,
         complete=stand_ins.completed if stand_ins else None,

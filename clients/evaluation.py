@@ -102,11 +102,11 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
 
 def _fetch(session: Session, request: EvaluationRequest) -> _Fetched:
     """Return the mean model and pass it on if it is final, or else the mixed model of the slot."""
-    exchange, layout = session.exchange, request.run.layout
-    mean = exchange.fetch_mean(request.holders, request.round, request.digest, layout)
+    means, layout = session.exchange.mean, request.run.layout
+    mean = means.fetch(request.holders, request.round, request.digest, layout)
     findings: Findings = frozenset()
     if mean is None and request.is_offered:
-        own = exchange.offered(request.slot, request.round)
+        own = means.offered(request.slot, request.round)
         if own is not None:
             return _Fetched(own, bool(request.holders))
     if mean is None:
@@ -115,5 +115,5 @@ def _fetch(session: Session, request: EvaluationRequest) -> _Fetched:
             return _Fetched(mean, bool(request.holders), findings, fault)
     if request.final_signature and not request.run.local:  # local: one peer for all
         about = final_metadata(request.save_as, request.round, request.final_signature)
-        exchange.offer_final(layout.arranged(mean), about)
+        means.offer_final(layout.arranged(mean), about)
     return _Fetched(mean, findings=findings)

@@ -18,7 +18,7 @@ from ..server_free.errors import one_line
 from ..server_free.flower_internals import message_with
 from ..server_free.peers.client.connect import PeerClient
 from ..server_free.peers.late_models import AwaitedModel, awaited_path
-from ..server_free.requests import EvaluationRequest, SegmentRequest
+from ..server_free.requests import EvaluationRequest, Request, SegmentRequest
 from ..server_free.runs.saved_models import ModelInfo, save_model, scarcity_text
 from ..server_free.support.logs import log
 from .assembly import open_session
@@ -41,10 +41,7 @@ def save_final_model(
         path = save_model(folder, request.node, layout.arranged(code.whole(model)), info)
         if digest == request.digest:  # else the own peer goes on asking for the common model
             awaited_path(folder, request.run.training, request.node).unlink(missing_ok=True)
-        if request.run.attempt.discarded:  # this node may have been absent since its first segment
-            awaited_path(folder, request.run.attempt.discarded, request.node).unlink(
-                missing_ok=True
-            )
+        _forget_discarded(folder, request)  # this node may have been absent since its first segment
         scarcity = scarcity_text(path)
     except Exception as error:  # any error: a full disk, for instance, must not fail the run
         log(WARNING, "gossip: the final model could not be saved: %s", one_line(error))
@@ -63,13 +60,16 @@ def await_final_model(link: PeerClient, request: SegmentRequest, run_id: int) ->
     folder = Path(link.info.save_models)
     try:
         AwaitedModel(link.context, str(run_id), request.save.final_key).write(folder)
-        if request.run.attempt.discarded:
-            awaited_path(folder, request.run.attempt.discarded, request.node).unlink(
-                missing_ok=True
-            )
+        _forget_discarded(folder, request)
     except OSError as error:
         text = "gossip: if this node is offline when the run ends, it gets no final model: %s"
         log(WARNING, text, one_line(error))
+
+
+def _forget_discarded(folder: Path, request: Request) -> None:
+    """Let the own peer stop asking for the model of a training that this one has replaced."""
+    if discarded := request.run.attempt.discarded:
+        awaited_path(folder, discarded, request.node).unlink(missing_ok=True)
 
 
 def provide_for_final_model(
@@ -105,7 +105,7 @@ def _save_mean(request: EvaluationRequest, code: UserCode) -> None:
     layout = request.run.layout
     try:
         with open_session(request, message_with(RecordDict(), code.metadata), code.ctxt) as session:
-            mean = session.exchange.fetch_mean(request.holders, request.round, "", layout)
+            mean = session.exchange.mean.fetch(request.holders, request.round, "", layout)
             folder = Path(session.link.info.save_models)
     except Exception as error:  # any error: the lease must go on, since the ServerApp may return
         log(WARNING, "gossip: no final model without the ServerApp: %s", one_line(error))

@@ -20,6 +20,7 @@ from logging import ERROR, INFO
 from typing import Any
 
 from flwr.app import ConfigRecord, Context, Error, Message, MessageType, RecordDict
+from msgspec.structs import replace
 
 from ..server_free.errors import FlowerVersionError, GossipError, ModError, PlanMismatch
 from ..server_free.flower_internals import ClientAppCallable, Placement, find_placement
@@ -41,7 +42,7 @@ from ..server_free.needs_server import CLIPPING_MOD, why_unsupported
 from ..server_free.peers.client.connect import check_relays
 from ..server_free.peers.client.connect import describe as describe_peer
 from ..server_free.peers.own_keys import fingerprint_of
-from ..server_free.peers.types import WIRE_VERSION
+from ..server_free.peers.types import WIRE_VERSION, PeerInfo
 from ..server_free.reports import Report
 from ..server_free.requests import EvaluationRequest, read_request
 from ..server_free.support.logs import log
@@ -177,59 +178,55 @@ def _lease(
 
 def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> JoinReply:
     """Return the identity of this client, or in ``failure`` why it cannot take part."""
-    config, address, saves, ends, failure = ctxt.node_config, "", False, 0.0, ""
-    closed = False
-    certificate, tls = "", False
-    authority, fingerprint = "", ""
-    min_group = 0
+    config = ctxt.node_config
     numbers = {field: config.get(field, -1) for field in ("partition-id", "num-partitions")}
+    partition, num_partitions = (n if type(n) is int else -1 for n in numbers.values())
+    reply = JoinReply(
+        partition=partition,
+        num_partitions=num_partitions,
+        name=str(config.get("peer-name", "")),
+        peer="",
+        host=socket.gethostname(),
+        process=os.getpid(),
+        simulated=_in_ray_worker(),
+        evaluates=placement.has_function("evaluate"),
+        clips=CLIPPING_MOD in _mod_names(placement),
+    )
     try:
         _check_outermost(placement)
         _check_mods(placement)
         request = read(JoinRequest, values, SERVER)
-        min_group = assembly.min_group(ctxt)
+        reply = replace(reply, min_group=assembly.min_group(ctxt))
         for field, value in numbers.items():
             if type(value) is not int:
                 raise ModError(
                     f"{field} in node-config is {value!r}, allowed is a whole number from 0."
                 )
         if local := configured_peer(ctxt):
-            info = describe_peer(local)
-            if info.protocol != WIRE_VERSION:
-                sides = ("its peer", info.version, info.protocol, "its ClientApp", WIRE_VERSION)
-                raise PlanMismatch(f"{mixed_versions(*sides)}, and restart it.")
-            address, saves = info.address, bool(info.save_models)
-            closed = info.closed
-            ends = min(info.certificate_ends, MAX_SECONDS)  # some "end" in the year 9999
-            certificate, tls = info.certificate, info.tls
-            authority = info.authority
-            if authority and info.tls_files:
-                fingerprint = fingerprint_of(info.tls_files)
+            reply = _with_peer(reply, describe_peer(local))
             if request.tickets:
                 check_relays(local, request.tickets)
     except GossipError as error:
         log(ERROR, "gossip_mod: %s", error)
-        failure = str(error)
-    partition, num_partitions = (n if type(n) is int else -1 for n in numbers.values())
-    return JoinReply(
-        partition=partition,
-        num_partitions=num_partitions,
-        name=str(config.get("peer-name", "")),
-        peer=address,
-        host=socket.gethostname(),
-        process=os.getpid(),
-        simulated=_in_ray_worker(),
-        evaluates=placement.has_function("evaluate"),
-        saves=saves,
-        certificate_ends=ends,
-        certificate=certificate,
-        tls=tls,
-        closed=closed,
-        authority=authority,
-        fingerprint=fingerprint,
-        min_group=min_group,
-        clips=CLIPPING_MOD in _mod_names(placement),
-        failure=failure,
+        return replace(reply, failure=str(error))
+    return reply
+
+
+def _with_peer(reply: JoinReply, info: PeerInfo) -> JoinReply:
+    """Return the reply with the facts about this client's peer."""
+    if info.protocol != WIRE_VERSION:
+        sides = ("its peer", info.version, info.protocol, "its ClientApp", WIRE_VERSION)
+        raise PlanMismatch(f"{mixed_versions(*sides)}, and restart it.")
+    return replace(
+        reply,
+        peer=info.address,
+        saves=bool(info.save_models),
+        certificate_ends=min(info.certificate_ends, MAX_SECONDS),  # some "end" in the year 9999
+        certificate=info.certificate,
+        tls=info.tls,
+        closed=info.closed,
+        authority=info.authority,
+        fingerprint=fingerprint_of(info.tls_files) if info.authority and info.tls_files else "",
     )
 
 

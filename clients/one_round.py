@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from dataclasses import replace
 
 from .exchange import HalfStep, Mixed, Published
@@ -11,12 +10,9 @@ from .instructions import Instructions
 from .lease.pauses import check_wanted
 from .outcomes import Progress, RoundOutcome
 from .overlapping import own_start, train_while_mixing
+from .seams import RoundSaver
 from .session import Session
 from .steps import NoModel, Participant, evaluation_of, still_reporting, train_mixed
-
-
-def unsaved(outcome: RoundOutcome, slot: int) -> None:
-    """Save nothing, as in a run without a checkpoint."""
 
 
 def run_round(
@@ -25,14 +21,13 @@ def run_round(
     slot: int,
     round: int,
     before: Progress,
-    save: Callable[[RoundOutcome, int], None] = unsaved,
+    saver: RoundSaver,
 ) -> RoundOutcome:
     """Compute the mixed model z, train h = train(z), and publish the half-step model h.
 
     ``before`` is the progress after this node's previous round. A failure of the user's code is
     part of the outcome. Raises ``SegmentEnded`` if the round is no longer due, and ``RoundFailed``
-    with what was done before if the privacy count or the publication fails. ``save`` gets the
-    outcome so far and the slot before anything is published.
+    with what was done before if the privacy count or the publication fails.
     """
     session = node.session
     check_wanted(node.code.metadata)
@@ -59,16 +54,18 @@ def run_round(
         mixer_metrics=mixed.metrics,
     )
     with still_reporting(step, mixed.next_round, before):
-        save(outcome, slot)
+        saver.before_publishing(outcome, slot)
         published = _publish(session, slot, h, mixed, after)
     seconds = time.monotonic() - ready_at
     del h, own  # a postponed evaluation needs the memory
-    return replace(
+    outcome = replace(
         outcome,
         seconds=max(0.0, seconds - step.observation.seconds),
         published=published,
         evaluation=evaluation_of(step.observation, node.code, told, before.layout),
     )
+    saver.after_publishing(outcome)
+    return outcome
 
 
 def _mix(session: Session, slot: int, round: int) -> Mixed:
@@ -84,9 +81,11 @@ def _mix(session: Session, slot: int, round: int) -> Mixed:
 def _following_others(before: Progress, mixed: Mixed, told: Instructions, round: int) -> Progress:
     """Take the layout from the mixed models, unless this node or the ServerApp knows it."""
     has_own = before.completed == round - 1 and before.has_trained_model
-    if has_own or round == told.request.first or mixed.names is None:
+    if has_own or round == told.request.first or mixed.heard.names is None:
         return before
-    return replace(before, layout=before.layout.after(mixed.names, told.request.run.signature))
+    return replace(
+        before, layout=before.layout.after(mixed.heard.names, told.request.run.signature)
+    )
 
 
 def _publish(

@@ -34,7 +34,7 @@ def own_start(session: Session, slot: int, round: int, before: Progress) -> Mode
     # Whether a node pauses depends on the models that arrive.
     if not session.overlaps or before.backoff.pauses_in(round):
         return None
-    return session.exchange.own_start(slot, round - 1)
+    return session.exchange.fetcher.own_start(slot, round - 1)
 
 
 def train_while_mixing(

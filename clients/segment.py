@@ -102,8 +102,7 @@ def _work(
         for round, slot in _turns(session, request):
             if round > progress.published:  # else this node has skipped it
                 place = f"round {round}"
-                rounds.append(run_round(node, told, slot, round, progress, saved.before_publishing))
-                saved.after_publishing(rounds[-1])
+                rounds.append(run_round(node, told, slot, round, progress, saved))
                 progress = rounds[-1].progress
                 reporter.add(rounds[-1])
         place = _outside_rounds(request, Work(rounds))
@@ -148,41 +147,41 @@ def _mix_last_round(
     session: Session, request: SegmentRequest
 ) -> tuple[LastMixing, dict[str, np.ndarray] | None]:
     """Mix the models of the last round once more and compute their mean, as far as it is asked."""
-    exchange, last = session.exchange, request.last
+    exchange, mix, last = session.exchange, request.mix, request.last
     collected: dict[str, np.ndarray] | None = None
     sketches: dict[int, bytes] = {}
     findings: Findings = frozenset()
     is_common, fault = False, None
-    if request.mix.slot >= 0:
-        mixed = session.mixed_model(request.mix.slot, last, request.mix.closes)
+    if mix.slot >= 0:
+        mixed = session.mixed_model(mix.slot, last, mix.closes)
         model, notes, findings, is_common, fault = mixed
         del mixed
-        if request.mix.sketch:
+        if mix.sketch:
             sketches[last] = session.sketch(model)
-        if is_common and request.mix.slot in request.mix.average:  # so it is the mean of all
-            if request.mix.offer:
-                exchange.offer_as_mean(request.mix.slot, last, model)
+        if is_common and mix.slot in mix.average:  # so it is the mean of all
+            if mix.offer:
+                exchange.mean.offer_as_mean(mix.slot, last, model)
             outcome = LastMixing(sketches, findings=findings, traffic=exchange.traffic)
-            return replace(outcome, averaged=[request.mix.slot]), dict(model)
-        if request.mix.collect:
+            return replace(outcome, averaged=[mix.slot]), dict(model)
+        if mix.collect:
             collected = dict(model)
-        if request.mix.offer:
-            exchange.offer(request.mix.slot, last, model, notes)
+        if mix.offer:
+            exchange.mean.offer(mix.slot, last, model, notes)
         del model  # the mean needs the memory
     outcome = LastMixing(sketches, findings=findings, traffic=exchange.traffic, fault=fault)
-    if not request.mix.average:
-        if request.mix.team:
-            exchange.add_to_mean(request.mix.team, last, is_common)
+    if not mix.average:
+        if mix.team:
+            exchange.mean.add_up(mix.team, last, is_common)
         return outcome, collected
-    if request.run.options.secure and request.mix.slot < 0 and not request.mix.team:
+    if request.run.options.secure and mix.slot < 0 and not mix.team:
         # A mean of equal models would change their last bits.
-        model, _, _, is_common, _ = session.mixed_model(request.mix.average[0], last)
+        model, _, _, is_common, _ = session.mixed_model(mix.average[0], last)
         if is_common:
-            if request.mix.offer:
-                exchange.offer_as_mean(None, last, model)
-            return replace(outcome, averaged=request.mix.average), dict(model)
-    team = request.mix.team or MeanTeam(request.mix.average, adders=[])
-    mean = exchange.compute_mean(team, last, request.mix.offer)
+            if mix.offer:
+                exchange.mean.offer_as_mean(None, last, model)
+            return replace(outcome, averaged=mix.average), dict(model)
+    team = mix.team or MeanTeam(mix.average, adders=[])
+    mean = exchange.mean.compute(team, last, mix.offer)
     return replace(outcome, averaged=mean.slots), dict(mean.model)
 
 

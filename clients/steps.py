@@ -109,7 +109,7 @@ def train_mixed(
         return NoModel(OTHER_SHAPES, mixed.model), LocalStep(TrainingOutcome(awaits_shapes=True))
     start, kept, observation = _start_of(node, told, slot, round, mixed, before.layout)
     # If no neighbour trains either, a pause helps nobody, and all might pause at once.
-    others_train = bool(mixed.trained_by - {told.request.node})
+    others_train = bool(mixed.heard.trained_by - {told.request.node})
     pauses = before.backoff.pauses_in(start.round)
     with still_reporting(LocalStep(observation=observation), start.round, before):
         if pauses and others_train:

@@ -11,37 +11,10 @@ import numpy as np
 
 from ...server_free.arrays.layouts import Names
 from ...server_free.arrays.models import Model
-from ...server_free.messages import ExchangeOptions, Findings, MissingModel, StaleModel
+from ...server_free.messages import Findings, MissingModel, StaleModel
 from ...server_free.peers.types import Traffic
-from ...server_free.plans import Plan
 from .fetcher import Latest
 from .notes import NO_NOTES, NOTHING_HEARD, Heard, Notes
-
-
-class Way(Enum):
-    """The ways of averaging; each has its own :class:`Averaging`."""
-
-    WHOLE_MODELS = auto()
-    USERS_MIXER = auto()
-    IN_PARTS = auto()
-    ONCE_FOR_ALL = auto()
-    SECURE_SUM = auto()
-    UNMASKED_SUM = auto()
-
-
-def way_of(plan: Plan, options: ExchangeOptions, is_simulated: bool, is_ordered: bool) -> Way:
-    """Return how the nodes of a run average.
-
-    All ways but the first two compute a weighted sum, whatever the plan says. So the rule comes
-    first: they would silently turn a median into a mean.
-    """
-    if not plan.is_linear:
-        return Way.USERS_MIXER if plan.mixer else Way.WHOLE_MODELS
-    if options.secure:
-        return Way.UNMASKED_SUM if options.secure.in_turn else Way.SECURE_SUM
-    if options.in_parts:
-        return Way.IN_PARTS
-    return Way.ONCE_FOR_ALL if is_simulated and not is_ordered else Way.WHOLE_MODELS
 
 
 class Company(Enum):
@@ -84,16 +57,6 @@ class Mixed:
     """Those of the user's mixer."""
     error: Exception | None = None
     """That of the user's mixer. ``model`` is then one of those that have arrived."""
-
-    @property
-    def trained_by(self) -> frozenset[int]:
-        """The nodes whose trained models were read."""
-        return self.heard.trained_by
-
-    @property
-    def names(self) -> Names | None:
-        """The ``ArrayLayout.names`` that most of these have; None without any."""
-        return self.heard.names
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,23 +105,17 @@ class SentModel(NamedTuple):
 class Averaging(Protocol):
     """A form in which half-step models are published, and the way to average them.
 
-    Nothing of a slot's training reaches a peer except through :meth:`publish` and
-    :meth:`publish_failure`, and no half-step model is read except in :meth:`average`. So each way
-    decides by itself what others get to see, and what happens if models are missing.
+    No trained model reaches a peer except through :meth:`publish`, and none is read except in
+    :meth:`average`. So each way decides by itself what others get to see, and what happens if
+    models are missing.
     """
 
     def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
         """Publish the half-step model ``h``; only the slot's next holder may get ``private``."""
-
-    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
-        """Tell the readers that the slot has no model of ``round``, so that they do not wait.
-
-        ``untrained`` is the model with which the training began, and ``notes`` are those of it,
-        with the failure.
-        """
 
     def average(self, slot: int, round: int, company: Company) -> Mixed:
         """Return the mixed model of ``slot``, from the half-step models of ``round``."""
 
     def counted(self, traffic: Traffic) -> Traffic:
         """Return the traffic of a link as that of a node which fetches the models of the plan."""
+        return traffic

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import islice
 
@@ -33,6 +33,7 @@ from .omissions import sent_bytes
 _NAME = re.compile(r"([0-9]{1,9}),([0-9]{1,9}),([0-9a-f]{64})")
 """The name of a base: its slot, its node and its digest."""
 
+_MOST_AT_ONCE = 1 << 30
 _SPARE_HOLDERS = 2
 """Other nodes that are asked for a base if the sender of the update does not deliver it."""
 
@@ -161,15 +162,22 @@ class Bases:
 
 
 def _digest(arrays: Model) -> str:
-    """Return a digest of a base, from a 128-bit checksum of each array.
+    """Return a digest of a base, from a checksum of each array.
 
-    That is GMAC with a public key, which takes a tenth of the time of SHA-256. It could be forged,
-    but a node that wants to falsify the average needs only its own update for that.
+    It could be forged, but a node that wants to falsify the average needs only its own update.
     """
     checksums = {}
     for name, array in arrays.items():
-        mac = Cipher(algorithms.AES(bytes(16)), modes.GCM(bytes(12))).encryptor()
-        mac.authenticate_additional_data(np.ascontiguousarray(array).reshape(-1).view("u1").data)
-        mac.finalize()
-        checksums[repr((name, array.shape, array.dtype.name))] = np.frombuffer(mac.tag, np.uint8)
+        tag = checksum([np.ascontiguousarray(array).reshape(-1).view("u1").data])
+        checksums[repr((name, array.shape, array.dtype.name))] = np.frombuffer(tag, np.uint8)
     return content_digest(checksums)
+
+
+def checksum(pieces: Iterable[bytes | memoryview]) -> bytes:
+    """Return 128 bits of GMAC with a public key, which is ten times as fast as SHA-256."""
+    mac = Cipher(algorithms.AES(bytes(16)), modes.GCM(bytes(12))).encryptor()
+    for piece in pieces:
+        for start in range(0, len(piece), _MOST_AT_ONCE):
+            mac.authenticate_additional_data(memoryview(piece)[start : start + _MOST_AT_ONCE])
+    mac.finalize()
+    return mac.tag

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.models import Model
 from ...server_free.compression import Compressor
 from ...server_free.messages import (
     OTHER_SHAPES,
     WITHHELD,
     ExchangeOptions,
-    MeanTeam,
     MissingModel,
 )
 from ...server_free.peers.types import FetchTimeouts, Traffic
@@ -23,9 +21,9 @@ from .averaging import Averaging, Company, HalfStep, Mixed, Published
 from .bases import Bases
 from .fetcher import Fetcher, free_memory, initial_arrays
 from .mean import MeanExchange, OrderedSource
-from .mean_sums import Mean
 from .notes import NO_NOTES, Notes
 from .omissions import OmittingLink
+from .publisher import Publisher
 from .validator import ModelValidator
 
 Step = Callable[[int, int, Callable[[int], Mixed], bool], Mixed]
@@ -36,10 +34,12 @@ Step = Callable[[int, int, Callable[[int], Mixed], bool], Mixed]
 class Exchange:
     """Publishes and mixes models for one node during one message; see :mod:`..assembly`.
 
-    Add-ons take part through the last three parameters, and as an ``averaging``.
+    Add-ons take part through the last four parameters, and as an ``averaging``.
 
     Parameters
     ----------
+    publishes_start : bool
+        Whether the ``averaging`` needs the start of a training beside its model.
     ordered : OrderedSource, optional
         Gives the model that takes the place of each mixed one.
     complete : callable, optional
@@ -61,7 +61,9 @@ class Exchange:
     bases: Bases
     validator: ModelValidator
     fetcher: Fetcher
+    publisher: Publisher
     averaging: Averaging
+    publishes_start: bool
     mean: MeanExchange
     ordered: OrderedSource | None
     complete: Callable[[Mixed], Mixed] | None
@@ -69,10 +71,6 @@ class Exchange:
     step: Step | None
     _missing: list[MissingModel] = field(default_factory=list)
     _start: Model = field(default_factory=dict)  # of the training, if it or the update is published
-
-    @property
-    def _publishes_start(self) -> bool:
-        return bool(self.options.secure and self.options.secure.in_turn)
 
     @property
     def missing(self) -> list[MissingModel]:
@@ -89,14 +87,6 @@ class Exchange:
         """Return the initial arrays."""
         return initial_arrays(self.link, self.timeouts)
 
-    def check(self, model: Model, whose: str) -> None:
-        """Raise ``ModelError`` unless other nodes would accept the model."""
-        self.validator.check(model, whose)
-
-    def own_start(self, slot: int, round: int) -> Model | None:
-        """Return the model that this node trains with overlap while it mixes ``round``, or None."""
-        return self.fetcher.own_start(slot, round)
-
     def mix(self, slot: int, round: int, *, trains: bool = False, closes: bool = False) -> Mixed:
         """Return the mixed model of ``slot``, from the half-step models of ``round``.
 
@@ -111,7 +101,7 @@ class Exchange:
         if trains:
             self.fetcher.remember(None)  # it is in the mixed model, and the training needs memory
             self.bases.begin(mixed.model if self.compressor.needs_base else None)
-            self._start = dict(mixed.model) if self.publish_update or self._publishes_start else {}
+            self._start = dict(mixed.model) if self.publish_update or self.publishes_start else {}
             if round > 0:
                 self._free_memory()
         # The ServerApp knows the models that it has withheld itself.
@@ -138,7 +128,7 @@ class Exchange:
         h = self.link.shared(h) if self.is_simulated else self.link.hold_only(h)
         self._free_memory()  # before the own peer needs more
         private = half.private
-        if self._publishes_start:  # as after a failed training, in case the sum is skipped
+        if self.publishes_start:  # as after a failed training, in case the sum is skipped
             private = Notes(examples=self._weight(notes.examples)).attached_to(self._start, ())
         notes = Notes(
             examples=self._weight(half.examples),
@@ -168,40 +158,7 @@ class Exchange:
         """
         self.fetcher.remember(None)
         notes = replace(notes, examples=self._weight(notes.examples), failure=reason)
-        self.averaging.publish_failure(slot, round, untrained, notes)
-
-    def offer(self, slot: int, round: int, model: Model, notes: Notes) -> None:
-        """Store a mixed model with its ``notes``, for a mean or an evaluation."""
-        self.fetcher.remember(None)  # the own peer has it too
-        self.mean.offer(slot, round, model, notes)
-
-    def offer_as_mean(self, slot: int | None, round: int, model: Model) -> None:
-        """See :meth:`.MeanExchange.offer_as_mean`."""
-        self.fetcher.remember(None)
-        self.mean.offer_as_mean(slot, round, model)
-
-    def offered(self, slot: int, round: int) -> Model | None:
-        """See :meth:`.MeanExchange.offered`."""
-        return self.mean.offered(slot, round)
-
-    def add_to_mean(self, team: MeanTeam, round: int, is_common: bool) -> None:
-        """See :meth:`.MeanExchange.add_up`."""
-        self.mean.add_up(team, round, is_common)
-
-    def compute_mean(self, team: MeanTeam, round: int, offer: bool) -> Mean:
-        """See :meth:`.MeanExchange.compute`."""
-        self.fetcher.remember(None)
-        return self.mean.compute(team, round, offer)
-
-    def fetch_mean(
-        self, holders: Sequence[int], round: int, digest: str, layout: ArrayLayout
-    ) -> Model | None:
-        """See :meth:`.MeanExchange.fetch`."""
-        return self.mean.fetch(holders, round, digest, layout)
-
-    def offer_final(self, model: Model, about: Mapping[str, str]) -> None:
-        """See :meth:`.MeanExchange.offer_final`."""
-        self.mean.offer_final(model, about)
+        self.publisher.publish_failure(slot, round, untrained, notes)
 
     def _computed(self, slot: int, round: int, company: Company, trains: bool) -> Mixed:
         if round == 0:

@@ -42,6 +42,7 @@ class MeanExchange:
 
     def offer(self, slot: int, round: int, model: Model, notes: Notes) -> None:
         """Store the mixed model of ``slot`` for a mean or an evaluation."""
+        self.fetcher.remember(None)  # the own peer has it too
         self._offers(round).offer(slot, model, notes)
 
     def offer_as_mean(self, slot: int | None, round: int, model: Model) -> None:
@@ -49,6 +50,7 @@ class MeanExchange:
 
         It also takes the place of the offer for ``slot``, if this node has yet to make one.
         """
+        self.fetcher.remember(None)
         self._store(round, model)
         if slot is not None:
             offers = self._offers(round)
@@ -75,6 +77,7 @@ class MeanExchange:
 
         With ``offer``, the mean is stored for other nodes.
         """
+        self.fetcher.remember(None)
         free_memory(self.link, self.signature)
         sums = MeanSums(team, self._offers(round), self.options)
         sums.add_up()

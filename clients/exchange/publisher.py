@@ -90,9 +90,10 @@ class Publisher:
         return SentModel(published, Latest(own, private, own_parts))
 
     def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
-        """Do :meth:`.Averaging.publish_failure`.
+        """Publish a notice in place of the slot's model, or of each of its parts.
 
         The slot's next holder continues from the ``untrained`` model if no other one arrives.
+        ``notes`` are those of that model, with the failure.
         """
         link, signature = self.link, self.parts.signature
         own = ModelId(round, slot, link.context.node)

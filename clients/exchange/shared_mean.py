@@ -78,10 +78,6 @@ class SharedMean:
         """Publish the whole model."""
         return self.whole.publish(slot, round, h, private, notes)
 
-    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
-        """Publish a notice in its place."""
-        self.whole.publish_failure(slot, round, untrained, notes)
-
     def average(self, slot: int, round: int, company: Company) -> Mixed:
         """Return what :meth:`.WholeModels.average` does, except for rounding."""
         summed = self.whole.summed_slot(slot, round)

@@ -16,10 +16,10 @@ from ...server_free import rules
 from ...server_free.arrays.models import Model
 from ...server_free.errors import ModelError
 from ...server_free.messages import MAX_METRIC_NAME, MOST_MIXER_METRICS, OTHER_MODELS, Replacement
-from ...server_free.peers.types import Missing, ModelId, Traffic
+from ...server_free.peers.types import Missing, ModelId
 from ...server_free.plans import Source, in_turn
 from ...server_free.support.tracebacks import place_of
-from .averaging import Company, Mixed, SentModel
+from .averaging import Averaging, Company, Mixed, SentModel
 from .fallback import NotArrived, missing_models, report_dead_nodes
 from .notes import NOTHING_HEARD, Notes
 from .validator import ModelValidator, Received, heard_in
@@ -27,7 +27,7 @@ from .whole_models import WholeModels
 
 
 @dataclass(frozen=True, slots=True)
-class UsersMixer:
+class UsersMixer(Averaging):
     """An :class:`.Averaging` that calls a :class:`.Mixer`, and publishes as ``whole`` does."""
 
     spec: rules.MixerSpec
@@ -38,14 +38,6 @@ class UsersMixer:
     def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
         """Publish the whole model."""
         return self.whole.publish(slot, round, h, private, notes)
-
-    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
-        """Publish a notice in its place."""
-        self.whole.publish_failure(slot, round, untrained, notes)
-
-    def counted(self, traffic: Traffic) -> Traffic:
-        """Return the traffic as it is."""
-        return traffic
 
     def average(self, slot: int, round: int, company: Company) -> Mixed:
         """Return what the mixer makes of the models that arrive, or a replacement if none does."""

@@ -30,9 +30,9 @@ from ...server_free.compression import Base, Compressor
 from ...server_free.messages import ExchangeOptions, StaleModel, replaced_by
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.client.interface import Publication
-from ...server_free.peers.types import ModelId, Traffic
+from ...server_free.peers.types import ModelId
 from ...server_free.plans import Plan, Source, in_turn
-from .averaging import Company, Mixed, SentModel
+from .averaging import Averaging, Company, Mixed, SentModel
 from .fallback import Fallback, missing_models, report_dead_nodes
 from .fetched_sum import AnyMixture, Sum, new_mixture
 from .fetcher import Fetcher, OwnModel, free_memory, is_large
@@ -43,7 +43,7 @@ from .validator import Received
 
 
 @dataclass(frozen=True, slots=True)
-class WholeModels:
+class WholeModels(Averaging):
     """An :class:`.Averaging` in which each node fetches the models of all its neighbours.
 
     If a strategy has ordered the mean, it ``is_ordered``, and all nodes get the same bits.
@@ -65,17 +65,9 @@ class WholeModels:
         """Publish the model as one message."""
         return self.publisher.publish(slot, round, h, private, notes, self._encode)
 
-    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
-        """Publish a notice in its place."""
-        self.publisher.publish_failure(slot, round, untrained, notes)
-
     def average(self, slot: int, round: int, company: Company) -> Mixed:
         """Return the sum of the models that arrive, or a replacement if none does."""
         return self.sum_of(self.summed_slot(slot, round), round, reader_slot=slot)
-
-    def counted(self, traffic: Traffic) -> Traffic:
-        """Return the traffic as it is."""
-        return traffic
 
     def summed_slot(self, slot: int, round: int) -> int:
         """Return the slot whose sum is the mixed model of ``slot``."""

@@ -94,7 +94,11 @@ def test_a_mixing_returns_what_it_has_read_and_keeps_no_array(node: Any) -> None
     failing.publish_failure(2, 1, model(0), "no data")
     mixed = reader.mix(0, 1, trains=True)
     np.testing.assert_allclose(mixed.model["a"], 7.0)
-    assert (mixed.trained_by, mixed.names, mixed.notes.examples) == ({1}, (("x", "a"),), 1.0)
+    assert (mixed.heard.trained_by, mixed.heard.names, mixed.notes.examples) == (
+        {1},
+        (("x", "a"),),
+        1.0,
+    )
     assert [(one.slot, one.kind) for one in mixed.missing] == [(2, "failed")]
     assert reader.missing == [LOST, *mixed.missing]
     array = weakref.ref(mixed.model["a"])

@@ -150,7 +150,7 @@ def test_all_get_the_weighted_mean_for_two_models_each(hosts, cells, most, close
     assert sum(map(received, exchanges.values())) == pytest.approx(2 * (NODES - 1), rel=0.02)
     for slot, one in mixed.items():
         assert one.notes.examples == slot + 1
-        assert one.trained_by - {slot}
+        assert one.heard.trained_by - {slot}
         assert one.is_common
 
 

@@ -58,10 +58,6 @@ class AllReduce:
             return self.whole.publish(slot, round, h, private, notes)
         return self.publisher.publish(slot, round, h, private, notes, self._encode)
 
-    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
-        """Publish a notice in the place of each part."""
-        self.publisher.publish_failure(slot, round, untrained, notes)
-
     def average(self, slot: int, round: int, company: Company) -> Mixed:
         """Return the average of the group; the other nodes of the ``company`` must do the same."""
         team = self._team(slot, round, company)

@@ -8,8 +8,7 @@ So the client saves that state itself, and with it the outcomes of the rounds of
 - :mod:`.state_keeper` decides which state is given back, and which ones are kept.
 - :mod:`.bookmark` tells whether the state in Flower's context is the saved one.
 - :mod:`.saved_rounds` saves the rounds of a segment, and replays them for a resumed run.
-- :mod:`.outside_rounds` does the same for the state around all other messages.
-- :mod:`.saved_state` joins these two for ``gossip_mod``.
+- :mod:`.saved_state` is what ``gossip_mod`` calls. It saves the state around all other messages.
 
 The state includes ``private`` layers. It is saved after each round, and the peer serves it to no
 other site. A query that the resumed run repeats changes the state once. Clients do not get back the

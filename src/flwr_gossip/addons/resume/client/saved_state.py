@@ -1,21 +1,33 @@
-"""Fills the client's seam for checkpoints during one message."""
+"""Fills the client's seam for checkpoints during one message.
+
+An evaluation or a message of the project connects to the peer only in a new process, or if it has
+changed the state.
+"""
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from logging import WARNING
 
-from flwr.app import Context
+from flwr.app import Context, RecordDict
+from msgspec import structs
 
 from ....clients.outcomes import Work
 from ....clients.seams import RoundSaver, StateSaver
-from ....clients.session import Session
+from ....clients.session import Session, configured_peer, context_of, own_peer
+from ....server_free.errors import GossipError, one_line
 from ....server_free.messages import Stamp
+from ....server_free.peers.client.connect import connect
+from ....server_free.peers.types import RunContext
 from ....server_free.requests import EvaluationRequest, SegmentRequest
+from ....server_free.support.logs import log
 from ..section import NAME, SiteSection
-from .bookmark import put_bookmark, take_bookmark
-from .outside_rounds import restored, restored_for_project, saving_changes
+from .bookmark import Bookmark, put_bookmark, take_bookmark, this_process
 from .saved_rounds import SavedRounds
+from .snapshot import Snapshot
+from .state_keeper import StateKeeper
 
 
 class SavedState(StateSaver):
@@ -27,15 +39,32 @@ class SavedState(StateSaver):
         self._rounds: SavedRounds | None = None
 
     def restore(self, point: EvaluationRequest | Stamp | None) -> None:
-        """Give the state back for an evaluation, or for a message of the project."""
-        if isinstance(point, EvaluationRequest):
-            self._bookmark = restored(point, self._ctxt, self._bookmark)
-        else:
-            self._bookmark = restored_for_project(point, self._ctxt, self._bookmark)
+        """Give the state back for an evaluation, or for a message of the project.
 
-    def saving_changes(self) -> AbstractContextManager[None]:
+        The latter is answered even if the peer is away. Without a stamp it is outside a run, and
+        nothing is saved.
+        """
+        if isinstance(point, EvaluationRequest):
+            peer = own_peer(point, self._ctxt)
+            self._restore(peer, context_of(point), point.round, point.run.options.silence_s)
+        elif point is None:
+            self._bookmark = self._bookmark and structs.replace(self._bookmark, peer="")
+        else:
+            try:
+                peer = point.local or configured_peer(self._ctxt)
+                self._restore(peer, _context_of(point, self._bookmark), point.round)
+            except GossipError as error:
+                self._do_without_peer(error)
+
+    @contextmanager
+    def saving_changes(self) -> Iterator[None]:
         """Save the state if the block changes it, and put the bookmark back."""
-        return saving_changes(self._ctxt.state, self._bookmark)
+        try:
+            yield
+        except Exception:  # anything else ends the process, and the state may be half changed
+            self._save_changes()
+            raise
+        self._save_changes()
 
     def begin_rounds(self, session: Session, request: SegmentRequest) -> RoundSaver:
         """Give the state back for a segment, and return what saves its rounds."""
@@ -54,3 +83,55 @@ class SavedState(StateSaver):
     def end_segment(self) -> None:
         """Put the bookmark back."""
         put_bookmark(self._ctxt.state, self._bookmark)
+
+    def _restore(self, peer: str, context: RunContext, round: int, return_s: float = 10.0) -> None:
+        bookmark = self._bookmark
+        if bookmark and bookmark.is_of(context) and bookmark.process == this_process():
+            self._bookmark = structs.replace(bookmark, round=round, context=context, peer=peer)
+            return
+        with connect(peer, context, return_s=return_s) as link:
+            keeper = StateKeeper(link, self._ctxt.state, bookmark)
+            keeper.go_on_from(keeper.after(round), round)
+            self._bookmark = keeper.bookmark(peer, round)
+
+    def _save_changes(self) -> None:
+        bookmark, state = self._bookmark, self._ctxt.state
+        if bookmark and bookmark.peer and _has_changed(state, bookmark):
+            try:
+                with connect(bookmark.peer, bookmark.context) as link:
+                    keeper = StateKeeper(link, state, bookmark)
+                    keeper.save(bookmark.round)
+                    self._bookmark = keeper.bookmark(bookmark.peer, bookmark.round)
+            except GossipError as error:
+                self._do_without_peer(error)
+        put_bookmark(state, self._bookmark)
+
+    def _do_without_peer(self, error: GossipError) -> None:
+        text = (
+            f"its Context.state is not saved, so a resumed run may lack changes: {one_line(error)}"
+        )
+        log(WARNING, "gossip: %s", text)
+        if bookmark := self._bookmark:
+            self._bookmark = structs.replace(bookmark, peer="", warning=bookmark.warning or text)
+
+
+def _context_of(stamp: Stamp, bookmark: Bookmark | None) -> RunContext:
+    """Return the node's role during a message of the project."""
+    context = RunContext(
+        stamp.training,
+        stamp.key,
+        stamp.node,
+        segment="",
+        addresses=(stamp.address,),
+        resumed=stamp.resumed,
+        run_no=stamp.run_no,
+    )
+    if bookmark and bookmark.is_of(context):  # the peer keeps what the last order has told it
+        context = bookmark.context
+    return replace(context, checkpoint=stamp.checkpoint, adopted=stamp.adopted)
+
+
+def _has_changed(state: RecordDict, bookmark: Bookmark) -> bool:
+    with suppress(TypeError, OverflowError, UnicodeError):  # the next round warns of it
+        return Snapshot.of(state).digest != bookmark.digest
+    return False

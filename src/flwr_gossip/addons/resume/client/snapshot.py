@@ -8,15 +8,14 @@ from itertools import groupby
 from typing import Any, Literal
 
 import msgspec
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
+from ....clients.exchange.bases import checksum
 from ....server_free.messages import BUDGET_RECORD
 
 LARGE_BYTES = 1 << 20
 
 _LENGTH_BYTES = 8
-_MOST_AT_ONCE = 1 << 30
 
 _Head = dict[str, tuple[Literal["arrays", "metrics", "config"], dict[str, Any]]]
 """Key -> the kind and the values of a record. An array is its dtype, shape, stype and size."""
@@ -44,7 +43,7 @@ class Portion:
                 head[key] = (kind, dict(record.items()))
         encoded = msgspec.msgpack.encode(head, enc_hook=as_builtin)
         pieces = [len(encoded).to_bytes(_LENGTH_BYTES, "little"), encoded, *data]
-        return Portion(pieces, _checksum(pieces))
+        return Portion(pieces, checksum(pieces).hex())
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,16 +71,6 @@ class Snapshot:
 def _is_large(record: object) -> bool:
     arrays = record.values() if isinstance(record, ArrayRecord) else ()
     return sum(len(array.data) for array in arrays) >= LARGE_BYTES
-
-
-def _checksum(pieces: list[bytes]) -> str:
-    """Return GMAC with a public key, which is ten times as fast as SHA-256. Nobody forges here."""
-    mac = Cipher(algorithms.AES(bytes(16)), modes.GCM(bytes(12))).encryptor()
-    for piece in pieces:
-        for start in range(0, len(piece), _MOST_AT_ONCE):
-            mac.authenticate_additional_data(memoryview(piece)[start : start + _MOST_AT_ONCE])
-    mac.finalize()
-    return mac.tag.hex()
 
 
 def as_builtin(value: Any) -> Any:

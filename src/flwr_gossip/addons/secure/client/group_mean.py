@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
-from ....clients.exchange.averaging import Company, Mixed, SentModel
+from ....clients.exchange.averaging import Averaging, Company, Mixed, SentModel
 from ....clients.exchange.fallback import Fallback, NotArrived, missing_models, report_dead_nodes
 from ....clients.exchange.fetcher import Fetcher
 from ....clients.exchange.notes import NOTHING_HEARD, Heard, Notes
@@ -16,13 +16,13 @@ from ....server_free.compression import Base
 from ....server_free.messages import MissingModel, replaced_by
 from ....server_free.peers.client.connect import PeerClient
 from ....server_free.peers.client.interface import Publication
-from ....server_free.peers.types import FAILED, Missing, ModelId, Traffic
+from ....server_free.peers.types import FAILED, Missing, ModelId
 from ....server_free.plans import VACANT, Plan, in_turn
 from ....server_free.sections.secure_sums import LEFT_OUT, NOT_TRAINED
 
 
 @dataclass(frozen=True, slots=True)
-class GroupMean:
+class GroupMean(Averaging):
     """An :class:`.Averaging` for half-step models that are means already; see :mod:`..secure`."""
 
     plan: Plan
@@ -34,10 +34,6 @@ class GroupMean:
     def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
         """Publish the mean for the slot's next holder, and for nodes that could not open it."""
         return self.publisher.publish(slot, round, h, private, notes, self._encode)
-
-    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
-        """Publish a failure notice instead of a model."""
-        self.publisher.publish_failure(slot, round, untrained, notes)
 
     def average(self, slot: int, round: int, company: Company) -> Mixed:
         """Return the mean from the first node that has it: this one, the slot's holder, any."""
@@ -61,10 +57,6 @@ class GroupMean:
             lacking.append((source, answer))
             report_dead_nodes(self.link, lacking[-1:])
         return self._after_skip(slot, round, lacking, heard)
-
-    def counted(self, traffic: Traffic) -> Traffic:
-        """Return the traffic as it is."""
-        return traffic
 
     def _after_skip(self, slot: int, round: int, lacking: NotArrived, heard: Heard) -> Mixed:
         """Return the newest model with which a node has begun a round that has no mean.

@@ -83,10 +83,6 @@ class UnmaskedMean:
             notes = replace(notes, noise_key=noise_key())
         return self.publisher.publish(slot, round, h, private, notes, self._encode)
 
-    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
-        """Publish a failure notice instead of a model."""
-        self.publisher.publish_failure(slot, round, untrained, notes)
-
     def average(self, slot: int, round: int, company: Company) -> Mixed:
         """Return the mean, or the model that the round began with if its sum is skipped."""
         if self.arrived and self.arrived.round < round:
