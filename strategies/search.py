@@ -146,17 +146,17 @@ class TeleportationSearch(Decentralized):
         evaluating = self.settings.fraction_evaluate > 0.0
         if evaluating and not roster.evaluating:
             raise PlanError(_NO_CRITERION)
-        for name in ("should_stop", "on_round"):
-            if getattr(arguments, name) is not None:
+        unfit = {
+            "should_stop": arguments.should_stop,
+            "on_round": arguments.on_round,
+            "max_seconds": getattr(roster.grid, "max_seconds", None),
+        }
+        for name, value in unfit.items():
+            if value is not None:
                 raise PlanError(
                     "a search compares its candidates after the same number of rounds: leave "
                     f"{name} out, or train with the num_active that it has found."
                 )
-        if getattr(roster.grid, "max_seconds", None) is not None:
-            raise PlanError(
-                "a search compares its candidates after the same number of rounds: leave "
-                "max_seconds out, or train with the num_active that it has found."
-            )
         arguments = replace(arguments, check_options=partial(arguments.check_options, Place.SEARCH))
         passes = self.search(len(roster.members)).passes(arguments.num_rounds)
         results = [

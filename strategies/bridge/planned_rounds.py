@@ -24,7 +24,7 @@ from ...server_free.messages import ReplyForm
 from ...server_free.plans import VACANT, Plan, with_turn
 from ...server_free.schedules import Chosen
 from ...server_free.support.logs import log, warn_once
-from ..loop.evaluating import Evaluated, add_evaluation, evaluate_at_nodes
+from ..loop.evaluating import Evaluated, add_evaluation, evaluate_at_nodes, evaluation_order
 from ..loop.fetching import mix_again
 from ..loop.preparation import readmit
 from ..loop.segments import SegmentLoop
@@ -380,9 +380,7 @@ def _evaluate(
     run: TrainingRun, evaluators: Mapping[int, int], written: Mapping[int, Sent]
 ) -> Evaluated:
     """Let the ``evaluators``, node -> slot, evaluate; after the last round, nodes also save."""
-    offered, holder = run.collected.offered, run.collected.holder
-    spec, state, name = run.spec, run.state, run.carrier.strategy
-    order = run.planner.evaluation_order(spec, state, evaluators, offered, holder, name)
+    order = evaluation_order(run, evaluators)
     return evaluate_at_nodes(run, order, records_of({node: written[node] for node in evaluators}))
 
 

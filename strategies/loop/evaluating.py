@@ -9,13 +9,15 @@ from logging import WARNING
 
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import Strategy
+from msgspec.structs import replace
 
 from ...server_free.flower_internals import metrics_of
 from ...server_free.messages import RECORD
 from ...server_free.runs.rows import Metrics
 from ...server_free.support.logs import log
 from ..nodes.replies import ByRound
-from ..values.order import EvaluationOrder, UserRecords
+from ..planning.mean_model import is_shared
+from ..values.order import EvaluationOrder, EvaluationTask, UserRecords
 from ..values.outcome import MetricChange, NodeChange
 from .training_run import TrainingRun
 
@@ -30,6 +32,33 @@ class Evaluated:
     replies: dict[int, Message]
     """Node -> its reply, as Flower's strategies would get it."""
     metrics: dict[int, Metrics]
+
+
+def evaluation_order(run: TrainingRun, evaluators: Mapping[int, int]) -> EvaluationOrder:
+    """Return the order for the ``evaluators``, node -> slot, after the last round so far.
+
+    At the end of the run, they evaluate the mean model if all are to get it. Nodes that save final
+    models then do so. In a deployment, nobody mixes again for the slots whose models were offered.
+    """
+    spec, state, plan, round = run.spec, run.state, run.state.plan, run.state.last
+    tasks = {node: EvaluationTask(slot=slot) for node, slot in evaluators.items()}
+    save_as = run.carrier.strategy if state.is_over and spec.has_final_model else ""
+    for node in run.planner.saving(spec) if save_as else ():
+        tasks.setdefault(node, EvaluationTask(slot=node % plan.num_slots, evaluate=False))
+    # A mixer may depend on its node, so each evaluator calls it, in every runtime.
+    if run.collected.offered and run.runtime.deployed and not plan.mixer:
+        active = plan.active(round)
+        stored = {slot for slot in run.collected.offered if active[slot] in run.roster.live}
+        tasks = {node: replace(one, is_offered=one.slot in stored) for node, one in tasks.items()}
+    holder = run.collected.holder
+    if holder is None or not (state.is_over and is_shared(spec, plan)):
+        return EvaluationOrder(round=round, tasks=tasks, save_as=save_as)
+    sources = run.planner.mean_sources(spec, state, list(tasks), holder)
+    for node, task in tasks.items():
+        tasks[node] = replace(task, holders=list(dict.fromkeys([sources[node], holder])))
+    return EvaluationOrder(
+        round=round, tasks=tasks, digest=state.result.digest, is_signed=True, save_as=save_as
+    )
 
 
 def evaluate_at_nodes(run: TrainingRun, order: EvaluationOrder, records: UserRecords) -> Evaluated:

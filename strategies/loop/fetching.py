@@ -61,7 +61,7 @@ def collect_mean(run: TrainingRun, slots: Sequence[int], is_candidate: bool = Fa
     task = Task(offer=run.spec.has_common_model or is_candidate)
     live = run.roster.live
     nodes = live & {active[slot] for slot in slots} if is_candidate else live
-    for node in run.planner.averagers(list(nodes))[:_MAX_TRIES]:
+    for node in run.planner.averagers(nodes)[:_MAX_TRIES]:
         if run.collected.models:
             return
         cutting = cutting_in(run.state.cuttings, last)

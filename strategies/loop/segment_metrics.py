@@ -55,10 +55,6 @@ class SegmentMetrics:
         distances = {t: estimate(list(one.values())) for t, one in ended.sketches.items()}
         run.apply(MixingChange(consensus_distance=distances), ProgressChange(reached=rounds[-1]))
 
-    def add_trainings(self, answers: Answers) -> None:
-        """Add the trainings of the remaining rounds, after the segment."""
-        add_training(self.strategy, self.run, self.order.first, answers)
-
     def add_evaluations(self, answers: Answers) -> list[Evaluated]:
         """Add the remaining evaluations, and return all that were part of the segment."""
         run, state = self.run, self.run.state

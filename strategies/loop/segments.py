@@ -37,12 +37,13 @@ from .evaluating import (
     add_evaluation,
     evaluate_at_nodes,
     evaluate_at_server,
+    evaluation_order,
 )
 from .fetching import holder_leaves, mix_again
 from .hooks import Hooks
 from .minimum import Minimum
 from .preparation import connect, leave_out_unreached, readmit
-from .segment_metrics import SegmentMetrics, takes_single_rounds
+from .segment_metrics import SegmentMetrics, add_training, takes_single_rounds
 from .start_arguments import OnRound, StartArguments
 from .steering import Steering
 from .training_run import TrainingRun, ignore, never
@@ -198,7 +199,7 @@ class SegmentLoop:
         order = order.only(records.by_node)
         metrics = SegmentMetrics(self.strategy, run, order)
         answers = self.carry_out(order, records, partial(self._add_rounds, metrics))
-        metrics.add_trainings(answers)
+        add_training(self.strategy, run, order.first, answers)
         self.check_nodes()
         evaluations = metrics.add_evaluations(answers)
         if self.pauses:
@@ -445,9 +446,7 @@ def _evaluate(hooks: Hooks, policy: Policy) -> None:
     if state.is_over or policy.waits_for_metrics:
         evaluations = run.evaluations
         nodes = evaluations.evaluators.sample(state.plan, state.last) if evaluations.enabled else {}
-        name = type(hooks.strategy).__name__
-        offered, holder = run.collected.offered, run.collected.holder
-        order = run.planner.evaluation_order(run.spec, state, nodes, offered, holder, name)
+        order = evaluation_order(run, nodes)
         records = hooks.evaluate_records(order)
         if order.tasks:
             evaluated = evaluate_at_nodes(run, order, records)

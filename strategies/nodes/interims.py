@@ -45,6 +45,8 @@ class EndedRounds:
     """The size of the largest model that a node has published in it."""
     sums: Mapping[int, Mapping[int, SumReport]] = field(default_factory=dict)
     """Round -> node -> its report on the secure sum."""
+    missed: frozenset[int] = frozenset()
+    """The holders of the models that were missing in this segment so far."""
 
 
 class Interims:
@@ -81,6 +83,7 @@ class Interims:
         self._round_bytes: Counter[int] = Counter()  # of the rounds that have not been taken
         self._taken_bytes = 0
         self._model_bytes = 0
+        self._missed: set[int] = set()
         self._trained: ByRound = {}
         self._evaluated: ByRound = {}
         self._sketches: dict[int, dict[int, NDArray[Any]]] = {}
@@ -137,8 +140,9 @@ class Interims:
         self._replies[node] = reply
         self._add_bytes(node, report)
         self._model_bytes = max(self._model_bytes, report.model.published[0])
-        late = (one for one in reported.missing if one.kind == "late")
-        if any(one.round >= self._rounds.start for one in late):
+        missing = [one for one in reported.missing if one.round >= self._rounds.start]
+        self._missed.update(one.holder for one in missing)
+        if any(one.kind == "late" for one in missing):
             self._late_from = self._began_at + reported.request.run.options.ceiling_s
         self._note_progress(report.reached)
         return report
@@ -179,6 +183,7 @@ class Interims:
             bytes_fetched=bytes_fetched,
             model_bytes=self._model_bytes,
             sums=_popped(self._sums, rounds),
+            missed=frozenset(self._missed),
         )
 
     def deadline(self, timeout_s: float, last: int, silent: Collection[int]) -> float:

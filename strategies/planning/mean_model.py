@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from ...server_free.messages import MeanTeam
 from ...server_free.plans import VACANT, Plan
 from ...server_free.topologies import num_parts
-from ..nodes.roster import Roster
 from ..settings import Settings
 from ..values.order import Task
 from ..values.spec import RunSpec
@@ -50,51 +49,8 @@ def spread(slots: Iterable[int], settings: Settings, is_online: Callable[[int], 
     return [held[place * len(held) // wanted] for place in range(wanted)]
 
 
-def by_fitness(nodes: Iterable[int], roster: Roster, leaving: set[int]) -> list[int]:
-    """Return the nodes sorted: first those that stay, and can connect with most others."""
-    lacking = roster.connections.num_unreachable()
-    return sorted(nodes, key=lambda node: (node in leaving, lacking[node], node))
-
-
-def mixing_tasks(plan: Plan, round: int, serving: list[int], all_offer: bool) -> dict[int, Task]:
-    """Return holder -> task: all mix again together, and report a sketch.
-
-    Those of the slots ``serving`` offer their mixed models for a mean. If models may be false, the
-    server gets them instead, since a single node could lie about their mean.
-    """
-    is_robust, wanted = plan.robust > 0, set(serving)
-    return {
-        node: Task(
-            slot=slot,
-            closes=True,
-            sketch=True,
-            collect=is_robust and slot in wanted,
-            offer=not is_robust and (all_offer or slot in wanted),
-        )
-        for slot, node in enumerate(plan.active(round))
-        if node != VACANT
-    }
-
-
 def with_mean(tasks: Mapping[int, Task], team: MeanTeam, holder: int) -> dict[int, Task]:
     """Return the tasks after which the team adds up its mean, and ``holder`` returns it."""
     shared = {node: replace(tasks.get(node, Task()), team=team) for node in team.adders}
     own = replace(tasks.get(holder, Task()), average=team.slots, team=team if shared else None)
     return {**tasks, **shared, holder: own}
-
-
-def mean_sources(
-    nodes: Iterable[int], holder: int, share: float, is_deployed: bool
-) -> dict[int, int]:
-    """Return node -> the node from which it gets the final model, which ``holder`` has computed.
-
-    In a deployment, the nodes form a binary tree, in which each passes on two whole models.
-    That is not needed if the holder sends less to all: it omits unchanged arrays, and sends only a
-    ``share`` of a model.
-    """
-    order = [holder, *(node for node in nodes if node != holder)]
-    is_tree = is_deployed and (len(order) - 1) * share > 2
-    return {
-        node: order[max(0, place - 1) // 2] if is_tree else holder
-        for place, node in enumerate(order)
-    }

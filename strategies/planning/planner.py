@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from logging import WARNING
 
@@ -13,7 +13,7 @@ from ...server_free.arrays.layouts import left_out
 from ...server_free.arrays.models import signature_bytes
 from ...server_free.arrays.parts import Cutting, cutting_in
 from ...server_free.messages import MeanTeam
-from ...server_free.plans import VACANT, Plan
+from ...server_free.plans import VACANT, Plan, holders
 from ...server_free.schedules import Batches, warn_of_waiting
 from ...server_free.support.logs import log, node_list
 from ...server_free.topologies import num_parts, resized
@@ -22,7 +22,7 @@ from ..nodes.retries import Retries
 from ..nodes.roster import Roster
 from ..runtimes.runtime import Runtime
 from ..seams import AddOn
-from ..values.order import EvaluationOrder, EvaluationTask, Policy, SegmentOrder, Task
+from ..values.order import Policy, SegmentOrder, Task
 from ..values.spec import RunSpec
 from ..values.state import RunState
 from . import mean_model
@@ -99,11 +99,25 @@ class OrderPlanner:
     def mixing_tasks(
         self, spec: RunSpec, state: RunState, round: int, with_mean: bool
     ) -> dict[int, Task]:
-        """Return the tasks in which the holders mix the models of ``round`` once more."""
+        """Return holder -> task: all mix the models of ``round`` again, and report a sketch.
+
+        For a mean, some offer their mixed models. If models may be false, the server gets them
+        instead, since a single node could lie about their mean.
+        """
         plan, cutting = state.plan, cutting_in(state.cuttings, round)
         serving = self.serving(spec, mean_model.held_slots(plan, round)) if with_mean else []
-        # In a deployment, whatever follows reads these models instead of mixing them again.
-        tasks = mean_model.mixing_tasks(plan, round, serving, all_offer=self.runtime.deployed)
+        is_robust, wanted = plan.robust > 0, set(serving)
+        tasks = {
+            node: Task(
+                slot=slot,
+                closes=True,
+                sketch=True,
+                collect=is_robust and slot in wanted,
+                # In a deployment, whatever follows reads these models instead of mixing them again.
+                offer=not is_robust and (self.runtime.deployed or slot in wanted),
+            )
+            for node, slot in holders(plan, round).items()
+        }
         # A sequential client would wait for nodes that run later.
         if not serving or plan.robust or self.runtime.sequential:
             return tasks
@@ -127,9 +141,13 @@ class OrderPlanner:
         """Return those of ``slots`` whose models go into their mean."""
         return mean_model.spread(slots, spec.settings, self.runtime.time.is_online)
 
-    def averagers(self, nodes: Sequence[int]) -> list[int]:
-        """Return the nodes in the order in which they are asked to compute a mean."""
-        return mean_model.by_fitness(nodes, self.roster, self.arrivals.leaving())
+    def averagers(self, nodes: Iterable[int]) -> list[int]:
+        """Return the nodes in the order in which they are asked to compute a mean.
+
+        Those come first that stay, and can connect with most others.
+        """
+        leaving, lacking = self.arrivals.leaving(), self.roster.connections.num_unreachable()
+        return sorted(nodes, key=lambda node: (node in leaving, lacking[node], node))
 
     def saving(self, spec: RunSpec) -> set[int]:
         """Return the live nodes that save a final model."""
@@ -138,44 +156,18 @@ class OrderPlanner:
     def mean_sources(
         self, spec: RunSpec, state: RunState, nodes: Sequence[int], holder: int
     ) -> dict[int, int]:
-        """Return node -> the node from which it gets the final model."""
-        share = state.sent_bytes(spec) / max(1, spec.model_bytes)
-        return mean_model.mean_sources(nodes, holder, share, self.runtime.deployed)
+        """Return node -> the node from which it gets the final model, which ``holder`` has.
 
-    def evaluation_order(
-        self,
-        spec: RunSpec,
-        state: RunState,
-        evaluators: Mapping[int, int],
-        offered: Collection[int],
-        mean_holder: int | None,
-        strategy: str,
-    ) -> EvaluationOrder:
-        """Return the order for the ``evaluators``, node -> slot, after the last round so far.
-
-        At the end of the run, they evaluate the mean model of ``mean_holder`` if all are to get it.
-        Nodes that save final models then do so, under the name of the ``strategy``. In a
-        deployment, nobody mixes again for the slots whose models were ``offered``.
+        In a deployment, the nodes form a binary tree, in which each passes on two whole models.
+        That is not needed if the holder sends less to all, since it omits unchanged arrays.
         """
-        plan, round = state.plan, state.last
-        tasks = {node: EvaluationTask(slot=slot) for node, slot in evaluators.items()}
-        save_as = strategy if state.is_over and spec.has_final_model else ""
-        for node in self.saving(spec) if save_as else ():
-            tasks.setdefault(node, EvaluationTask(slot=node % plan.num_slots, evaluate=False))
-        # A mixer may depend on its node, so each evaluator calls it, in every runtime.
-        if offered and self.runtime.deployed and not plan.mixer:
-            active = plan.active(round)
-            stored = {slot for slot in offered if active[slot] in self.roster.live}
-            tasks = {n: structs.replace(t, is_offered=t.slot in stored) for n, t in tasks.items()}
-        if mean_holder is None or not (state.is_over and mean_model.is_shared(spec, plan)):
-            return EvaluationOrder(round=round, tasks=tasks, save_as=save_as)
-        sources = self.mean_sources(spec, state, list(tasks), mean_holder)
-        for node, task in tasks.items():
-            holders = list(dict.fromkeys([sources[node], mean_holder]))
-            tasks[node] = structs.replace(task, holders=holders)
-        return EvaluationOrder(
-            round=round, tasks=tasks, digest=state.result.digest, is_signed=True, save_as=save_as
-        )
+        order = [holder, *(node for node in nodes if node != holder)]
+        share = state.sent_bytes(spec) / max(1, spec.model_bytes)
+        is_tree = self.runtime.deployed and (len(order) - 1) * share > 2
+        return {
+            node: order[max(0, place - 1) // 2] if is_tree else holder
+            for place, node in enumerate(order)
+        }
 
     def _last_round(self, spec: RunSpec, state: RunState, policy: Policy) -> int:
         plan, first = state.plan, state.last + 1

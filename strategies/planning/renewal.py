@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
-from flwr.app import Message
-
-from ...server_free.messages import RECORD, MissingModel, missing_from_table, read
-from ...server_free.reports import Report
 from ..nodes.interims import EndedRounds
 from ..values.order import SegmentOrder
 
@@ -37,7 +33,7 @@ class Renewal:
     num_drawn: int = 0
     _missed_rounds: float = 0.0
     _gone: Set[int] = frozenset()
-    _missed: set[int] = field(default_factory=set)  # the holders of missing models
+    _missed: Set[int] = frozenset()  # the holders of missing models
 
     @property
     def lets_in(self) -> bool:
@@ -50,9 +46,7 @@ class Renewal:
             self._gone = self.asked - live
             astray = max(len(self._gone), num_waiting)  # the same node may be both
             self._missed_rounds += len(ended.rounds) * astray / self.num_drawn
-        for reply in ended.replies.values():
-            missing = (one for one in _missing_in(reply) if one.round >= self.order.first)
-            self._missed.update(one.holder for one in missing)
+        self._missed = ended.missed
 
     def is_due(self, reached: int, elapsed_s: float) -> bool:
         """Return whether to end the segment, now that round ``reached`` has ended."""
@@ -73,9 +67,3 @@ class Renewal:
         A node that only the ServerApp has lost would not, and would train on by an outdated plan.
         """
         return self.asked <= live | self._missed
-
-
-def _missing_in(interim: Message) -> list[MissingModel]:
-    """Return the missing models in an interim reply that has been validated."""
-    report = read(Report, dict(interim.content.config_records[RECORD].items()), "a node")
-    return list(missing_from_table(report.mixings.missing_models))

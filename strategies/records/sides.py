@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Set
 
 from ...server_free.messages import NO_ANSWER, MissingModel
 from ...server_free.plans import VACANT, Plan
+from ...server_free.topologies.explicit import connected_parts
 from ...server_free.topologies.live import NEAR_PHASES
 
 Link = tuple[int, int]
@@ -37,12 +38,10 @@ def _is_apart(plan: Plan, round: int, broken: Mapping[int, Set[Link]]) -> bool:
     if len(readers) < 2:
         return False
     period = min(plan.topology.period or NEAR_PHASES, NEAR_PHASES)
-    neighbours: defaultdict[int, set[int]] = defaultdict(set)
-    for recent in range(max(1, round - period + 1), round + 1):
-        for reader, holder in _links(plan, recent) - broken.get(recent, set()):
-            neighbours[reader].add(holder)
-            neighbours[holder].add(reader)
-    sides = _sides(neighbours, {node for link in broken[round] for node in link})
+    recent = range(max(1, round - period + 1), round + 1)
+    links = [link for t in recent for link in _links(plan, t) - broken.get(t, set())]
+    heads, tails = [reader for reader, _ in links], [holder for _, holder in links]
+    sides = connected_parts(plan.num_nodes, heads, tails, "weak")
     lacking = {(sides[reader], sides[holder]) for reader, holder in broken[round]}
     # A node that has died lacks nothing in return.
     return any(one != other and (other, one) in lacking for one, other in lacking)
@@ -57,15 +56,3 @@ def _links(plan: Plan, round: int) -> set[Link]:
         if reader != VACANT
         for source in plan.row(slot, round)
     }
-
-
-def _sides(neighbours: Mapping[int, Set[int]], nodes: Set[int]) -> dict[int, int]:
-    """Return, for ``nodes`` and all that are connected with them, one node of the same side."""
-    sides: dict[int, int] = {}
-    for start in nodes:
-        unvisited = [start]
-        while unvisited:
-            if (node := unvisited.pop()) not in sides:
-                sides[node] = start
-                unvisited += neighbours.get(node, ())
-    return sides

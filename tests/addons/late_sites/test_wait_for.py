@@ -21,7 +21,7 @@ from flower_projects import INITIAL, SIZES, Project, assert_close
 from flwr_gossip.addons.late_sites.client import stored_updates
 from flwr_gossip.addons.late_sites.closing import ReadyCount
 from flwr_gossip.addons.late_sites.server import late_sites
-from flwr_gossip.addons.late_sites.server.late_orders import ClosingWait, LateOrder, LateOrders
+from flwr_gossip.addons.late_sites.server.late_orders import LateOrder, LateOrders
 from flwr_gossip.addons.serverless.server import ordered_steps
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange import Exchange
@@ -557,15 +557,15 @@ class Slow:
 
     def only_late_node(self):
         """Keep each order open while a node is merely slowed down by a busy machine."""
-        is_closed = ClosingWait.is_closed.fget
+        is_closed = LateOrders.is_closed.fget
 
         def patiently(wait):
             trains = wait.closing.earlier is not None
-            at_work = {n for n, one in wait._orders.items() if trains or not one.is_training}
+            at_work = {n for n, one in wait.orders.items() if trains or not one.is_training}
             held = {self.node} if self.reached < self.wanted else set()
             return is_closed(wait) and at_work | wait._held.keys() <= held
 
-        return patch.object(ClosingWait, "is_closed", property(patiently))
+        return patch.object(LateOrders, "is_closed", property(patiently))
 
     def __call__(self, kind, node, round):
         with self.changed:
@@ -714,16 +714,16 @@ def test_a_client_that_dies_in_a_training_which_no_round_collects_has_failed(is_
 @pytest.mark.slow
 def test_the_verdict_names_a_stuck_site_that_lacks_the_final_model(tmp_path, monkeypatch, caplog):
     slow, has_ended = Slow(3, lambda kind, round: 9 if round == 2 else 0), threading.Event()
-    sites, served_model = Sites(slow=slow), ordered_steps.served_model
+    sites, fetch = Sites(slow=slow), ordered_steps.OrderedSteps.serve
 
     def serve(*arguments):
         has_ended.set()
-        return served_model(*arguments)
+        fetch(*arguments)
 
     def release(round, result):
         slow("train", 0, 9 if round == 3 else 0)  # so that the grid can be closed
 
-    monkeypatch.setattr(ordered_steps, "served_model", serve)
+    monkeypatch.setattr(ordered_steps.OrderedSteps, "serve", serve)
     monkeypatch.setattr(LateOrder, "is_overdue", property(lambda _: has_ended.is_set()))
     with ExitStack() as stack:
         hosts = [stack.enter_context(PeerHost(save_models=f"{tmp_path}/{n}")) for n in range(4)]

@@ -13,8 +13,6 @@ from ....strategies.loop.segments import SegmentLoop
 from ....strategies.loop.start_arguments import StartArguments
 from ....strategies.loop.training_run import TrainingRun
 from ....strategies.values.order import EvaluationOrder, Policy, SegmentOrder, Task
-from ....strategies.values.outcome import ModelChange
-from ...serverless.server.ending import served_model
 from ...serverless.server.ordered_steps import OrderedSteps, Wave
 
 
@@ -88,7 +86,7 @@ class ExactGossip:
             run.roster.check_alive()
         evaluate_fn = self._loop.arguments.evaluate_fn
         if state.is_over:
-            steps.finish(self._model, type(self._strategy).__name__)
+            steps.finish(self._model)
         elif evaluate_fn:
-            run.apply(ModelChange(served=served_model(steps.store, self._model)))
+            steps.serve(self._model)
         evaluate_at_server(run, evaluate_fn, is_due=False)

@@ -8,8 +8,9 @@ by then. The reply to an order that was given up is read only for a failure and 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Self
 
 from flwr.app import Message
 
@@ -82,76 +83,44 @@ class LateOrder:
         return brief(" ".join(reason.split()), MAX_TEXT) if reason else ""
 
 
-def without_ended(
-    late: Mapping[int, LateOrder], unread: PendingMessages, roster: Roster
-) -> dict[int, LateOrder]:
-    """Return the orders that go on, and record the failures in the replies to ``unread`` ones."""
-    orders = dict(late)
-    for reply in unread.pull():
-        node = roster.node_of(reply.metadata.src_node_id)
-        if node in orders and (reason := orders.pop(node).failure_in(reply, roster)):
-            roster.record_failure(node, reason)
-    return orders
-
-
 @dataclass(slots=True)
 class LateOrders:
-    """The late ``orders`` of one run, by node."""
+    """The ``orders`` at which the nodes of a run still work, and the wait for the latest one."""
 
     roster: Roster
-    orders: Mapping[int, LateOrder] = field(default_factory=dict)
-
-    def wait(self, closing: Closing, pending: PendingMessages, timeout_s: float) -> ClosingWait:
-        """Return the wait for the next order that may close early."""
-        return ClosingWait(closing, self.roster, pending, self.orders, timeout_s, self._keep)
-
-    def check(self) -> None:
-        """Record the failures of late orders after the last round, when no order collects them.
-
-        It does not wait. A node that is overdue becomes absent, so that no order waits for it.
-        """
-        roster, unread = self.roster, PendingMessages(self.roster.grid)
-        late = {node: one for node, one in self.orders.items() if one.is_for_live_node(roster)}
-        for order in late.values():
-            unread.add(order.message)
-        self.orders = without_ended(late, unread, roster)
-        for node, order in self.orders.items():
-            if order.is_overdue:
-                unread.forget(order.message.metadata.dst_node_id)
-                roster.mark_absent(node, "it is still at its late work, and has missed the timeout")
-        roster.log_exchange()
-
-    def _keep(self, orders: Mapping[int, LateOrder]) -> None:
-        self.orders = orders
-
-
-@dataclass(slots=True)
-class ClosingWait:
-    """The wait for one order that may close early, given the ``late`` orders before it."""
-
-    closing: Closing
-    roster: Roster
-    pending: PendingMessages
-    """The messages whose replies are read."""
-    late: Mapping[int, LateOrder]
-    timeout_s: float
-    on_end: Callable[[Mapping[int, LateOrder]], None]
-    """Gets the late orders from then on."""
-    _orders: dict[int, LateOrder] = field(default_factory=dict)  # those whose nodes still work
-    _held: dict[int, tuple[WorkRequest, Message]] = field(default_factory=dict)
+    orders: dict[int, LateOrder] = field(default_factory=dict)
+    # These are set for each order that may close early.
+    closing: Closing = field(init=False)
+    _pending: PendingMessages = field(init=False)  # the messages whose replies are read
     _unread: PendingMessages = field(init=False)
+    _timeout_s: float = field(init=False)
+    _held: dict[int, tuple[WorkRequest, Message]] = field(init=False)
     _count: ReadyCount = field(init=False)
 
-    def __post_init__(self) -> None:
+    def wait(self, closing: Closing, pending: PendingMessages, timeout_s: float) -> Self:
+        """Begin the wait for an order. It includes the late ones whose nodes have not left."""
+        self.closing = closing
+        self._pending = pending
+        self._timeout_s = timeout_s
         self._unread = PendingMessages(self.roster.grid)
-        for node, order in self.late.items():
-            self._take_over(node, order)
+        late, self.orders = self.orders, {}
+        for node, order in late.items():
+            if not order.is_for_live_node(self.roster):
+                self._forget(order)
+                continue
+            is_wanted = order.is_wanted and (closing.earlier is None or node in closing.earlier)
+            self.orders[node] = replace(order, is_wanted=is_wanted)
+            if not is_wanted:
+                self._unread.add(order.message)
+            elif closing.earlier is not None:
+                pending.add(order.message)
+        return self
 
     @property
     def earlier(self) -> dict[int, WorkRequest]:
         """Node -> its request, for the earlier trainings that count for this order."""
         wanted = self.closing.earlier or ()
-        return {n: one.request for n, one in self._orders.items() if one.is_wanted and n in wanted}
+        return {n: one.request for n, one in self.orders.items() if one.is_wanted and n in wanted}
 
     @property
     def is_closed(self) -> bool:
@@ -165,18 +134,18 @@ class ClosingWait:
 
     def advance(self) -> list[Message]:
         """Send the messages of the nodes that are free; return an error for each refused one."""
-        self._orders = without_ended(self._orders, self._unread, self.roster)
-        free = [self._held.pop(node) for node in list(self._held) if node not in self._orders]
-        refused = self.pending.push([message for _, message in free])
+        self._drop_ended()
+        free = [self._held.pop(node) for node in list(self._held) if node not in self.orders]
+        refused = self._pending.push([message for _, message in free])
         stopwatch, is_wanted = Stopwatch(self.roster.grid), self.closing.earlier is not None
-        deadline = time.monotonic() + self.timeout_s
+        deadline = time.monotonic() + self._timeout_s
         for request, message in free:
-            self._orders[request.node] = LateOrder(request, message, stopwatch, deadline, is_wanted)
+            self.orders[request.node] = LateOrder(request, message, stopwatch, deadline, is_wanted)
         return [unavailable(message) for message in refused]
 
     def add(self, node: int, reported: Reported | None) -> None:
         """Take note of a reply that was read."""
-        self._orders.pop(node, None)
+        self.orders.pop(node, None)
         self._count.add(node, reported is not None and has_result(reported), time.monotonic())
 
     def end(self, silent: Collection[int]) -> tuple[StillWorking, set[int]]:
@@ -186,30 +155,40 @@ class ClosingWait:
         """
         # An evaluation does not read the replies to trainings, which may have come in time.
         trains = self.closing.earlier is not None
-        polled = {n: one for n, one in self._orders.items() if trains or not one.is_wanted}
+        polled = {n: one for n, one in self.orders.items() if trains or not one.is_wanted}
         overdue = {n for n, one in polled.items() if one.is_overdue}
         overdue.update(() if self.is_closed else silent)
-        orders = {node: one for node, one in self._orders.items() if node not in overdue}
-        self._forget(self._orders[node] for node in overdue & self._orders.keys())
-        training = frozenset(node for node, one in orders.items() if one.is_training)
-        working = StillWorking(frozenset(silent) - overdue, training, frozenset(orders) - training)
-        self.on_end(orders)
-        return working, overdue
+        for node in overdue & self.orders.keys():
+            self._forget(self.orders.pop(node))
+        training = frozenset(node for node, one in self.orders.items() if one.is_training)
+        evaluating = frozenset(self.orders) - training
+        return StillWorking(frozenset(silent) - overdue, training, evaluating), overdue
 
-    def _take_over(self, node: int, order: LateOrder) -> None:
-        """Go on waiting for a late order, unless its node has left."""
-        message, earlier = order.message, self.closing.earlier
-        if not order.is_for_live_node(self.roster):
-            self._forget([order])
-            return
-        is_wanted = order.is_wanted and (earlier is None or node in earlier)
-        self._orders[node] = replace(order, is_wanted=is_wanted)
-        if not is_wanted:
-            self._unread.add(message)
-        elif earlier is not None:
-            self.pending.add(message)
+    def check(self) -> None:
+        """Record the failures of late orders after the last round, when no order collects them.
 
-    def _forget(self, orders: Iterable[LateOrder]) -> None:
-        for order in orders:
+        It does not wait. A node that is overdue becomes absent, so that no order waits for it.
+        """
+        roster = self.roster
+        self._unread = PendingMessages(roster.grid)
+        self.orders = {n: one for n, one in self.orders.items() if one.is_for_live_node(roster)}
+        for order in self.orders.values():
             self._unread.add(order.message)
-            self._unread.forget(order.message.metadata.dst_node_id)
+        self._drop_ended()
+        for node, order in self.orders.items():
+            if order.is_overdue:
+                self._unread.forget(order.message.metadata.dst_node_id)
+                roster.mark_absent(node, "it is still at its late work, and has missed the timeout")
+        roster.log_exchange()
+
+    def _drop_ended(self) -> None:
+        """Drop the orders whose unread replies have come, and record the failures in these."""
+        for reply in self._unread.pull():
+            node = self.roster.node_of(reply.metadata.src_node_id)
+            order = self.orders.pop(node, None)
+            if order and (reason := order.failure_in(reply, self.roster)):
+                self.roster.record_failure(node, reason)
+
+    def _forget(self, order: LateOrder) -> None:
+        self._unread.add(order.message)
+        self._unread.forget(order.message.metadata.dst_node_id)

@@ -57,7 +57,7 @@ def check_rehearsal(settings: Settings, roster: Roster, schedule: Schedule) -> N
 def log_start(spec: RunSpec) -> None:
     """Say what the nodes report in a secure run. One with shared noise has said so already."""
     settings = spec.settings
-    if not settings.secure or spec.noise:
+    if spec.noise:
         return
     weights = "by examples" if settings.weighting == EXAMPLES else "equally"
     replies = "each node's own metrics and number of examples (site_metrics)"

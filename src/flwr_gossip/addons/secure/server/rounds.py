@@ -158,12 +158,13 @@ class SecureRounds(Rounds):
                 continue
             if summed.skipped:
                 failure = f"{SUM_SKIPPED}: {summed.skipped}"
-                explained[place] = replace(reply, failure=failure)
             elif node in summed.members:
                 failure = "its update is in the secure sum, but it did not get the result itself"
-                explained[place] = replace(reply, failure=failure)
             elif reason := self.run.addon(SecureRun).causes.why_skipped(round, node):
-                explained[place] = replace(reply, failure=f"{SUM_SKIPPED}: {reason}")
+                failure = f"{SUM_SKIPPED}: {reason}"
+            else:
+                continue
+            explained[place] = replace(reply, failure=failure)
         return explained
 
     def _with_own_models(self, replies: list[Reply | None]) -> list[Reply | None]:

@@ -37,11 +37,6 @@ def is_concurrent(run: TrainingRun) -> bool:
     return run.runtime.deployed and not run.runtime.sequential
 
 
-def is_of_one_node(run: TrainingRun, model: ModelAtNodes) -> bool:
-    """Return whether a mean has only one of several trained models."""
-    return len(model.weights) == 1 and len(run.state.plan.active(model.round)) > 1
-
-
 def num_copies(run: TrainingRun) -> int:
     """Return how many nodes store a model that they could not compute again."""
     return COPIES if run.runtime.deployed else 1
@@ -55,7 +50,7 @@ def fittest(
     most: int = 1,
 ) -> frozenset[int]:
     """Return the nodes that are asked next to store or send a model, if there are any."""
-    able = run.planner.averagers(sorted(run.roster.live.difference(tried)))
+    able = run.planner.averagers(run.roster.live.difference(tried))
     timely = [node for node in able if node not in last.late | last.busy]
     others = set(timely).difference(preferred)
     timely.sort(key=lambda node: node in others)

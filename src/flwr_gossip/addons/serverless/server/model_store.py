@@ -36,7 +36,6 @@ from .model_orders import (
     LastRound,
     averagers_of,
     fittest,
-    is_of_one_node,
     kept,
     num_copies,
     order_for,
@@ -118,11 +117,12 @@ class ModelStore:
                 self._settle(ref, collect=True)
             model = self._arrived.pop(ref)
             initial = self.run.spec.initial
-            layout = self.run.state.layout(self.run.spec).with_names(self._at_nodes[ref].names)
+            state, mean = self.run.state, self._at_nodes[ref]
+            layout = state.layout(self.run.spec).with_names(mean.names)
             self.records[ref] = to_record(layout.arranged(initial.completed(model)))
-            self.fetched.add(self.run.state.last)
-            if is_of_one_node(self.run, self._at_nodes[ref]):
-                warn_once(self._warned, "single", _SINGLE, self.name, self._at_nodes[ref].round)
+            self.fetched.add(state.last)
+            if len(mean.weights) == 1 and len(state.plan.active(mean.round)) > 1:
+                warn_once(self._warned, "single", _SINGLE, self.name, mean.round)
         return self.records[ref]
 
     def sender_of(self, ref: ModelRef, nodes: Sequence[int]) -> int | None:
@@ -264,7 +264,7 @@ class ModelStore:
                 break
             if not order.keepers:
                 break
-            sender = self.run.planner.averagers(sorted(order.keepers))[0]
+            sender = self.run.planner.averagers(order.keepers)[0]
             answers = self._carry_out(order, sender if collect else None, upload)
             tried.add(sender)
             if upload is not None and order.keepers.isdisjoint(self.run.roster.live):

@@ -21,10 +21,8 @@ from ....strategies.bridge.rounds import Reply, Rounds, Sent, records_of
 from ....strategies.loop.evaluating import Evaluated, add_evaluation
 from ....strategies.loop.preparation import readmit
 from ....strategies.loop.segments import SegmentLoop
-from ....strategies.values.outcome import MixingChange, ModelChange, ProgressChange
+from ....strategies.values.outcome import MixingChange, ProgressChange
 from ...secure.server.conduct import unequal
-from .ending import served_model
-from .held_model import HeldModel
 from .known_models import KnownModels
 from .model_store import ModelRef
 from .ordered_steps import OrderedSteps, Silent, Wave
@@ -82,10 +80,14 @@ class OrderedRounds(Rounds):
         self._means: _Means = WeakValueDictionary()  # of the latest round
         self._has_begun = False
         self._summed = SummedModels(self._store)
-        self._held = HeldModel(initial)
+        self._held = initial  # the model with which the strategy goes on
+        self._replaced = None  # after a resume, the initial model, until the loop has another one
+        # Flower's loop passes its model to the run. A project's own loop does not, so the model
+        # that it has sent or averaged last is taken at the end of the round.
+        self._last_used: Any = None
         if run.state.current is not None:
-            resumed = self._known.content(self._store.add(run.state.current), self._is_old)
-            self._held = HeldModel(resumed, replaces=initial)
+            self._held = self._known.content(self._store.add(run.state.current), self._is_old)
+            self._replaced = initial
 
     @property
     def fetched(self) -> set[int]:
@@ -95,7 +97,7 @@ class OrderedRounds(Rounds):
     @property
     def held(self) -> Any:
         """The content with which the loop goes on."""
-        return self._held.model
+        return self._held
 
     def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Let exactly these nodes train, each as often as it was asked."""
@@ -108,7 +110,7 @@ class OrderedRounds(Rounds):
         self._let_in(sent, timeout_s, trains=True)
         waves = self._waves(sent, round, trains=True)
         if sent:
-            self._held = self._held.after_use_of(sent[0].model)
+            self._last_used = sent[0].model
         self._known.begin_round([wave.model for wave in waves])
         turn = sorted((node, place) for wave in waves for node, place in wave.places.items())
         nodes = [node for node, _ in turn]
@@ -152,11 +154,8 @@ class OrderedRounds(Rounds):
                 if not reported.report.failure:
                     records[wave.places[node]] = evaluated.replies[node].content
             silent = silent.union(of_wave)
-            replies, metrics = (
-                everyone.replies | evaluated.replies,
-                everyone.metrics | evaluated.metrics,
-            )
-            everyone = Evaluated(round, replies, metrics)
+            everyone.replies.update(evaluated.replies)
+            everyone.metrics.update(evaluated.metrics)
         if everyone.replies:
             add_evaluation(self._strategy, run, everyone)
         run.roster.check_alive()
@@ -167,7 +166,7 @@ class OrderedRounds(Rounds):
 
     def for_project(self, model: Any) -> Any:
         """Return the loop's own model, so that changes in place count as with a server."""
-        return self._held.instead_of(model)
+        return self._held if model is self._replaced else model
 
     def for_loop(self, model: Any) -> Any:
         """Return the model as it is."""
@@ -175,7 +174,9 @@ class OrderedRounds(Rounds):
 
     def aggregated(self, model: Any | None) -> Any | None:
         """Note the model that the loop goes on with, which may be any."""
-        self._held = self._held.discarding() if model is None else HeldModel(model)
+        self._last_used = None
+        if model is not None:
+            self._held, self._replaced = model, None
         return model
 
     def complete(self, is_done: bool = False) -> None:
@@ -184,18 +185,18 @@ class OrderedRounds(Rounds):
         if self._is_complete and (state.is_over or not is_done):
             return
         self._is_complete = True
-        self._held = self._held.confirmed()
+        self._hold_last_used()
         self._steps.end_round()
         is_measured = is_done or self._loop.policy.evaluates(state.last, state.plan.num_rounds)
         if state.last and is_measured and len(self._means) <= 1:  # all go on from one model
             self._run.apply(MixingChange(consensus_distance={state.last: 0.0}))
         if self._run.checkpointer.is_saving:
-            self._steps.secure(self._ref_of(self._held.model, state.last))
+            self._steps.secure(self._ref_of(self._held, state.last))
         if state.is_over:
             self.finish()
         elif self._loop.arguments.should_stop or self._loop.arguments.on_round:
             with suppress(ModelError):  # it may get the nodes' form only when it is sent
-                ref = self._known.ref_of(self._held.model)
+                ref = self._known.ref_of(self._held)
                 state.show(record_with(self._known.content(ref, is_old=False)))
         self._loop.complete(is_done)
 
@@ -203,15 +204,14 @@ class OrderedRounds(Rounds):
         """Fetch the final model, and let the nodes save it."""
         run = self._run
         run.planner.arrivals.wait_for(self._store.absent_holders(), run.spec.settings.join_timeout)
-        ref = self._ref_of(self._held.model, self._run.state.last)
-        self._steps.finish(ref, type(self._strategy).__name__)
+        self._steps.finish(self._ref_of(self._held, run.state.last))
 
     def close(self, final: Any | None) -> None:
         """End the run with this model, or with the current one."""
-        if final is not None and final is not self._held.replaces:
+        if final is not None and final is not self._replaced:
             with suppress(ModelError):  # the sites keep the model that they know
                 self._known.ref_of(final)
-                self._held = HeldModel(final, replaces=self._held.replaces)
+                self._held, self._last_used = final, None
         self.complete(is_done=True)
         self._fetch_kept()
 
@@ -224,8 +224,12 @@ class OrderedRounds(Rounds):
         """Fetch the models that code of the project has kept, before its error ends the run."""
         self._fetch_kept()
         if self._run.state.last:
-            ref = self._known.ref_of(self._held.confirmed().model)
-            self._run.apply(ModelChange(served=served_model(self._store, ref)))
+            self._hold_last_used()
+            self._steps.serve(self._known.ref_of(self._held))
+
+    def _hold_last_used(self) -> None:
+        if self._last_used is not None:
+            self._held, self._last_used = self._last_used, None
 
     def _without_result(self, sent: Sent, silent: Silent) -> Reply | None:
         """Return the failure of a message; None if ``wait_for`` has closed its order before."""
@@ -320,5 +324,5 @@ class OrderedRounds(Rounds):
         if self._strategy.optimizer:
             self._stepped.append(ref)
         mean = self._known.content(ref, self._is_old)
-        self._held = self._held.after_use_of(mean)
+        self._last_used = mean
         return mean

@@ -10,14 +10,16 @@ from flwr.app import ConfigRecord, RecordDict
 from msgspec import structs
 
 from ....server_free.arrays.layouts import Names
+from ....server_free.arrays.models import content_digest
+from ....server_free.flower_internals import from_record
 from ....server_free.messages import ReplyForm
 from ....server_free.plans import VACANT, with_turn
 from ....server_free.sections.ordered_models import ModelAtNodes
 from ....strategies.loop.evaluating import Evaluated, evaluate_at_nodes
 from ....strategies.loop.preparation import readmit
 from ....strategies.loop.segments import SegmentLoop
-from ....strategies.loop.training_run import TrainingRun
 from ....strategies.nodes.messenger import Answers
+from ....strategies.planning.mean_model import held_slots
 from ....strategies.records.chronicle import absences
 from ....strategies.values.order import (
     EvaluationOrder,
@@ -33,10 +35,11 @@ from ....strategies.values.outcome import (
     NodeChange,
     OrderedChange,
     ProgressChange,
+    ServedModel,
 )
 from ...late_sites.server.late_sites import Attendance, LateSites
-from .ending import save_at_nodes, served_model
 from .model_store import ModelRef, ModelStore
+from .uploads import shared_form
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +114,11 @@ class OrderedSteps:
         silent = Silent(set(), set())
         for wave, averagers in zip(waves, fused, strict=True):
             answers = self._train_wave(order, wave, averagers, nodes)
-            trained |= {wave.slots[n]: one for n, one in _trained(run, answers).items()}
+            # These may include trainings that began in an earlier round.
+            ended = run.metrics_by_round(answers.replies.values()).get(answers.last, {})
+            for node, records in ended.items():
+                form = answers.reports[node].report.model.form
+                trained[wave.slots[node]] = TrainedReply(records, form)
             silent = silent.union(_silent(wave, answers))
         if waves:
             timely = trained.keys() - (self._attendance.stand_ins if self._attendance else ())
@@ -179,19 +186,56 @@ class OrderedSteps:
         """Let a resumed run go on with this model."""
         self._run.apply(OrderedChange(current=self.store.secured(ref)))
 
-    def finish(self, ref: ModelRef, strategy: str) -> None:
-        """Fetch the final model, and let the nodes save it under the name of the ``strategy``."""
+    def serve(self, ref: ModelRef) -> None:
+        """Fetch a model, and make it the result after the last round so far."""
+        record, initial, state = self.store.record(ref), self._run.spec.initial, self._run.state
+        if self.store.is_initial(ref):  # its shapes need not be those of the run
+            digest = content_digest(initial.layout.arranged(from_record(initial.shared)))
+            served = ServedModel(state.last, (), digest, record)
+        else:
+            model, names = shared_form(record, initial, state.names)
+            served = ServedModel(
+                round=state.last,
+                slots=tuple(held_slots(state.plan, state.last)),
+                digest=content_digest(structs.replace(initial.layout, names=names).arranged(model)),
+                arrays=record,
+                sent_bytes=initial.sent_bytes(model),
+            )
+        self._run.apply(ModelChange(served=served))
+
+    def finish(self, ref: ModelRef) -> None:
+        """Fetch the final model, and let the nodes save it."""
         run, roster = self._run, self._run.roster
         readmit(run)
-        run.apply(ModelChange(served=served_model(self.store, ref)))
+        self.serve(ref)
         self._loop.check_exchange()
         # Only now: the peers must not take a late node for absent while its update is read.
         self._check_late()
-        lacking = save_at_nodes(self.store, ref, strategy)
+        lacking = self._save_at_nodes(ref)
         self._check_late()  # a late site has saved only after its training has ended
         self._late.finish()
         lacking |= self._late.working.busy - roster.live
         run.apply(OrderedChange(without_final_model=frozenset(lacking - roster.removed)))
+
+    def _save_at_nodes(self, ref: ModelRef) -> set[int]:
+        """Let the sites that keep final models save this one; return those that lack it."""
+        run, roster = self._run, self._run.roster
+        keeping = {node for node, one in enumerate(roster.members) if one.join_reply.saves}
+        if not (run.spec.has_final_model and keeping):
+            return set()
+        # Sites that are absent now get it later from any node that has taken part in this order.
+        nodes = sorted(roster.live if len(roster.live) < len(roster.members) else roster.saving)
+        model = self.store.order(ref, nodes, False, self.store.make_ready(ref, nodes, False))
+        order = EvaluationOrder(
+            round=run.state.last,
+            tasks=dict.fromkeys(nodes, EvaluationTask(slot=0, evaluate=False)),
+            digest=run.state.result.digest,
+            is_signed=True,
+            save_as=run.carrier.strategy,
+            model=model,
+        )
+        evaluate_at_nodes(run, order, UserRecords(ConfigRecord()))
+        return keeping - {n for n, one in run.answers.reports.items() if not one.report.failure}
 
     def _check_late(self) -> None:
         run = self._run
@@ -232,15 +276,6 @@ class OrderedSteps:
     def _note_working(self, answers: Answers) -> None:
         self._late.add(answers.working)
         self.store.avoid(answers.working.busy)
-
-
-def _trained(run: TrainingRun, answers: Answers) -> dict[int, TrainedReply]:
-    """Return the nodes whose trainings have ended, also those that began in an earlier round."""
-    by_node = run.metrics_by_round(answers.replies.values()).get(answers.last, {})
-    return {
-        node: TrainedReply(one, answers.reports[node].report.model.form)
-        for node, one in by_node.items()
-    }
 
 
 def _timely(answers: Answers) -> Answers:

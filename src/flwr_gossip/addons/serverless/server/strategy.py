@@ -71,9 +71,10 @@ class Serverless(ProjectStrategy):
         # Flower's adaptive optimizers keep the initial arrays and their order; all others follow.
         keeps_arrays = isinstance(optimizer, FedAdagrad)
         given = self._completed(traits, {"weighting": weighting, **options}, keeps_arrays)
-        self.planned_by = _why_planned(topology, Settings.of(given))
-        is_planned = _why_planned(topology, replace(Settings.of(given), rehearsal=False))
-        _check_wait_for(Settings.of(given), traits, is_planned, bool(optimizer))
+        settings = Settings.of(given)
+        self.planned_by = _why_planned(topology, settings)
+        is_planned = _why_planned(topology, replace(settings, rehearsal=False))
+        _check_wait_for(settings, traits, is_planned, bool(optimizer))
         self._orders_each_step = not is_planned and _decides(traits, given)
         # A subclass may use the optimizer's state, but only the nodes can keep it in a checkpoint.
         needs_nodes = self.planned_by or options.get("checkpoint") or options.get("resume")
