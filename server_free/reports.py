@@ -233,8 +233,9 @@ class DiskFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 Section = TypeVar("Section", bound=msgspec.Struct)
+_Encoded = Annotated[bytes, msgspec.Meta(max_length=2**22)]
 Sections = Annotated[
-    dict[Annotated[str, msgspec.Meta(max_length=64)], bytes], msgspec.Meta(max_length=16)
+    dict[Annotated[str, msgspec.Meta(max_length=64)], _Encoded], msgspec.Meta(max_length=16)
 ]
 """The name of an add-on -> its part of a report, which it validates when it reads it."""
 

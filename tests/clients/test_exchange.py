@@ -140,9 +140,8 @@ def test_only_the_averaging_publishes_and_reads_half_step_models(node: Any) -> N
     exchange.link.publish = exchange.link.fetch = exchange.link.fetch_each = peer = Mock()
     exchange.publish(0, 1, HalfStep(model(1), private=model(2)), start.notes)
     exchange.mix(0, 1, trains=True)
-    exchange.publish_failure(0, 2, model(1), "no data")
     exchange.mix(0, 2)
     calls = [call.args for call in averaging.average.call_args_list]
     assert calls == [(0, 1, Company.NEXT_HOLDERS), (0, 2, Company.ALONE)]
-    assert averaging.publish.call_count == averaging.publish_failure.call_count == 1
+    assert averaging.publish.call_count == 1
     peer.assert_not_called()

@@ -69,7 +69,7 @@ def test_a_model_that_was_good_for_another_training_is_refused() -> None:
     link = Link(SMALL)
     assert fetched(link, SMALL).model is link.model
     with pytest.raises(ModelError, match=r"this model has 'w' of shape \(3,\)"):
-        exchange(link, LARGE).check(link.model, "this model")
+        exchange(link, LARGE).validator.check(link.model, "this model")
     assert fetched(link, SMALL).model is link.model
 
 

@@ -281,6 +281,11 @@ def test_an_add_on_gets_its_section_only_if_that_is_valid() -> None:
             report.section(name, MeanTeam)
 
 
+def test_a_report_with_a_huge_section_is_refused() -> None:
+    with pytest.raises(PlanError, match="length <= 4194304"):
+        read(Report, Report(sections={"huge": bytes(2**22 + 1)}).to_values(), "node 3")
+
+
 def test_all_fields_of_a_report_are_optional() -> None:
     report = Report()
     assert read(Report, report.to_values(), "node 3") == report
