@@ -76,7 +76,7 @@ def choose(conversion: Conversion, wanted: str | None) -> None:
             _switch(module, call, name, wanted, conversion)  # type: ignore[arg-type]
         else:
             advice = f"{_BY_HAND} Write {wanted} here by hand."
-            conversion.obstacles[advice].append(conversion.place(module, node))
+            conversion.obstacles[advice].append(module.place(node, conversion.folder))
     for module in modules:
         if (text := module.edited()) != module.text:
             conversion.write(module.path, text)
@@ -87,11 +87,12 @@ def choose(conversion: Conversion, wanted: str | None) -> None:
 
 def _is_plain(module: Module, call: ast.AST, function: ast.AST, wanted: str) -> bool:
     """Return True for a call whose arguments have known names, if the name ``wanted`` is free."""
-    bound = {getattr(node, "id", None) or getattr(node, "name", None) for node in module.nodes}
     return (
         isinstance(call, ast.Call)
         and call.func is function
-        and (wanted not in bound or module.full_name(ast.Name(wanted)) in CHOICES)
+        and (
+            wanted not in module.mentioned_names() or module.full_name(ast.Name(wanted)) in CHOICES
+        )
         and len(call.args) <= len(_IN_ORDER[CHOICES[module.full_name(function)]])
         and not any(isinstance(one, ast.Starred) for one in call.args)
     )
@@ -99,7 +100,7 @@ def _is_plain(module: Module, call: ast.AST, function: ast.AST, wanted: str) -> 
 
 def _switch(module: Module, call: ast.Call, name: str, wanted: str, conversion: Conversion) -> None:
     """Turn a call of ``name`` into one of ``wanted``, with the arguments that apply to it."""
-    place = conversion.place(module, call)
+    place = module.place(call, conversion.folder)
     items: dict[str, Any] = dict(zip(_IN_ORDER[name], call.args, strict=False))
     items |= {one.arg or ast.unparse(one): one for one in call.keywords}
     gains_strategy = wanted == SERVERLESS and "strategy" not in items

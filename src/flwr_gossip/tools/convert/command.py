@@ -12,11 +12,12 @@ import tomlkit
 import typer
 
 from ...server_free.errors import FlowerVersionError
+from ...server_free.flower_internals.bundles import app_files
 from ...server_free.support.logs import printable
 from ..cli.strategy_flag import choice_line
 from .conversion import Conversion
 from .packaging import resolution
-from .packaging.bundle import Bundle, build_bundle, list_files, plan_gitignore
+from .packaging.bundle import Bundle, build_bundle, plan_gitignore
 from .packaging.dependency import VENDORED, conflicts
 from .planning import plan_conversion
 from .scripts.script_project import has_scripts
@@ -109,7 +110,7 @@ def _plan_bundle(conversion: Conversion) -> Bundle | None:
     """Add .gitignore to the plan, and return the app's bundle; None if Flower cannot tell."""
     print("Building the app's bundle, as `flwr run` does.\n", flush=True)  # slow beside much data
     try:
-        files = list_files(conversion)
+        files = app_files(conversion.folder)
         text, notes = plan_gitignore(conversion, files)
         if text:
             conversion.write(conversion.folder / ".gitignore", text)

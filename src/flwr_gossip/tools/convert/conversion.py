@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 from codecs import BOM_UTF8
 from collections import defaultdict
 from collections.abc import Sequence
@@ -16,7 +15,7 @@ from .old_flower import missing_fields, moved, renamed_keywords
 from .packaging.dependency import VENDORED, conflicts, local_source, raised_limits, with_dependency
 from .packaging.project_table import with_project_table
 from .source.configured_code import ConfiguredCode
-from .source.modules import Module, Node
+from .source.modules import Node, name_in
 from .source.project_code import Code
 
 _MOVED = "This name is updated for the installed Flower, or removed if it is gone and unused."
@@ -51,11 +50,7 @@ class Conversion:
 
     def name(self, path: Path) -> str:
         """Return the name under which the user sees a file."""
-        return str(path.relative_to(self.folder) if path.is_relative_to(self.folder) else path)
-
-    def place(self, module: Module, node: ast.AST) -> str:
-        """Return the file and the line of a node."""
-        return f"{self.name(module.path)}:{getattr(node, 'lineno', 1)}"
+        return name_in(self.folder, path)
 
     def write(self, path: Path, text: str) -> None:
         """Plan to give a file this text, with "\\n" at the ends of lines. It may be a new file."""
@@ -76,12 +71,12 @@ class Conversion:
         for place, text, advice in updates:
             module = code.module[place]
             module.replace(*module.span(place), text)
-            self.notes[advice].append(self.place(module, place))
+            self.notes[advice].append(code.place(place))
         for call, arguments in missing_fields(code):
             module = code.module[call]
             module.add_argument(call, arguments)
             module.add_import("import flwr.common", call)
-            self.notes[_COMPLETED].append(self.place(module, call))
+            self.notes[_COMPLETED].append(code.place(call))
         for module in dict.fromkeys(code.module.values()):
             text = module.edited()
             if text != module.text:

@@ -10,15 +10,16 @@ from __future__ import annotations
 import ast
 import re
 import tomllib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from ...server_free.files import read_text
-from .conversion import Conversion
+from .packaging.dependency import table_in
 from .scripts.script_arguments import COUNT
 from .source.configured_code import ConfiguredCode
+from .source.modules import argument_of
 from .source.project_settings import flattened, read_table
 
 _MINIMUM = re.compile(r"min_(available|fit|train|evaluate)_(clients|nodes)")
@@ -34,18 +35,16 @@ class Count:
     may_be_more: bool = False  # True for examples, which may stop after the first few
 
 
-def settle_count(
-    code: ConfiguredCode, conversion: Conversion, stated: Sequence[Count], default: int
-) -> tuple[int, str]:
+def settle_count(code: ConfiguredCode, stated: Sequence[Count], default: int) -> tuple[int, str]:
     """Return the number of nodes for a run, and a note that says where it comes from.
 
     ``stated`` has numbers from outside of the code, the most reliable first.
     """
-    exact = next(_simulated(code, conversion), None)
+    exact = next(_simulated(code), None)
     if exact:
         return exact.number, f"The run needs {_nodes(exact)}."
-    counts = [*stated, *_named(code, conversion)]
-    least = minimum(code, conversion)
+    counts = [*stated, *_named(code)]
+    least = minimum(code)
     enough = [one for one in counts if not least or one.number >= least.number]
     if enough and enough[0].may_be_more:
         enough = [one for one in enough if one.number > enough[0].number] or enough
@@ -60,10 +59,10 @@ def settle_count(
     return default, f"The project does not seem to state its number of nodes. {advice}"
 
 
-def minimum(code: ConfiguredCode, conversion: Conversion) -> Count | None:
+def minimum(code: ConfiguredCode) -> Count | None:
     """Return the number of nodes without which the strategy does not start."""
     counts = [
-        _count(code, conversion, node.value, str(node.arg))
+        _count(code, node.value, str(node.arg))
         for node in code.live
         if isinstance(node, ast.keyword) and _MINIMUM.fullmatch(node.arg or "")
     ]
@@ -71,16 +70,12 @@ def minimum(code: ConfiguredCode, conversion: Conversion) -> Count | None:
     for node in [] if any(counts) else code.live:
         match node:
             case ast.AnnAssign(ast.Name(name), _, ast.expr() as value) if _MINIMUM.fullmatch(name):
-                counts.append(_count(code, conversion, value, name))
+                counts.append(_count(code, value, name))
     for table in (node for node in code.live if isinstance(node, ast.Dict)):
         for key, value in zip(table.keys, table.values, strict=True):
             if isinstance(key, ast.Constant) and _MINIMUM.fullmatch(str(key.value)):
-                counts.append(_count(code, conversion, value, str(key.value)))
-    counts += [
-        Count(one.value, f"{one.name} in {one.place}")
-        for key, one in code.settings.items()
-        if _MINIMUM.fullmatch(_last_word(key)) and _is_count(one.value)
-    ]
+                counts.append(_count(code, value, str(key.value)))
+    counts += _setting_counts(code, _MINIMUM.fullmatch)
     return max(filter(None, counts), key=lambda one: one.number, default=None)
 
 
@@ -91,7 +86,7 @@ def federation_counts(folder: Path) -> list[Count]:
     commented = re.findall(r"(?m)^# (\[tool\.flwr\.federations.*\n(?:(?:#.*)?\n)*(?:#.*)?)", text)
     tables = [read_table(folder / "pyproject.toml"), *map(_uncommented, commented)]
     groups = [
-        (one.get("tool", {}).get("flwr", {}).get("federations"), "pyproject.toml") for one in tables
+        (table_in(one, "tool", "flwr").get("federations"), "pyproject.toml") for one in tables
     ]
     for name in (".flwr/config.toml", "config.toml"):
         groups.append((read_table(folder / name).get("superlink"), name))
@@ -115,12 +110,12 @@ def documented_counts(folder: Path) -> list[Count]:
     return list(counts.values()) if len(counts) == 1 else []
 
 
-def _setting_counts(code: ConfiguredCode) -> list[Count]:
-    """Return the settings whose names say that they count the nodes."""
+def _setting_counts(code: ConfiguredCode, is_wanted: Callable[[str], object]) -> list[Count]:
+    """Return the settings that are counts, and whose names are wanted."""
     return [
         Count(one.value, f"{one.name} in {one.place}")
         for key, one in code.settings.items()
-        if _counts_nodes(_last_word(key)) and _is_count(one.value)
+        if is_wanted(_last_word(key)) and _is_count(one.value)
     ]
 
 
@@ -135,19 +130,19 @@ def _uncommented(text: str) -> dict[str, Any]:
     return {}
 
 
-def _simulated(code: ConfiguredCode, conversion: Conversion) -> Iterator[Count]:
+def _simulated(code: ConfiguredCode) -> Iterator[Count]:
     """Yield the numbers of clients that calls of ``start_simulation`` ask for."""
     for call in code.calls(r"flwr\.(\w+\.)+start_simulation"):
         for name in ("clients_ids", "num_clients"):
-            argument = code.module[call].argument(call, name)
-            count = argument and _count(code, conversion, argument, name)
+            argument = argument_of(call, name)
+            count = argument and _count(code, argument, name)
             if count:
                 yield count
 
 
-def _named(code: ConfiguredCode, conversion: Conversion) -> Iterator[Count]:
+def _named(code: ConfiguredCode) -> Iterator[Count]:
     """Yield the settings, variables and arguments whose names say that they count the nodes."""
-    yield from _setting_counts(code)
+    yield from _setting_counts(code, _counts_nodes)
     for node in code.live:
         match node:
             case (
@@ -155,12 +150,12 @@ def _named(code: ConfiguredCode, conversion: Conversion) -> Iterator[Count]:
                 | ast.AnnAssign(ast.Name(name), _, ast.expr() as value)
                 | ast.keyword(str(name), value)
             ) if _counts_nodes(name.lower()):
-                count = _count(code, conversion, value, name)
+                count = _count(code, value, name)
                 if count and count.number > 1:  # 1 is often a partitioner of test data
                     yield count
 
 
-def _count(code: ConfiguredCode, conversion: Conversion, node: ast.expr, name: str) -> Count | None:
+def _count(code: ConfiguredCode, node: ast.expr, name: str) -> Count | None:
     known = None if code.is_skipped(node) else code.known(node)
     if known is None:
         return None
@@ -169,7 +164,7 @@ def _count(code: ConfiguredCode, conversion: Conversion, node: ast.expr, name: s
         return None
     if known.sources and known.sources[0].value == number:
         return Count(number, f"{known.sources[0].name} in {known.sources[0].place}")
-    return Count(number, f"{name} in {conversion.place(code.module[node], node)}")
+    return Count(number, f"{name} in {code.place(node)}")
 
 
 def _counts_nodes(name: str) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import ast
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
@@ -20,7 +20,7 @@ from .old_flower import old_calls, refused_arguments, removed
 from .secagg import Doubt, Places, find_secagg
 from .single_models import ADVICE, single_model_uses
 from .source.configured_code import ConfiguredCode
-from .source.modules import Module, is_flower
+from .source.modules import Module, argument_of, arguments_of, is_flower
 from .source.project_code import Code, Value, is_none
 from .source.project_settings import Settings
 from .workflows import judge_workflows, workflow_contexts
@@ -30,10 +30,7 @@ _SERVER = r"flwr\.(\w+\.)+Server"
 COMPONENTS = r"flwr\.(\w+\.)+ServerApp(Components)?"
 SCRIPTS = r"flwr\.(\w+\.)+start_(server|simulation)"
 
-_MODS = {
-    r"adaptiveclipping_mod": why_unsupported("adaptiveclipping_mod"),
-}
-"""Names in Flower that need a server, as patterns -> advice."""
+_MOD = "adaptiveclipping_mod"  # it needs a server
 
 _OPTIONAL_MOD = "This mod seems to be optional. If it is switched on, the run stops and says:"
 _OWN_FLOWER = (
@@ -71,36 +68,36 @@ def judge(
     ``settings`` is the project's default configuration, which decides among its strategies.
     ``is_app`` is False for scripts, whose calls of Flower are not edited.
     """
-    code = Code(modules, (conversion.folder, conversion.folder / "src"), is_imported)
+    code = Code(modules, conversion.folder, is_imported)
     configured = conversion.code = ConfiguredCode(code, settings)
-
-    def place(node: ast.AST) -> str:
-        return conversion.place(code.module[node], node)
 
     for directory in dict.fromkeys([conversion.folder, modules[0].path.parent]):
         if is_flower(directory / "flwr"):
             conversion.obstacles[_OWN_FLOWER].append(conversion.name(directory / "flwr"))
     for node, advice in [*removed(code), *refused_arguments(code)]:
-        conversion.notes[advice].append(place(node))
-        conversion.outdated.append(place(node))
+        conversion.notes[advice].append(code.place(node))
+        conversion.outdated.append(code.place(node))
     for node, advice in old_calls(code):
-        conversion.notes[advice].append(place(node))
-    for node, advice in _named(code, _MODS):
+        conversion.notes[advice].append(code.place(node))
+    for node in uses(code, rf"flwr\.(\w+\.)*{_MOD}"):
+        if isinstance(getattr(node, "ctx", None), ast.Store):  # as after a failed import
+            continue
+        advice = why_unsupported(_MOD)
         # gossip_mod sees the mods that the app really has, so a doubt can be left to the run.
         if _is_optional(configured, node):
-            conversion.notes[f"{_OPTIONAL_MOD} {advice}"].append(place(node))
+            conversion.notes[f"{_OPTIONAL_MOD} {advice}"].append(code.place(node))
         else:
-            conversion.obstacles[advice].append(place(node))
+            conversion.obstacles[advice].append(code.place(node))
     judge_workflows(code, configured, conversion)
     secagg = find_secagg(code, strategy_places(code), is_app)
     conversion.is_secure = secagg is not None or _has_secure_strategy(configured)
     if isinstance(secagg, Doubt):
         for node, advice in secagg.advice():
-            conversion.obstacles[advice].append(place(node))
+            conversion.obstacles[advice].append(code.place(node))
     if uses(code, r"flwr_gossip\.strategies\.(\w+\.)?(Gossip|Teleportation(Search)?)"):
         return code  # it was converted by hand, or by an earlier version
     for node in single_model_uses(code, _server_classes(configured, strategy_places(code))):
-        conversion.notes[ADVICE].append(place(node))
+        conversion.notes[ADVICE].append(code.place(node))
     _judge_strategies(code, configured, conversion, base_advice)
     return code
 
@@ -122,11 +119,11 @@ def judge_plan(code: ConfiguredCode, conversion: Conversion, name: str) -> None:
     _judge_strategies(code.plain, code, conversion, why_not)
     for kind in _server_classes(code, strategy_places(code)):
         if _methods(kind, "(aggregate|configure)_(fit|train)"):
-            place = conversion.place(code.module[kind], kind)
+            place = code.place(kind)
             conversion.notes[_OWN_METHODS.format(name)].append(place)
     for node, value in given if name == "Gossip" else ():
         if node.arg in ("fraction_fit", "fraction_train") and value != 1:
-            conversion.notes[_SAMPLES].append(conversion.place(code.module[node], node))
+            conversion.notes[_SAMPLES].append(code.place(node))
 
 
 def _judge_strategies(
@@ -134,26 +131,23 @@ def _judge_strategies(
 ) -> None:
     """Add obstacles if the project's default strategy is refused, and notes if others are."""
 
-    def place(node: ast.AST) -> str:
-        return conversion.place(code.module[node], node)
-
     places = strategy_places(code)
     possible = _verdict(code, places, why_not)
     default = _verdict(configured, places, why_not)
     for call in default.unknown:
-        conversion.notes[_UNKNOWN].append(place(call))
+        conversion.notes[_UNKNOWN].append(code.place(call))
     if possible.is_refused:
         for node, advice in possible.refused:
-            conversion.obstacles[advice].append(place(node))
+            conversion.obstacles[advice].append(code.place(node))
     elif default.is_refused:
         way_out = _other_default(configured, places, why_not)
         for node, advice in default.refused:
             text = f"The project chooses this strategy by default. {advice} {way_out}"
-            conversion.obstacles[text].append(place(node))
+            conversion.obstacles[text].append(code.place(node))
     else:
         for node, advice in possible.refused:
             text = f"The run will refuse this choice of strategy. {advice}"
-            conversion.notes[text].append(place(node))
+            conversion.notes[text].append(code.place(node))
 
 
 def _has_secure_strategy(code: Code) -> bool:
@@ -162,16 +156,6 @@ def _has_secure_strategy(code: Code) -> bool:
         return True
     calls = code.calls(r"flwr_gossip\.strategies\..*")
     return any(ast.unparse(item) == "secure=True" for call in calls for item in call.keywords)
-
-
-def _named(code: Code, table: Mapping[str, str]) -> list[tuple[ast.AST, str]]:
-    """Return the uses of the names in Flower that a table has, each with its advice."""
-    return [
-        (node, advice)
-        for names, advice in table.items()
-        for node in uses(code, rf"flwr\.(\w+\.)*({names})")
-        if not isinstance(getattr(node, "ctx", None), ast.Store)  # as after a failed import
-    ]
 
 
 def _is_optional(code: ConfiguredCode, node: ast.AST) -> bool:
@@ -234,7 +218,7 @@ def _other_default(code: ConfiguredCode, places: Places, why_not: Advice) -> str
 
 def uses(code: Code, pattern: str) -> list[ast.AST]:
     """Return the live expressions that have a matching full name."""
-    return [n for n in code.live if re.fullmatch(pattern, code.module[n].full_name(n))]
+    return [n for n in code.live if re.fullmatch(pattern, code.full_name(n))]
 
 
 def strategy_places(code: Code) -> list[tuple[ast.Call, ast.expr | None]]:
@@ -254,7 +238,7 @@ def strategy_places(code: Code) -> list[tuple[ast.Call, ast.expr | None]]:
                 if starts and not any(_is_strategy(code, kind) for kind in classes):
                     places.append((call, owner))
     for call in workflow_contexts(code):
-        places.append((call, code.module[call].argument(call, "strategy", 2)))
+        places.append((call, argument_of(call, "strategy", 2)))
     has_main = any(
         isinstance(node, ast.FunctionDef) and ast.unparse(decorator).endswith(".main()")
         for node in code.live
@@ -262,13 +246,12 @@ def strategy_places(code: Code) -> list[tuple[ast.Call, ast.expr | None]]:
     )
     servers = code.calls(_SERVER)
     for call in code.calls(f"{COMPONENTS}|{SCRIPTS}"):
-        module = code.module[call]
         is_app = any(code.base(one, r".*\.ServerApp") for one in code.values(call.func))
-        strategy = module.argument(call, "strategy", 2)
-        is_elsewhere = has_main or places or not is_none(module.argument(call, "server_fn", 4))
+        strategy = argument_of(call, "strategy", 2)
+        is_elsewhere = has_main or places or not is_none(argument_of(call, "server_fn", 4))
         if is_app and is_elsewhere and is_none(strategy):
             continue
-        if is_none(module.argument(call, "server", 0)) or not servers:
+        if is_none(argument_of(call, "server", 0)) or not servers:
             places.append((call, strategy))
     for call in servers:
         # A subclass may take the strategy by position.
@@ -276,7 +259,7 @@ def strategy_places(code: Code) -> list[tuple[ast.Call, ast.expr | None]]:
         own = [f for k in kinds if isinstance(k, ast.ClassDef) for f in _methods(k, "__init__")]
         names = [arg.arg for arg in own[0].args.args[1:]] if own else []
         position = names.index("strategy") if "strategy" in names else None
-        places.append((call, code.module[call].argument(call, "strategy", position)))
+        places.append((call, argument_of(call, "strategy", position)))
     return places
 
 
@@ -344,8 +327,8 @@ def _unwrapped(
 
 
 def _given_strategies(code: Code, call: ast.Call) -> list[Value]:
-    arguments = [*call.args, *(item.value for item in call.keywords)]
-    return [one for given in arguments for one in code.values(given) if _is_strategy(code, one)]
+    values = (one for given in arguments_of(call) for one in code.values(given))
+    return [one for one in values if _is_strategy(code, one)]
 
 
 def _is_from_another_library(code: Code, given: ast.expr) -> bool:

@@ -20,6 +20,7 @@ from importlib.util import find_spec
 
 from ...server_free.errors import PlanError
 from ..scripts.calls import check_argument
+from .source.modules import argument_of
 from .source.project_code import Code
 
 _STARTS = r"flwr\.(\w+\.)+start_(server|client|numpy_client|simulation)"
@@ -71,7 +72,7 @@ def removed(code: Code) -> Iterator[tuple[ast.AST, str]]:
 def refused_arguments(code: Code) -> Iterator[tuple[ast.AST, str]]:
     """Yield the arguments of the ``start_*`` functions that a converted script would refuse."""
     for call in code.calls(_STARTS):
-        function = code.module[call].full_name(call.func)
+        function = code.full_name(call.func)
         if not re.fullmatch(_STARTS, function):  # another name for it, such as a partial
             continue
         for item in call.keywords:
@@ -85,7 +86,7 @@ def refused_arguments(code: Code) -> Iterator[tuple[ast.AST, str]]:
 def missing_fields(code: Code) -> Iterator[tuple[ast.Call, str]]:
     """Yield the clients' results in the form of Flower 0.x, each with the arguments to add."""
     for call in (node for node in code.live if isinstance(node, ast.Call)):
-        package, _, name = code.module[call].full_name(call.func).rpartition(".")
+        package, _, name = code.full_name(call.func).rpartition(".")
         given = [item.arg for item in call.keywords]
         is_readable = not call.args and None not in given
         if package.startswith("flwr.") and is_readable and "status" not in given:
@@ -187,14 +188,13 @@ def old_calls(code: Code) -> Iterator[tuple[ast.AST, str]]:
                 if re.match(r"def get_parameters\(self\)", ast.unparse(method)):
                     yield method, f"{_ZERO} Write get_parameters(self, config)."
     for call in code.calls(_STARTS):
-        module = code.module[call]
         if any(not isinstance(one, ast.Starred) for one in call.args):
             yield call, f"{_ZERO} Name all arguments, as in server_address=..."
-        if module.argument(call, "force_final_distributed_eval"):
+        if argument_of(call, "force_final_distributed_eval"):
             yield call, f"{_ZERO} {_FORCED}"
-        config = module.argument(call, "config")
+        config = argument_of(call, "config")
         is_dict = isinstance(config, ast.Name) and _is_assigned_a_dict(config, code)
-        if is_dict or isinstance(config, ast.Dict) or module.argument(call, "num_rounds"):
+        if is_dict or isinstance(config, ast.Dict) or argument_of(call, "num_rounds"):
             yield call, f"{_ZERO} Write config=flwr.server.ServerConfig(num_rounds=...)."
 
 
@@ -213,7 +213,7 @@ def _flowers_names(node: ast.AST, code: Code) -> list[str]:
         case ast.Import(aliases):
             names = [f"{alias.name}." for alias in aliases]  # the dot marks a module
         case ast.Attribute(ctx=ast.Load()) if not isinstance(code.around(node)[0], ast.Attribute):
-            names = [code.module[node].full_name(node)]
+            names = [code.full_name(node)]
     return [name for name in names if name.startswith("flwr.") and ".__" not in name]
 
 

@@ -49,7 +49,7 @@ def settle_node_config(code: Code, conversion: Conversion) -> list[str]:
     lookups = [one for one in _lookups(code, r"(.*\.)?node_config") if one.key not in _SIMULATED]
     if not lookups:
         return []
-    places = [conversion.place(code.module[one.node], one.node) for one in lookups]
+    places = [code.place(one.node) for one in lookups]
     required = list(dict.fromkeys(one.key for one in lookups if one.is_required))
     keys = list(dict.fromkeys(one.key for one in lookups))
     text = f"The code reads {', '.join(keys)} from the node config, which no simulation sets."
@@ -93,7 +93,7 @@ def note_environment(code: Code, conversion: Conversion, given: Collection[str] 
             cause = f"The code needs the environment variable {one.key}."
         else:
             continue
-        place = conversion.place(code.module[one.node], one.node)
+        place = code.place(one.node)
         conversion.notes[f"{cause} Export it before you start the app."].append(place)
 
 

@@ -39,13 +39,13 @@ from .conversion import Conversion
 from .node_count import documented_counts, federation_counts, settle_count
 from .obstacles import SCRIPTS, judge, strategy_places, uses
 from .outside_values import note_environment, settle_node_config
-from .packaging.dependency import table_at
+from .packaging.dependency import table_at, table_in
 from .scripts.script_apps import plan_scripts, plan_stored
 from .scripts.script_project import APP, plan_repair
 from .scripts.script_roles import find_scripts
 from .secagg import SecAgg, find_secagg
 from .source.configured_code import ConfiguredCode
-from .source.modules import importers, project_files, read_modules
+from .source.modules import argument_of, importers, project_files, read_modules, sources, unpacks
 from .source.project_code import Code, is_none
 from .source.project_settings import file_settings, flattened, hydra_settings
 
@@ -217,7 +217,7 @@ def _plan_app(file: Path, stated: dict[str, Any]) -> Conversion:
     if len(conversion.node_configs) > 1:
         conversion.num_nodes = len(conversion.node_configs)
     else:
-        conversion.num_nodes, note = settle_count(configured, conversion, counts, 8)
+        conversion.num_nodes, note = settle_count(configured, counts, 8)
         conversion.notes[note].append("number of nodes")
     _change_apps(code, conversion, components["serverapp"], components["clientapp"])
     conversion.write_project(tomlkit.dumps(document))
@@ -230,7 +230,7 @@ def _components(file: Path) -> dict[str, Any] | None:
         content = tomllib.loads(read_text(file)) if file.exists() else {}
     except tomllib.TOMLDecodeError as error:
         raise PlanError(f"{file} is not TOML: {error}") from error
-    app = content.get("tool", {}).get("flwr", {}).get("app")
+    app = table_in(content, "tool", "flwr").get("app")
     return app.get("components", {}) if app else None
 
 
@@ -245,7 +245,7 @@ def _only_scripts_start(folder: Path) -> bool:
     Many scripts also define an app, but start their strategy without it. Changing only that app
     would leave their run as it was.
     """
-    texts = (path.read_bytes() for path in project_files(folder, "*.py"))
+    texts = sources(folder).values()
     if any(re.search(rb"\brun_simulation( as |\s*\()", text) and b"flwr" in text for text in texts):
         return False
     return bool(_server_scripts(folder))
@@ -259,7 +259,7 @@ def _server_scripts(folder: Path) -> list[Path]:
 
 def _plan_loose_apps(folder: Path, besides: Path | None = None) -> Conversion | None:
     """Return the changes for apps that no pyproject.toml names, as for ``run_simulation``."""
-    texts = {path: path.read_bytes() for path in project_files(folder, "*.py")}
+    texts = sources(folder)
     paths = [path for path, text in texts.items() if re.search(rb"(Server|Client)App\(", text)]
     paths = [path for path in paths if b"flwr" in texts[path]]
     if not any(b"ServerApp(" in texts[path] for path in paths):
@@ -293,7 +293,7 @@ def _change_apps(code: Code, conversion: Conversion, server: str, client: str) -
         scripts = code.calls(SCRIPTS)  # serverless(...) works only in an app
         places = [place for place in strategy_places(code) if place[0] not in scripts]
         if not places and not conversion.obstacles:
-            loops = [conversion.place(code.module[one], one) for one in _own_rounds(code)]
+            loops = [code.place(one) for one in _own_rounds(code)]
             conversion.obstacles[_OWN_LOOP if loops else _NO_STRATEGY] += loops or [server]
         for call, strategy in places:
             _wrap_strategy(code, call, strategy, ", secure=True" if secagg else "", conversion)
@@ -321,9 +321,8 @@ def _own_rounds(code: Code) -> list[ast.AST]:
 
 def _is_hidden(code: Code, call: ast.Call, name: str, conversion: Conversion) -> bool:
     """Return True, and add an obstacle, if ``*`` or ``**`` may pass the argument ``name``."""
-    is_hidden = any(isinstance(arg, ast.Starred) for arg in call.args)
-    if is_hidden := is_hidden or any(item.arg is None for item in call.keywords):
-        conversion.obstacles[_HIDDEN.format(name)].append(conversion.place(code.module[call], call))
+    if is_hidden := unpacks(call):
+        conversion.obstacles[_HIDDEN.format(name)].append(code.place(call))
     return is_hidden
 
 
@@ -354,7 +353,7 @@ def _wrap_strategy(
 def _add_mod(code: Code, call: ast.Call, conversion: Conversion) -> None:
     """Make ``gossip_mod`` the first mod of a ClientApp."""
     module = code.module[call]
-    mods = module.argument(call, "mods", 1)
+    mods = argument_of(call, "mods", 1)
     for use in uses(code, r"flwr_gossip\.clients\.(mod\.)?gossip_mod"):
         listed, *around = code.around(use)
         decorators = [one for outer in around for one in getattr(outer, "decorator_list", ())]

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from .conversion import Conversion
 from .old_flower import moved
-from .source.modules import Module
+from .source.modules import Module, argument_of, arguments_of
 from .source.project_code import Code, is_none
 from .workflows import CONTEXT, SECAGG_WORKFLOW, WORKFLOW, constructions, is_exactly
 
@@ -112,9 +112,7 @@ class SecAgg:
         module.replace(start, end, "()")
         if self.assignment:
             module.remove_statement(self.assignment)
-        conversion.notes[f"{_REPLACED}{_dropped(self.step)}"].append(
-            conversion.place(module, self.step)
-        )
+        conversion.notes[f"{_REPLACED}{_dropped(self.step)}"].append(code.place(self.step))
         for listed, mod in self.mods.items():
             _replace_mod(code.module[mod], listed, mod)
         removed = [self.assignment or self.step, *self.mods.values()]
@@ -156,7 +154,7 @@ def _mentions(code: Code, pattern: str) -> list[ast.AST]:
     for node in code.live:
         match node:
             case ast.Name(name, ast.Load()) | ast.Attribute(_, name, ast.Load()):
-                imported = code.module[node].full_name(node)
+                imported = code.full_name(node)
                 # Only a module of the project can give it yet another name.
                 is_indirect = imported and not imported.startswith("flwr.")
                 values = code.values(node) if is_indirect else []
@@ -184,14 +182,13 @@ def _workflow(
     if len(steps) != 1 or len(workflows) != 1:
         raise _Uncertain(mentions[0], "it does not make exactly one such workflow")
     step, workflow = steps[0], workflows[0]
-    module = code.module[workflow]
-    fit = module.argument(workflow, "fit_workflow", 0)
+    fit = argument_of(workflow, "fit_workflow", 0)
     given, assignment = _origin(code, fit)
     for call in (step, workflow):
         _check_unconditional(code, call)
     if given is not step:
         raise _Uncertain(workflow, "the source does not show that this always gets that workflow")
-    others = [one for one in _arguments(workflow) if one is not fit and not is_none(one)]
+    others = [one for one in arguments_of(workflow) if one is not fit and not is_none(one)]
     if others or not is_exactly(code, workflow.func, WORKFLOW):
         raise _Uncertain(workflow, "this workflow also has steps of its own")
     removed = list(ast.walk(assignment or step))
@@ -204,7 +201,7 @@ def _workflow(
 def _check_strategy(code: Code, workflow: ast.Call, places: Places) -> None:
     """Raise unless the project's only strategy is in the context with which the workflow runs."""
     for node in code.live:
-        if code.module[node].full_name(node).startswith("flwr_gossip."):
+        if code.full_name(node).startswith("flwr_gossip."):
             raise _Uncertain(node, "it is converted in part")
     contexts = code.calls(CONTEXT)
     if len(contexts) != 1 or [call for call, _ in places] != contexts:
@@ -215,7 +212,7 @@ def _check_strategy(code: Code, workflow: ast.Call, places: Places) -> None:
         for node in code.live
         if isinstance(node, ast.Call) and _origin(code, node.func)[0] is workflow
     ]
-    context = code.module[workflow].argument(runs[0], "context", 1) if runs else None
+    context = argument_of(runs[0], "context", 1) if runs else None
     if context is None or not is_exactly(code, context, CONTEXT):
         raise _Uncertain(workflow, "the source does not show which context this workflow gets")
     _check_unconditional(code, runs[0])
@@ -231,7 +228,7 @@ def _mods(code: Code, mentions: Sequence[ast.AST]) -> dict[ast.List, ast.expr]:
     """Return the list of mods of each ClientApp, with Flower's mod in it."""
     found = {}
     for call in code.calls(_CLIENT_APP):
-        listed, _ = _origin(code, code.module[call].argument(call, "mods", 1))
+        listed, _ = _origin(code, argument_of(call, "mods", 1))
         own = [one for one in getattr(listed, "elts", ()) if one in mentions]
         if not isinstance(listed, ast.List) or not own or not is_exactly(code, own[0], _MOD):
             raise _Uncertain(call, "the source does not show that this always has Flower's mod")
@@ -277,10 +274,6 @@ def _check_unconditional(code: Code, node: ast.AST) -> None:
         is_main = isinstance(outer, ast.If) and "__name__" in ast.unparse(outer.test)
         if isinstance(outer, _CONDITIONS) and not is_main:
             raise _Uncertain(node, "a condition decides whether this line runs")
-
-
-def _arguments(call: ast.Call) -> list[ast.expr]:
-    return [*call.args, *(item.value for item in call.keywords)]
 
 
 def _dropped(step: ast.Call) -> str:

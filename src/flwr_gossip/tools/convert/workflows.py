@@ -7,6 +7,7 @@ import re
 
 from .conversion import Conversion
 from .source.configured_code import ConfiguredCode
+from .source.modules import argument_of, arguments_of
 from .source.project_code import Code, is_none
 
 WORKFLOW = r"flwr\.(\w+\.)+DefaultWorkflow"
@@ -31,7 +32,7 @@ def judge_workflows(code: Code, configured: ConfiguredCode, conversion: Conversi
     for call in constructions(code, WORKFLOW):
         if has_context and _has_known_steps(code, call):
             continue
-        place = conversion.place(code.module[call], call)
+        place = code.place(call)
         if configured.is_skipped(call):
             conversion.notes[_UNUSED].append(place)
         else:
@@ -52,7 +53,7 @@ def constructions(code: Code, pattern: str) -> list[ast.Call]:
     return [
         call
         for call in code.calls(pattern)
-        if code.module[call].full_name(call.func) or ast.unparse(call.func) in classes
+        if code.full_name(call.func) or ast.unparse(call.func) in classes
     ]
 
 
@@ -63,9 +64,7 @@ def is_exactly(code: Code, node: ast.AST, pattern: str) -> bool:
 
 def _has_known_steps(code: Code, call: ast.Call) -> bool:
     """Return True if a workflow has Flower's default steps, or those that ``secagg.py`` judges."""
-    module = code.module[call]
-    fit = module.argument(call, "fit_workflow", 0)
+    fit = argument_of(call, "fit_workflow", 0)
     if fit and any(code.base(one, SECAGG_WORKFLOW) for one in code.values(fit)):
         return True
-    arguments = [*call.args, *(item.value for item in call.keywords)]
-    return is_exactly(code, call.func, WORKFLOW) and all(map(is_none, arguments))
+    return is_exactly(code, call.func, WORKFLOW) and all(map(is_none, arguments_of(call)))

@@ -28,10 +28,11 @@ import tomlkit
 
 from ....server_free.errors import PlanError
 from ....server_free.files import LOCK_FILE, read_text
-from ....server_free.flower_internals.bundles import app_files, bundled_names
+from ....server_free.flower_internals.bundles import bundled_names
 from ..conversion import Conversion
-from ..scripts.script_project import escaped, has_scripts, hydra_patterns, script_modules
+from ..scripts.script_project import configured_modules, escaped, has_scripts, hydra_patterns
 from ..source.modules import Module, find_module, read_modules
+from .dependency import table_in
 from .project_table import some_of
 
 Files = Mapping[str, Path | bytes]
@@ -106,7 +107,7 @@ def plan_gitignore(conversion: Conversion, on_disk: Files) -> tuple[str, list[st
     the results of runs. The text is empty if nothing has to change.
     """
     files = _planned(conversion, on_disk)
-    new = [_name(conversion, path) for path in conversion.changes if not path.exists()]
+    new = [conversion.name(path) for path in conversion.changes if not path.exists()]
     lines = []
     notes = []
     if hidden := _ignored(new, files):
@@ -155,7 +156,7 @@ def _hidden_folders(conversion: Conversion, files: Files) -> list[str]:
     sent = _passing([name for name in code if _HIDDEN.match(name)], files, app)
     if not sent:
         return []
-    needed = [_name(conversion, module.path) for module in _modules(conversion.folder, app)]
+    needed = [conversion.name(module.path) for module in _modules(conversion.folder, app)]
     folders = {found[1] for found in map(_HIDDEN.match, sent) if found}
     return sorted(one for one in folders if not any(n.startswith(f"{one}/") for n in needed))
 
@@ -174,11 +175,6 @@ def _result_patterns(files: Files) -> list[str]:
     return lines + [f"/{escaped(name)}" for name in left]
 
 
-def list_files(conversion: Conversion) -> Files:
-    """Return the project's files on disk; raise ``FlowerVersionError`` if Flower cannot tell."""
-    return app_files(conversion.folder)
-
-
 def build_bundle(conversion: Conversion, on_disk: Files) -> Bundle:
     """Return the bundle of the app as it is once the conversion is applied."""
     files = _planned(conversion, on_disk)
@@ -188,8 +184,8 @@ def build_bundle(conversion: Conversion, on_disk: Files) -> Bundle:
         return Bundle(False, problems={_refusal(error, conversion, files): [_PROJECT]})
     app = _app_table(files)
     modules = _modules(conversion.folder, app)
-    needed = [_name(conversion, module.path) for module in modules]
-    needed += [_name(conversion, path) for path in conversion.changes if path.suffix == ".py"]
+    needed = [conversion.name(module.path) for module in modules]
+    needed += [conversion.name(path) for path in conversion.changes if path.suffix == ".py"]
     needed += _packages(needed, files)
     lacking = [name for name in dict.fromkeys(needed) if name not in names]
     problems = _why_lacking(lacking, files)
@@ -276,7 +272,7 @@ def _passing(names: Iterable[str], files: Files, app: Mapping[str, Any] | None =
 def _modules(folder: Path, app: Mapping[str, Any]) -> list[Module]:
     """Return the project's modules that the app imports or runs."""
     if has_scripts(app):
-        return script_modules(folder, app.get("config", {}))
+        return configured_modules(folder, app.get("config", {}))
     roots = (folder, folder / "src")
     names = [str(reference).partition(":")[0] for reference in app["components"].values()]
     return read_modules([path for name in names for path in find_module(name, roots)[:1]], roots)
@@ -307,24 +303,20 @@ def _environments(files: Files) -> list[str]:
 
 def _planned(conversion: Conversion, on_disk: Files) -> Files:
     changed = {
-        _name(conversion, path): new.encode()
+        conversion.name(path): new.encode()
         for path, (_, new) in conversion.changes.items()
-        if _name(conversion, path) in on_disk or not path.exists()  # Flower skips symbolic links
+        if conversion.name(path) in on_disk or not path.exists()  # Flower skips symbolic links
     }
     return {**on_disk, **changed}
 
 
 def _app_table(files: Files) -> dict[str, Any]:
     text = _content(files.get(_PROJECT, b"")).decode("utf-8-sig")
-    return dict(tomllib.loads(text).get("tool", {}).get("flwr", {}).get("app", {}))
+    return dict(table_in(tomllib.loads(text), "tool", "flwr", "app"))
 
 
 def _content(file: Path | bytes) -> bytes:
     return file.read_bytes() if isinstance(file, Path) else file
-
-
-def _name(conversion: Conversion, path: Path) -> str:
-    return Path(conversion.name(path)).as_posix()
 
 
 def _quoted(patterns: Iterable[str]) -> str:

@@ -88,7 +88,7 @@ def with_dependency(text: str) -> dict[str, str]:
     project = table_at(document, "project")
     if python := _raised_python(project.get("requires-python", "")):
         project["requires-python"] = python
-    poetry = document.get("tool", {}).get("poetry", {}).get("dependencies")
+    poetry = table_in(document, "tool", "poetry").get("dependencies")
     if poetry and "dependencies" not in project:
         has_copy = _add_for_poetry(poetry)
     else:
@@ -96,7 +96,7 @@ def with_dependency(text: str) -> dict[str, str]:
         if poetry:  # Poetry 1 reads only its own table, and Poetry 2 wants both to agree
             has_copy |= _add_for_poetry(poetry)
     copy = {f"{VENDORED}/setup.py": _setup_script()} if has_copy else {}
-    included = document.get("tool", {}).get("flwr", {}).get("app", {}).get("fab-include")
+    included = table_in(document, "tool", "flwr", "app").get("fab-include")
     if included and "**/*.py" not in included:
         included.extend([name for name in copy if name not in included])
     return {"pyproject.toml": tomlkit.dumps(document), **copy}
@@ -120,7 +120,7 @@ def conflicts(text: str) -> list[str]:
 def local_source(text: str) -> str:
     """Return the path outside the app from which a pyproject.toml takes this package, or ""."""
     content = tomllib.loads(text)
-    source = content.get("tool", {}).get("uv", {}).get("sources", {}).get(NAME)
+    source = table_in(content, "tool", "uv", "sources").get(NAME)
     path = str(source.get("path", "")) if isinstance(source, dict) else ""
     if PureWindowsPath(path).anchor or path.startswith(".."):  # also true for "/home"
         return path
@@ -179,11 +179,11 @@ def _add(document: Any) -> bool:
         elif canonicalize_name(given.name) == "flwr" and _is_too_old(given.specifier, "1.38"):
             given.specifier = SpecifierSet(">=1.38")
             lines[index] = str(given)
-            _raise_target(document.get("tool", {}).get("flwr", {}).get("app", {}))
+            _raise_target(table_in(document, "tool", "flwr", "app"))
     tool = document.get("tool", {})
-    source = tool.get("uv", {}).get("sources", {}).get(NAME)
+    source = table_in(tool, "uv", "sources").get(NAME)
     is_copy = source == {"path": VENDORED}
-    is_whole = _has_whole_metadata(project, tool.get("flwr", {}).get("app", {}))
+    is_whole = _has_whole_metadata(project, table_in(tool, "flwr", "app"))
     if ours.url == _COPY_URL and not is_whole:
         ours.url = None
     if ours.url or (source and not is_copy and place is not None):
@@ -270,6 +270,13 @@ def _is_too_old(allowed: SpecifierSet, least: str) -> bool:
     return not any(Version(v) >= Version(least) and v in allowed for v in tried)
 
 
+def table_in(table: Any, *keys: str) -> Any:
+    """Return an inner table, or an empty one if it is missing."""
+    for key in keys:
+        table = table.get(key, {})
+    return table
+
+
 def table_at(table: Any, *keys: str) -> Any:
     """Return an inner table, which is made if it is missing."""
     for key in keys:
@@ -289,7 +296,7 @@ def _public_url() -> str:
     parts = [f"subdirectory={origin['subdirectory']}"] if "subdirectory" in origin else []
     if vcs := origin.get("vcs_info"):
         url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
-    elif digest := origin.get("archive_info", {}).get("hashes", {}).get("sha256"):
+    elif digest := table_in(origin, "archive_info", "hashes").get("sha256"):
         parts.insert(0, f"sha256={digest}")
     return f"{url}#{'&'.join(parts)}" if parts else url
 

@@ -25,7 +25,7 @@ from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion, Version
 
-from .dependency import NAME, inline_table, table_at
+from .dependency import NAME, inline_table, table_at, table_in
 from .poetry import read_poetry
 from .requirements import Declared, read_requirements
 from .setup_files import read_dynamic, read_setup_cfg, read_setup_py
@@ -206,7 +206,7 @@ def _merge_flower(lines: list[str]) -> None:
 
 def _set_sources(document: Any, declared: Declared) -> None:
     """Tell uv where the packages come from; on PyPI, the same name may be another package."""
-    if declared.indexes and "index" not in document.get("tool", {}).get("uv", {}):
+    if declared.indexes and "index" not in table_in(document, "tool", "uv"):
         indexes = [inline_table(**index) for index in declared.indexes]
         table_at(document, "tool", "uv")["index"] = tomlkit.array().multiline(True)
         document["tool"]["uv"]["index"].extend(indexes)

@@ -31,7 +31,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
-from .dependency import NAME, our_requirements
+from .dependency import NAME, our_requirements, table_in
 from .requirements import without_login
 
 DEADLINE_S = 60
@@ -119,7 +119,7 @@ def _lock(
 
 def _obstacle(content: Mapping[str, Any]) -> str:
     """Return why uv is not asked at all; "" if it is."""
-    uv = content.get("tool", {}).get("uv", {})
+    uv = table_in(content, "tool", "uv")
     if not find_spec("uv"):
         return "uv is not installed."
     if "dependencies" in content.get("project", {}).get("dynamic", ()):
@@ -135,7 +135,7 @@ def _requirements_only(
 ) -> tuple[dict[str, Any], tuple[str, ...]]:
     """Return a project that has the app's requirements, and the names of those that it lacks."""
     given = content.get("project", {})
-    uv = content.get("tool", {}).get("uv", {})
+    uv = table_in(content, "tool", "uv")
     with_source = {canonicalize_name(name) for name in uv.get("sources", {})}
     skipped = set()
 

@@ -7,11 +7,13 @@ import configparser
 import re
 from collections.abc import Mapping
 from contextlib import suppress
+from os.path import isfile
 from pathlib import Path
 from typing import Any
 
 from ....server_free.errors import PlanError
 from ....server_free.files import read_saved_text
+from .dependency import table_in
 from .requirements import Declared, portable, read_requirements
 
 _MAX_BYTES = 1 << 20
@@ -107,7 +109,8 @@ def _from_file(argument: str, node: ast.expr, tree: ast.Module, folder: Path) ->
         versions = {_version_in(folder / text) or _version_of(text, folder) for text in texts}
         versions.discard("")
         return versions.pop() if len(versions) == 1 else None
-    files = [text for text in texts if text.endswith((".txt", ".in")) and _is_file(folder / text)]
+    # Any string of the source is tried as a name, also one too long for Path.is_file.
+    files = [text for text in texts if text.endswith((".txt", ".in")) and isfile(folder / text)]
     is_sum = isinstance(node, ast.BinOp | ast.List)
     return [folder / files[0]] if len(files) == 1 and not is_sum else None
 
@@ -186,9 +189,9 @@ def read_dynamic(tool: Mapping[str, Any], folder: Path) -> Declared:
         names = entry.get("file", [])
         return [folder / name for name in ([names] if isinstance(names, str) else names)]
 
-    table = tool.get("setuptools", {}).get("dynamic", {})
+    table = table_in(tool, "setuptools", "dynamic")
     version = table.get("version", {})
-    places = [*files(version), folder / tool.get("hatch", {}).get("version", {}).get("path", "")]
+    places = [*files(version), folder / table_in(tool, "hatch", "version").get("path", "")]
     values: dict[str, Any] = {
         "version": _version_of(version.get("attr", ""), folder) or _version_in(places[0]),
         "extras_require": {
@@ -248,15 +251,9 @@ def _version_of(attribute: str, folder: Path) -> str:
 def _version_in(path: Path) -> str:
     """Return the version that a module assigns, or that is a file's whole text; else ""."""
     with suppress(PlanError):
-        text = read_saved_text(path, _MAX_BYTES).strip() if _is_file(path) else ""
+        text = read_saved_text(path, _MAX_BYTES).strip() if isfile(path) else ""
         if found := _VERSION.search(text):
             return found[1]
         if re.fullmatch(r"v?\d[\w.+!-]*", text):
             return text
     return ""
-
-
-def _is_file(path: Path) -> bool:
-    with suppress(OSError):  # any string of the source is tried as a name, also a very long one
-        return path.is_file()
-    return False

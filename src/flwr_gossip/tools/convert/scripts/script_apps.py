@@ -20,7 +20,7 @@ from ..node_count import Count, minimum, settle_count
 from ..obstacles import judge
 from ..outside_values import note_environment
 from ..source.configured_code import ConfiguredCode
-from ..source.modules import Module, project_files
+from ..source.modules import Module, name_in, project_files, sources
 from ..source.project_code import Code
 from ..source.project_settings import strategy_files
 from .commands import Command, as_flags, command_of, script_settings
@@ -116,7 +116,7 @@ class _Project:
     read: Read
 
     def name(self, path: Path) -> str:
-        return path.relative_to(self.folder).as_posix()
+        return name_in(self.folder, path)
 
     def ports(self, path: Path) -> set[str]:
         return fixed_ports(self.read(path))
@@ -190,7 +190,7 @@ def _plan_commands(
         counts = [for_clients.count, stated_count(for_server.commands[0])]
         stated = [count for count in counts if count]
         default = 2 if is_pair else 8  # Flower's strategies wait for two by default
-        conversion.num_nodes, note = settle_count(configured, conversion, stated, default)
+        conversion.num_nodes, note = settle_count(configured, stated, default)
         conversion.notes[note].append("number of nodes")
     directory = _shown_directory(commands, folder)
     if directory is None:
@@ -209,10 +209,10 @@ def _plan_clients(
     if parent:
         parent.report(conversion)
         command = decision.commands[0]
-        count = parent.count(_configured(command, project.folder), conversion)
+        count = parent.count(_configured(command, project.folder))
         decision = replace(decision, count=count or stated_count(command))
     else:
-        least = minimum(_configured(server, project.folder), conversion)
+        least = minimum(_configured(server, project.folder))
         decision = _decide_clients(project, for_server, given, least)
         for path in dict.fromkeys(one.script.path for one in decision.commands):
             note_optional_children(project.read(path), conversion)
@@ -225,14 +225,14 @@ def _plan_clients(
 
 def _configured(command: Command, folder: Path) -> ConfiguredCode:
     """Return a script's code as this command runs it."""
-    code = Code(command.script.modules, (folder, folder / "src"), is_imported=False)
+    code = Code(command.script.modules, folder, is_imported=False)
     return ConfiguredCode(code, script_settings(command, folder))
 
 
 def _no_project(folder: Path) -> str:
     notebooks = [one for one in project_files(folder, "*.ipynb") if b"flwr" in one.read_bytes()]
     importing = re.compile(rb"(?m)^\s*(import|from) flwr\b")
-    users = [one for one in project_files(folder, "*.py") if importing.search(one.read_bytes())]
+    users = [path for path, text in sources(folder).items() if importing.search(text)]
     if users and not notebooks:
         return (
             f"{folder} has no Flower project that convert can start. {users[0]} imports flwr, but "
@@ -312,7 +312,7 @@ def _decide_parent(
     server = for_server.commands[0].script
     paths = [one.path for one in given] or own_clients(server.path, project.roles) or [server.path]
     script = project.read(paths[0])
-    parent = as_parent(script) if len(paths) == 1 else None
+    parent = as_parent(script, project.folder) if len(paths) == 1 else None
     if parent is None:
         return None, Decision()
     if given and not given[0].is_only_name:

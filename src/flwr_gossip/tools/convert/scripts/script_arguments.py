@@ -15,7 +15,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
-from ..source.modules import Module, read_modules
+from ..source.modules import Module, argument_of, read_modules
 from ..source.project_settings import hydra_settings
 
 SITE = (
@@ -313,7 +313,7 @@ def _is_logged(node: ast.AST, module: Module) -> bool:
 def _read_by(call: ast.Call, module: Module) -> Iterator[Input]:
     function = module.full_name(call.func) or ast.unparse(call.func)
     first = _literal(call.args[0]) if call.args else None
-    second = _literal(module.argument(call, "default", 1))
+    second = _literal(argument_of(call, "default", 1))
     if function == "input":
         one = _as_used(Input("input()", "<<< ", True, help=str(first or "")), call, module)
         if not isinstance(module.enclosing(call)[0], ast.Expr):  # else it only waits for a key
@@ -405,7 +405,7 @@ def _parameters(function: ast.FunctionDef, module: Module) -> Iterator[Input]:
     for argument, node in zip(arguments, defaults, strict=True):
         declared = " ".join(ast.unparse(one) for one in (argument.annotation, node) if one)
         if isinstance(node, ast.Call) and re.search(r"(Option|Argument)\(", declared):
-            node = module.argument(node, "default", 0)
+            node = argument_of(node, "default", 0)
         is_required = node is None or _literal(node) is ...
         is_option = "Option(" in declared or not (is_required or "Argument(" in declared)
         spelled = re.search(r"'(--[\w-]+)'", declared)
@@ -435,14 +435,16 @@ def _hydra_inputs(modules: Sequence[Module], folder: Path) -> list[Input]:
         if not any(known == key or known.startswith(f"{key}.") for known in settings):
             defaults[key] = None
     return [
-        Input(key, f"++{key}=", default=value, type=_hydra_type(value), variable=key.split(".")[-1])
+        Input(
+            key,
+            f"++{key}=",
+            default=value,
+            type="bool" if isinstance(value, bool) else _type_name("", value),
+            variable=key.split(".")[-1],
+        )
         for key, value in defaults.items()
         if not key.endswith("_target_") and not key.startswith("hydra.")
     ]
-
-
-def _hydra_type(value: Any) -> str:
-    return "bool" if isinstance(value, bool) else _type_name("", value)
 
 
 def _literal(node: ast.expr | None) -> Any:

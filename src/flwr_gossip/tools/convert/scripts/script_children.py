@@ -6,16 +6,18 @@ import ast
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from ..conversion import Conversion
 from ..node_count import Count
 from ..source.configured_code import ConfiguredCode
-from ..source.modules import Module
+from ..source.modules import Module, argument_of
 from .script_arguments import Script
 from .script_roles import roles_of
 
 _CHILD = re.compile(r"(.*\.)?(Process|Thread)")
 _POOL = re.compile(r".*\.(submit|i?map|starmap|apply|(map|starmap|apply)_async|spawn)")
+_FOR_MANY = re.compile(r"map(_async)?$|spawn$")  # these run their target for many arguments
 _LOOPS = (ast.For, ast.ListComp, ast.GeneratorExp, ast.While)
 _UNSUPPORTED = (
     "The script starts several clients here, in a way that convert cannot divide among the nodes. "
@@ -32,6 +34,7 @@ class Child:
     call: ast.Call
     target: ast.expr
     roles: set[str]
+    place: str
 
     @property
     def name(self) -> str:
@@ -64,7 +67,7 @@ class Parent:
 
     def report(self, conversion: Conversion) -> None:
         """Add a note on how the script is divided among the nodes, or an obstacle."""
-        places = [conversion.place(one.module, one.call) for one in self.clients]
+        places = [one.place for one in self.clients]
         names = [{one.name for one in group} for group in (self.clients, self.servers) if group]
         is_clear = all(len(group) == 1 and "" not in group for group in names)
         if not is_clear or any("server" in one.roles for one in self.clients):
@@ -77,7 +80,7 @@ class Parent:
             "nodes know the random numbers that the script draws before that."
         ] += places
 
-    def count(self, code: ConfiguredCode, conversion: Conversion) -> Count | None:
+    def count(self, code: ConfiguredCode) -> Count | None:
         """Return the number of clients, if the source shows it. ``code`` has the same modules."""
         number = 0
         for child in self.clients:
@@ -89,13 +92,12 @@ class Parent:
                     return None
                 times *= len(known.value)
             number += times
-        first = self.clients[0]
-        return Count(number, f"the clients in {conversion.place(first.module, first.call)}")
+        return Count(number, f"the clients in {self.clients[0].place}")
 
 
-def as_parent(script: Script) -> Parent | None:
+def as_parent(script: Script, folder: Path) -> Parent | None:
     """Return the script's children if it starts several clients, and none without a child."""
-    children = list(_children(script))
+    children = list(_children(script, folder))
     clients = tuple(one for one in children if "client" in one.roles)
     targets = {node for one in clients for node in ast.walk(one.target)}
     if not _are_several(clients) or "client" in roles_of(script.modules, ignored=targets):
@@ -105,44 +107,42 @@ def as_parent(script: Script) -> Parent | None:
 
 def note_optional_children(script: Script, conversion: Conversion) -> None:
     """Add a note if a script that is taken for one client can also start several."""
-    clients = [one for one in _children(script) if "client" in one.roles]
+    clients = [one for one in _children(script, conversion.folder) if "client" in one.roles]
     if _are_several(clients):
         conversion.notes[
             "The script can also start several clients by itself, but a node runs only one. Check "
             "that its command does not lead here."
-        ] += [conversion.place(one.module, one.call) for one in clients]
+        ] += [one.place for one in clients]
 
 
 def note_server_children(script: Script, conversion: Conversion) -> None:
     """Add a note if a script may start its server in another process."""
-    for child in _children(script):
+    for child in _children(script, conversion.folder):
         if "server" in child.roles and not ast.unparse(child.call.func).endswith("Thread"):
             conversion.notes[
                 "The script hands its server to a pool or a process, but the app can run it only "
                 "in the script's own process. Call that function directly."
-            ].append(conversion.place(child.module, child.call))
+            ].append(child.place)
 
 
 def _are_several(children: Sequence[Child]) -> bool:
-    return len(children) > 1 or any(one.loops or not _is_single(one) for one in children)
+    return len(children) > 1 or any(
+        one.loops or _FOR_MANY.search(ast.unparse(one.call.func)) for one in children
+    )
 
 
-def _children(script: Script) -> Iterator[Child]:
+def _children(script: Script, folder: Path) -> Iterator[Child]:
     for module in script.modules:
         for call in module.calls:
             function = ast.unparse(call.func)
             target = None
             if _CHILD.fullmatch(function):
-                target = module.argument(call, "target", 1)
+                target = argument_of(call, "target", 1)
             elif _POOL.fullmatch(function):
-                target = module.argument(call, "fn", 0)
+                target = argument_of(call, "fn", 0)
             if target:
-                yield Child(module, call, target, roles_of(script.modules, (module, target)))
-
-
-def _is_single(child: Child) -> bool:
-    """Return False for a call that runs its target for many arguments."""
-    return not re.search(r"map(_async)?$|spawn$", ast.unparse(child.call.func))
+                roles = roles_of(script.modules, (module, target))
+                yield Child(module, call, target, roles, module.place(call, folder))
 
 
 def _items(loop: ast.AST) -> ast.expr | None:

@@ -116,12 +116,11 @@ def client_commands(
         return _from_runs(whole, least)
     for one in shown:  # a program that numbers its clients in a way that cannot be followed
         first = one.commands[0]
-        hidden = [index.name for index in _indices(first.script) if index.name in first.unknown]
+        hidden = [index for index in _indices(first.script) if index.name in first.unknown]
         if one.run.is_program and hidden:
             # The other unknown values stay as blanks, since they may select the data.
-            index = next(one for one in _indices(first.script) if one.name == hidden[0])
-            flags = as_flags("--client", [first.giving(index, node_number(0))])
-            text = f"{one.place} does not show the values of {hidden[0]}."
+            flags = as_flags("--client", [first.giving(hidden[0], node_number(0))])
+            text = f"{one.place} does not show the values of {hidden[0].name}."
             return Decision(question=f"{text} {_HOW} For example: {flags}")
     examples = [command for one in shown for command in one.commands]
     if len(family) > 1:
@@ -216,9 +215,9 @@ def _doubt(shown: _Shown, least: Count | None) -> str:
     first = commands[0].script
     indices = [one for one in _indices(first) if one not in varying]
     scripts = {one.script.name for one in commands}
-    if len({one.meaning for one in commands}) == 1 and indices:
-        return f"{shown.place} gives all clients the same {indices[0].name}."
     num_different = len({one.meaning for one in commands})
+    if num_different == 1 and indices:
+        return f"{shown.place} gives all clients the same {indices[0].name}."
     if 1 < num_different < len(commands):
         return f"{shown.place} starts some clients twice, as if for several runs."
     places = {(one.script, one.directory) for one in shown.run.clients}

@@ -22,8 +22,9 @@ from ...scripts.old_bundles import old_code_patterns, old_data_patterns
 from ..conversion import Conversion
 from ..packaging.dependency import NAME, table_at
 from ..packaging.project_table import FIRST_VERSION, flower_name
-from ..source.modules import Module, read_modules
+from ..source.modules import Module, argument_of
 from ..source.project_settings import constant_text
+from .script_arguments import script_modules
 
 APP = "serverless_app"
 
@@ -85,7 +86,7 @@ def plan_repair(folder: Path) -> Conversion:
     """Return the changes for scripts that are converted already, whose commands stay."""
     conversion = Conversion(folder)
     app = tomlkit.parse(read_text(folder / "pyproject.toml")).unwrap()["tool"]["flwr"]["app"]
-    plan_project(conversion, {}, script_modules(folder, app.get("config", {})))
+    plan_project(conversion, {}, configured_modules(folder, app.get("config", {})))
     return conversion
 
 
@@ -94,13 +95,12 @@ def has_scripts(app: Mapping[str, Any]) -> bool:
     return bool(app.get("components", {}).get("serverapp") == f"{APP}:server_app")
 
 
-def script_modules(folder: Path, config: Mapping[str, Any]) -> list[Module]:
+def configured_modules(folder: Path, config: Mapping[str, Any]) -> list[Module]:
     """Return the scripts in the commands of a run config, and the modules that they import."""
     modules: dict[Path, Module] = {}
     for script in _scripts(folder, config):
-        roots = [parent for parent in script.parents if parent.is_relative_to(folder)]
         with suppress(PlanError):  # a script with a syntax error says so when it runs
-            modules |= {one.path: one for one in read_modules([script], [*roots, folder / "src"])}
+            modules |= {one.path: one for one in script_modules([script], folder)}
     return list(modules.values())
 
 
@@ -111,7 +111,7 @@ def hydra_patterns(modules: Sequence[Module], folder: Path, left_out: Sequence[s
         for call in module.calls:
             if module.full_name(call.func) not in ("hydra.main", "hydra.initialize"):
                 continue
-            inner = constant_text(module.argument(call, "config_path", 0))
+            inner = constant_text(argument_of(call, "config_path", 0))
             place = os.path.relpath(module.path.parent / inner, folder)
             prefix = "" if place == "." else f"{Path(place).as_posix()}/"
             found = [name for name in left_out if name.startswith(prefix)]
@@ -120,7 +120,7 @@ def hydra_patterns(modules: Sequence[Module], folder: Path, left_out: Sequence[s
                 patterns.append(f"{escaped(prefix)}**/*.yaml")
                 continue
             # The folder is the script's own or unknown, so other YAML files in it may be data.
-            stem = PurePosixPath(constant_text(module.argument(call, "config_name", 1))).stem
+            stem = PurePosixPath(constant_text(argument_of(call, "config_name", 1))).stem
             patterns += [f"/{escaped(one)}" for one in found if PurePosixPath(one).stem == stem]
     return list(dict.fromkeys(patterns))
 

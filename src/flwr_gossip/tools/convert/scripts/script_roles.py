@@ -11,7 +11,7 @@ from functools import cache
 from pathlib import Path
 
 from ....server_free.errors import PlanError
-from ..source.modules import Module, importers, project_files
+from ..source.modules import Module, argument_of, importers, sources
 from ..source.project_settings import constant_text
 from .launches import LaunchGroup
 from .script_arguments import SITE, Script, script_modules
@@ -34,7 +34,7 @@ Ports = Callable[[Path], set[str]]
 
 def find_scripts(folder: Path) -> dict[Path, set[str]]:
     """Return the scripts that reach Flower's functions and their roles."""
-    texts = {path: path.read_bytes() for path in project_files(folder, "*.py")}
+    texts = sources(folder)
     starts = re.compile("|".join(_STARTS).encode())
     calling = [path for path, text in texts.items() if b"flwr" in text and starts.search(text)]
     found, errors = {}, []
@@ -167,7 +167,7 @@ def fixed_ports(script: Script) -> set[str]:
     """Return the ports that a script's own calls of Flower spell out."""
     module = script.modules[0]
     calls = [one for one in module.calls if module.full_name(one.func).split(".")[-1] in _STARTS]
-    addresses = [constant_text(module.argument(one, "server_address", 0)) for one in calls]
+    addresses = [constant_text(argument_of(one, "server_address", 0)) for one in calls]
     return {address.rpartition(":")[2] for address in addresses if ":" in address}
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from .modules import Module
+from .modules import Module, argument_of, unpacks
 from .project_code import Code, Value
 from .project_settings import ProjectSetting, Settings
 
@@ -227,7 +227,7 @@ class ConfiguredCode(Code):
                 return self.known(inner)
             case ast.Call(ast.Attribute(text, name), arguments) if name in _TEXT_METHODS:
                 return _applied(getattr(str, name), map(self.known, [text, *arguments]))
-            case ast.Call(function) if self.module[node].full_name(function) == "dataclasses.field":
+            case ast.Call(function) if self.full_name(function) == "dataclasses.field":
                 return self.known(_field_default(node))
             case ast.Call(ast.Name() as function, [ast.Constant(str(key)), default]) if (
                 _reads_environment(self.function(function)) and not self._setting([key])
@@ -335,12 +335,10 @@ class ConfiguredCode(Code):
         position = positional.index(binding) if binding in positional else None
         given = []
         for call in self._calls_of(owner if function.name == "__init__" else function):
-            is_hidden = any(item.arg is None for item in call.keywords)
-            is_hidden |= any(isinstance(one, ast.Starred) for one in call.args)
             if function.decorator_list and not is_method:  # the decorator passes the arguments
                 continue
-            found = self.module[call].argument(call, binding.arg, position)
-            given.append(found or (None if is_hidden else default))
+            found = argument_of(call, binding.arg, position)
+            given.append(found or (None if unpacks(call) else default))
         return given
 
     def _calls_of(self, definition: ast.AST) -> list[ast.Call]:

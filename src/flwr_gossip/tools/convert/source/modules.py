@@ -113,10 +113,14 @@ class Module:
         calls = (one for one in ast.walk(node) if isinstance(one, ast.Call))
         return any(self.full_name(call.func).endswith(".ServerApp") for call in calls)
 
+    def mentioned_names(self) -> set[str | None]:
+        """Return the names of all variables, definitions and imports."""
+        return {getattr(node, "id", None) or getattr(node, "name", None) for node in self.nodes}
+
     def may_define(self, name: str) -> bool:
         """Return False if the module certainly has no attribute of this name."""
-        bound = {getattr(node, "id", None) or getattr(node, "name", None) for node in self.nodes}
-        return bool(self.starred or {name, "__getattr__", "globals"} & {*bound, *self.names})
+        bound = {*self.mentioned_names(), *self.names}
+        return bool(self.starred or {name, "__getattr__", "globals"} & bound)
 
     def file_of(self, name: str, roots: Sequence[Path]) -> list[Path]:
         """Return the file of a module that this one imports, as a list that may be empty."""
@@ -146,16 +150,13 @@ class Module:
             names += [f"{base}{dot}{alias.name}" for alias in node.names]
         return [path for name in names for path in self.file_of(name, roots)]
 
-    def argument(self, call: ast.Call, name: str, position: int | None = None) -> ast.expr | None:
-        """Return the argument of a call that has this name or position, if it is given."""
-        given = [item.value for item in call.keywords if item.arg == name]
-        if position is not None:
-            given += [arg for arg in call.args[position:][:1] if not isinstance(arg, ast.Starred)]
-        return given[0] if given else None
-
     def enclosing(self, node: ast.AST) -> list[ast.AST]:
         """Return the nodes around ``node``, from the innermost one to the module."""
         return self._around.get(node, [])
+
+    def place(self, node: ast.AST, folder: Path) -> str:
+        """Return the file and the line of a node, for a user in ``folder``."""
+        return f"{name_in(folder, self.path)}:{getattr(node, 'lineno', 1)}"
 
     def replace(self, start: int, end: int, text: str) -> None:
         """Replace the text between two positions; see :meth:`span`."""
@@ -260,6 +261,30 @@ class Module:
         return position(node.lineno, node.col_offset), position(last_line, last_column)
 
 
+def argument_of(call: ast.Call, name: str, position: int | None = None) -> ast.expr | None:
+    """Return the argument of a call that has this name or position, if it is given."""
+    given = [item.value for item in call.keywords if item.arg == name]
+    if position is not None:
+        given += [arg for arg in call.args[position:][:1] if not isinstance(arg, ast.Starred)]
+    return given[0] if given else None
+
+
+def arguments_of(call: ast.Call) -> list[ast.expr]:
+    """Return the values of all arguments of a call."""
+    return [*call.args, *(item.value for item in call.keywords)]
+
+
+def unpacks(call: ast.Call) -> bool:
+    """Return True if ``*`` or ``**`` may pass arguments that the call does not show."""
+    is_starred = any(isinstance(one, ast.Starred) for one in call.args)
+    return is_starred or any(item.arg is None for item in call.keywords)
+
+
+def name_in(folder: Path, path: Path) -> str:
+    """Return the name under which the user of a project sees a file."""
+    return (path.relative_to(folder) if path.is_relative_to(folder) else path).as_posix()
+
+
 def read_modules(
     paths: Iterable[Path], roots: Sequence[Path], parse: Callable[[Path], Module] = Module
 ) -> list[Module]:
@@ -292,6 +317,11 @@ def project_files(folder: Path, pattern: str) -> list[Path]:
         folders[:] = [name for name in folders if name[0] != "." and name not in skipped]
         found += [Path(parent, name) for name in names if Path(name).match(pattern)]
     return sorted(found)
+
+
+def sources(folder: Path) -> dict[Path, bytes]:
+    """Return the content of each of the project's Python files."""
+    return {path: path.read_bytes() for path in project_files(folder, "*.py")}
 
 
 def is_flower(folder: Path) -> bool:

@@ -10,7 +10,7 @@ from functools import cached_property
 from itertools import product
 from pathlib import Path
 
-from .modules import CHOICES, Module, usual_name
+from .modules import CHOICES, Module, argument_of, usual_name
 
 Value = str | ast.AST | Module
 """The full name of something from a library, a module, class or function of the project, or an
@@ -32,9 +32,10 @@ class Code:
         The nodes that may run, without functions and classes that nothing mentions.
     """
 
-    def __init__(self, modules: Sequence[Module], roots: Sequence[Path], is_imported: bool) -> None:
+    def __init__(self, modules: Sequence[Module], folder: Path, is_imported: bool) -> None:
         self.module = {node: module for module in modules for node in module.nodes}
-        self._roots = roots
+        self._folder = folder
+        self._roots = folder, folder / "src"
         self._files = {module.path.resolve(): module for module in modules}
         self._bindings: dict[tuple[ast.AST, str], list[ast.AST]] = defaultdict(list)
         for node in self.module:
@@ -49,6 +50,14 @@ class Code:
     def around(self, node: ast.AST) -> list[ast.AST]:
         """Return the nodes around ``node``, from the innermost one to the module."""
         return self.module[node].enclosing(node)
+
+    def place(self, node: ast.AST) -> str:
+        """Return the file and the line of a node."""
+        return self.module[node].place(node, self._folder)
+
+    def full_name(self, node: ast.AST) -> str:
+        """Return the full name of an imported object, "" for everything else."""
+        return self.module[node].full_name(node)
 
     def is_skipped(self, node: ast.AST) -> bool:
         """Return True if a node is known not to run. Without a configuration, none is."""
@@ -124,9 +133,7 @@ class Code:
                 for called in self.values(node.func, seen):
                     if isinstance(called, ast.FunctionDef):
                         parts = [*parts, *self._results(called)]
-                    elif called in CHOICES and (
-                        own := self.module[node].argument(node, "strategy")
-                    ):
+                    elif called in CHOICES and (own := argument_of(node, "strategy")):
                         parts = [*parts, own]
                     elif self.base(called, _TRANSPARENT):
                         parts = [*parts, *node.args[:1]]

@@ -13,7 +13,7 @@ from typing import Any
 
 import yaml
 
-from .modules import Module, find_module
+from .modules import Module, argument_of, find_module, name_in
 
 _MAX_BYTES = 200_000
 _MAX_DEPTH = 6
@@ -74,7 +74,7 @@ def file_settings(modules: Sequence[Module], folder: Path, names: Sequence[str] 
     for file in files:
         is_config = file.suffix != ".json" or re.search(r"conf|setting|param", file.as_posix())
         if is_config and file.name != "pyproject.toml":
-            for key, one in flattened(read_table(file), _name(file, folder)).items():
+            for key, one in flattened(read_table(file), name_in(folder, file)).items():
                 if settings.setdefault(key, one).value != one.value:
                     disputed.add(key)
     return {key: one for key, one in settings.items() if key not in disputed}
@@ -90,8 +90,8 @@ def hydra_settings(
     if not mains:
         return {}
     module, call = mains[0]
-    path = constant_text(module.argument(call, "config_path", 0))
-    name = constant_text(module.argument(call, "config_name", 1))
+    path = constant_text(argument_of(call, "config_path", 0))
+    name = constant_text(argument_of(call, "config_name", 1))
     chosen = re.search(r"(?:--config-name|-cn)[ =](\S+)", " ".join(arguments))
     pairs = [word.lstrip("+").partition("=") for word in arguments if not word.startswith("-")]
     overrides = {key: value for key, sign, value in pairs if sign}
@@ -156,7 +156,7 @@ def _composed(
     settings: Settings = {}
     for entry in defaults if "_self_" in defaults else [*defaults, "_self_"]:
         if entry == "_self_":
-            settings |= flattened(table, _name(file, folder), prefix)
+            settings |= flattened(table, name_in(folder, file), prefix)
         elif isinstance(entry, str):
             settings |= _composed(directory, entry, prefix, groups, folder, depth + 1)
         elif isinstance(entry, dict):
@@ -165,7 +165,3 @@ def _composed(
                 inner = f"{prefix}{str(group).replace('/', '.')}."
                 settings |= _composed(directory / str(group), chosen, inner, {}, folder, depth + 1)
     return settings
-
-
-def _name(file: Path, folder: Path) -> str:
-    return (file.relative_to(folder) if file.is_relative_to(folder) else file).as_posix()
