@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from ..arrays.models import Model
+from ..arrays.models import Model, num_bytes
 from ..support.versions import plugin_version
 from .reader import RunConfig
 from .writer import now, recorded_settings
@@ -46,7 +46,7 @@ def model_size(model: Model) -> dict[str, Any]:
     """Return the fields of :class:`RunConfig` that give the size of the model."""
     return {
         "parameters": sum(array.size for array in model.values()),
-        "model_bytes": sum(array.nbytes for array in model.values()),
+        "model_bytes": num_bytes(model),
     }
 
 

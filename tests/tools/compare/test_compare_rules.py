@@ -11,8 +11,8 @@ from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.tools.compare.answer import answer_of
 from flwr_gossip.tools.compare.entrants import first_entrants
-from flwr_gossip.tools.compare.forecast import Predictor
 from flwr_gossip.tools.compare.output import ProgressLine, print_answer
+from flwr_gossip.tools.compare.predictor import Predictor
 from flwr_gossip.tools.compare.tournament import Tournament
 from flwr_gossip.tools.compare.trials import Trials
 from flwr_gossip.tools.compare.values import (

@@ -33,7 +33,7 @@ from .peer import run_peer, run_supernode
 from .relay import run_relay
 from .run_commands import make_report, remove_node, show_models, stop_run, watch_run
 from .simulate import simulate_app
-from .strategy_flag import Choice
+from .strategy_flag import StrategyChoice
 
 MISUSE = 2
 
@@ -92,7 +92,7 @@ def convert(
         ),
     ] = None,
     strategy: Annotated[
-        Choice | None,
+        StrategyChoice | None,
         typer.Option(
             case_sensitive=False,
             help="What to write around your strategy. By default serverless, which keeps its "

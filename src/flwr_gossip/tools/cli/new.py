@@ -13,14 +13,14 @@ from typing import Annotated
 
 import typer
 
-from .strategy_flag import Choice, choice_line
+from .strategy_flag import StrategyChoice, choice_line
 
 _NAME = re.compile(r"[A-Za-z]([A-Za-z0-9_-]{0,30}[A-Za-z0-9])?")  # Flower allows 32 characters
 
 _CALLS = {
-    Choice.Gossip: "Gossip()",
-    Choice.Teleportation: "Teleportation(num_active=2)",
-    Choice.serverless: "serverless(strategy)  # the nodes average among themselves",
+    StrategyChoice.Gossip: "Gossip()",
+    StrategyChoice.Teleportation: "Teleportation(num_active=2)",
+    StrategyChoice.serverless: "serverless(strategy)  # the nodes average among themselves",
 }
 
 _NEXT = """\
@@ -43,8 +43,9 @@ def new_app(
     name: Annotated[str, typer.Argument(metavar="NAME")],
     torch: Annotated[bool, typer.Option("--torch", help="Use PyTorch instead of numpy.")] = False,
     strategy: Annotated[
-        Choice, typer.Option(case_sensitive=False, help="How the nodes average their models.")
-    ] = Choice.serverless,
+        StrategyChoice,
+        typer.Option(case_sensitive=False, help="How the nodes average their models."),
+    ] = StrategyChoice.serverless,
 ) -> None:
     """Write a minimal Flower app that trains without a server.
 

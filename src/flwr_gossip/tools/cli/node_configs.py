@@ -21,7 +21,7 @@ _NOT_FILLED = (
 )
 
 
-def read_config(flag: str, texts: Sequence[str]) -> tuple[dict[str, object], str | None]:
+def read_entries(flag: str, texts: Sequence[str]) -> tuple[dict[str, object], str | None]:
     """Return the entries of a flag, and the content of the TOML file if it names one."""
     from ...server_free.flower_internals import flatten_dict, parse_config_args
 

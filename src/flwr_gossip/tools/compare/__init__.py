@@ -2,7 +2,7 @@
 
 - :mod:`.command` has the flags, and :mod:`.steps` calls the rest in this order:
 - :mod:`.project` copies the project, so that none of its files change;
-- :mod:`.forecast` predicts times by theory and the clock, and :mod:`.entrants` chooses by them;
+- :mod:`.predictor` predicts times by theory and the clock, and :mod:`.entrants` chooses by them;
 - :mod:`.tournament` decides which trials run;
 - :mod:`.trials` keeps their results, and has :mod:`.runners` and :mod:`.worker` run them;
 - :mod:`.answer` asks the report's judge and :mod:`.turning`, and :mod:`.output` prints it;

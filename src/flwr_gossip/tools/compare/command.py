@@ -79,8 +79,8 @@ def compare_app(
     code is 0 with any answer, and 1 if the comparison is incomplete.
     """
     from .project import AppFlags
-    from .steps import Request, compare
+    from .steps import CompareFlags, compare
 
     app = AppFlags(nodes, run_config or [], node_config or [], server, client or [])
-    request = Request(app_dir, app, network_flags, target, budget_seconds, out, workers, ray)
+    request = CompareFlags(app_dir, app, network_flags, target, budget_seconds, out, workers, ray)
     return compare(request, as_json)

@@ -12,7 +12,7 @@ from ...server_free.algorithms.for_devices import TOPOLOGY, ForDevices, num_slot
 from ...server_free.errors import PlanError
 from ...server_free.options import refuse
 from ...server_free.schedules import SMALLEST_GROUP
-from .forecast import Predictor
+from .predictor import Predictor
 from .values import COMPLETE, CONVERTED, OWN, Entrant, Mixing
 
 _SPARSE = ("groups:8", "groups:4", "base-graph:3", "base-graph:1")

@@ -16,12 +16,13 @@ from pathlib import Path
 import msgspec
 
 from ...server_free.errors import PlanError, RunError
-from ...server_free.files import FolderInUse, FolderLock, flower_home
+from ...server_free.files import flower_home
 from ...server_free.support.logs import printable
 from ...server_free.support.validation import check_int, check_number, check_size
 from ...server_free.support.versions import flower_version, plugin_version
 from ..cli.network_flags import NetworkFlags
 from ..cli.node_configs import node_configs
+from ..deploy.programs import locked
 from ..report import Reading, read_all, write_report
 from ..report.reading import SERVED, plain
 from .answer import Answer, answer_of
@@ -36,7 +37,7 @@ INCOMPLETE, INTERRUPTED = 1, 130
 
 
 @dataclass(frozen=True)
-class Request:
+class CompareFlags:
     """The arguments of the command."""
 
     project: Path
@@ -72,7 +73,7 @@ class Request:
         return flower_home().absolute() / "gossip" / "compare" / name
 
 
-def compare(request: Request, as_json: bool) -> int:
+def compare(request: CompareFlags, as_json: bool) -> int:
     """Run a comparison, print its answer, and return the exit code."""
     try:
         with _ending_on_sigterm():
@@ -87,7 +88,7 @@ def compare(request: Request, as_json: bool) -> int:
     return INCOMPLETE if answer.verdict == "incomplete" else 0
 
 
-def answer_to(request: Request) -> Answer:
+def answer_to(request: CompareFlags) -> Answer:
     """Run a comparison, and write its report."""
     began = time.monotonic()
     request.check()
@@ -134,17 +135,14 @@ def _locked(folder: Path) -> Iterator[None]:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise RunError(f"{folder} cannot be created: {error.strerror}. Give --out.") from None
+    refusal = "{}. Wait for that comparison, or give another --out."
     with ExitStack() as stack:
-        try:
-            stack.callback(FolderLock(folder).release)
-        except FolderInUse as error:
-            raise RunError(f"{error}. Wait for that comparison, or give another --out.") from None
-        except OSError:  # this system has no locks
-            pass
+        with suppress(OSError):  # this system has no locks
+            stack.enter_context(locked(folder, 0.0, refusal))
         yield
 
 
-def _runner(request: Request, copy: ProjectCopy) -> Runner:
+def _runner(request: CompareFlags, copy: ProjectCopy) -> Runner:
     if request.ray:
         return RayRunner(copy.folder, copy.libraries)
     return LocalRunner(copy.folder, copy.libraries, request.workers or min(num_cores(), 4))

@@ -30,7 +30,7 @@ from ..report.reading import is_loss, metric_kind
 from ..report.targets import default_target, parse_target, wrong_direction
 from ..report.verdicts import as_text
 from .entrants import first_entrants, variation
-from .forecast import Predictor
+from .predictor import Predictor
 from .trials import FinishedTrial, Trials
 from .values import CONVERTED, OWN, Entrant, Goal, Setup, Trial
 from .wording import name_of

@@ -18,7 +18,7 @@ from ...server_free.peers.addresses import HostPort
 from ...server_free.support.logs import printable
 from ...server_free.support.platforms import check_peers_can_run
 from ..cli.flags import DEFAULT_MAX_MEMORY, parse_size
-from ..cli.node_configs import read_config
+from ..cli.node_configs import read_entries
 from ..cli.peer import STOP_SIGNALS, hangup, on_stop_signal
 from . import sites
 from .invitations import public_address, read_invitation
@@ -109,7 +109,7 @@ def join_coordinator(
     _make_private(file)
     address = None if advertise is None else public_address(advertise, "--advertise")
     parse_size(max_memory, "--max-memory")
-    values, _ = read_config("--node-config", node_config or ())
+    values, _ = read_entries("--node-config", node_config or ())
     site = Site(invitation, address, values, max_memory, _say, _say)
     if systemd:
         words = ["join", str(file), f"--max-memory={max_memory}"]

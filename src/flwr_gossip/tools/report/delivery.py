@@ -14,20 +14,9 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from ...server_free.plans import Plan
 from ...server_free.runs.reader import Run
-
-
-class Held(NamedTuple):
-    """The time at which a model was held, and the part of it that was added for collecting it.
-
-    ``collection_s`` is NaN if such a part is lacking, since the run has not recorded it.
-    """
-
-    seconds: float
-    collection_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,18 +42,22 @@ class Delivery:
         last = run.end.round if run.end else -1
         return Delivery(ends, served, last, _collection_s(run, ends), _is_common(run, plan))
 
-    def held(self, round: int, seconds: float) -> Held:
-        """Return when the model was held that an evaluation at this round and time has seen."""
+    def held(self, round: int, seconds: float) -> tuple[float, float]:
+        """Return when the model was held that an evaluation at this round and time has seen.
+
+        The second number is the part that was added for collecting it. It is NaN if such a part is
+        lacking, since the run has not recorded it.
+        """
         if round in self.served:
             seconds = self.served[round]
             # In older folders, the last row has the time of the round, without the mean's way.
             if round == self.last and seconds == self.ends.get(round) and self.collection_s > 0:
-                return Held(seconds + self.collection_s)
-            return Held(seconds)
+                return seconds + self.collection_s, 0.0
+            return seconds, 0.0
         if self.is_common or not round:
-            return Held(seconds)
+            return seconds, 0.0
         added_s = 0.0 if math.isnan(self.collection_s) else self.collection_s
-        return Held(seconds + added_s, self.collection_s)
+        return seconds + added_s, self.collection_s
 
 
 def _is_common(run: Run, plan: Plan | None) -> bool:

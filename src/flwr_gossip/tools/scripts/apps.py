@@ -336,8 +336,8 @@ def _client(context: Context) -> Any:
 def _process(
     root: Path, context: Context, command: str, start: Start, children: Children
 ) -> Process:
-    directory = partial(_directory, root, context)
     folders = Folders.of(root, context)
+    directory = partial(_directory, folders, context)
     return Process(folders, command, directory, start, children.replacements(folders.shown))
 
 
@@ -366,11 +366,10 @@ def _filled(command: str, context: Context) -> str:
     return re.sub(r"(?<!\$)\{([A-Za-z][\w-]*)(\+\d+)?\}", value, command)
 
 
-def _directory(root: Path, context: Context, script: Path) -> Path:
+def _directory(folders: Folders, context: Context, script: Path) -> Path:
     """Return the working directory. An installed app has no data files, but its project has."""
-    folders = Folders.of(root, context)
     config = {**context.run_config, **context.node_config}
-    inner = config.get("working-dir", ".") or script.parent.relative_to(root)
+    inner = config.get("working-dir", ".") or script.parent.relative_to(folders.app)
     directory = folders.project / str(inner)
     if not directory.is_dir():
         raise folders.no_directory(directory)

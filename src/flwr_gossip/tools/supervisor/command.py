@@ -41,7 +41,7 @@ import typer
 from ...server_free.errors import PlanError
 from ...server_free.files import TemporaryFolder
 from ...server_free.support.logs import printable, without_colour
-from ..cli.node_configs import node_configs, read_config
+from ..cli.node_configs import node_configs, read_entries
 from ..cli.peer import hangup, on_stop_signal
 from ..deploy.programs import flower_variables
 from ..deploy.sites import CONNECTION, has_coordinator, is_running
@@ -180,7 +180,7 @@ def _connection(
 
 def _fixed(flag: str, texts: Sequence[str], folder: Path) -> tuple[list[str], dict[str, object]]:
     """Return an option for ``flwr run`` and its values. A file is copied, since it may change."""
-    values, content = read_config(flag, texts)
+    values, content = read_entries(flag, texts)
     if content is None:
         return [f"{flag}={text}" for text in texts], values
     copy = folder / f"{flag.lstrip('-')}.toml"

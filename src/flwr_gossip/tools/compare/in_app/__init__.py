@@ -2,7 +2,7 @@
 
 - :mod:`.takeover` catches the call with which the app starts its strategy;
 - :mod:`.entrants` makes the strategy of the trial from that one;
-- :mod:`.probe` observes the mean model of each round, and :mod:`.judges` evaluate it;
+- :mod:`.probe` observes the mean model of each round, and :mod:`.evaluators` evaluate it;
 - :mod:`.curves` gives the evaluations their simulated times;
 - :mod:`.trial` runs all this.
 """

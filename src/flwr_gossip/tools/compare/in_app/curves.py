@@ -13,7 +13,7 @@ from ....server_free.runs.rows import EvaluationRow, ServerEvaluationRow, parse_
 from ....server_free.simulation.network.networks import Network
 from ....server_free.simulation.network.order_clock import TransferClock, collect
 from ..values import Point
-from .judges import Metrics
+from .evaluators import Metrics
 
 
 def curve_of(
@@ -51,7 +51,7 @@ def _upload_s(run: Run, round: int, network: Network, model_bytes: int) -> float
 
 
 def replace_evaluations(run: Run, curve: list[Point]) -> None:
-    """Give the run folder the judge's evaluations in place of the app's, for the report."""
+    """Give the run folder these evaluations in place of the app's own, for the report."""
     file = run.folder / METRICS
     lines = file.read_bytes().splitlines(keepends=True)
     replaced = EvaluationRow | ServerEvaluationRow

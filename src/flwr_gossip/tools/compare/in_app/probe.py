@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from flwr.app import Context, Message, MessageType, RecordDict
 
-from ....server_free.arrays.models import Model
+from ....server_free.arrays.models import Model, num_bytes
 from ....server_free.errors import PlanError
 from ....server_free.flower_internals import from_record, metrics_of
 from ..values import Work
@@ -196,7 +196,7 @@ class Probe:
         self._sum.add(before, examples if self._is_weighted else 1.0)
         self._calls[call.node_id] = examples, call.seconds
         after = self._model_among(call.returned) or before
-        self._sizes = sum(one.nbytes for one in after.values()), sum(a.size for a in after.values())
+        self._sizes = num_bytes(after), sum(array.size for array in after.values())
         if self._measures_updates:
             self._updates.add(before, after)
 

@@ -34,7 +34,7 @@ from ...report.contestants import how_isolated
 from ..values import Trial, TrialResult
 from .curves import curve_of, replace_evaluations
 from .entrants import Project
-from .judges import Judge, Judges, Metrics
+from .evaluators import Evaluator, Evaluators, Metrics
 from .probe import Probe
 from .takeover import Start, taking_over
 
@@ -115,8 +115,12 @@ def run_trial(
 
     def take(start: Start) -> NoReturn:
         project = Project(start, grid.num_nodes)
-        judges = Judges(project.plain, project.facts.is_old, start.arguments, grid.num_nodes, ask)
-        raise _Finished(_JudgedRun(trial, folder, grid, probe, judges).run(project, start, network))
+        evaluators = Evaluators(
+            project.plain, project.facts.is_old, start.arguments, grid.num_nodes, ask
+        )
+        raise _Finished(
+            _JudgedRun(trial, folder, grid, probe, evaluators).run(project, start, network)
+        )
 
     try:
         with grid, taking_over(take):
@@ -130,14 +134,14 @@ class _JudgedRun:
     """Evaluates the models of a run as they come, and ends the run once it has arrived."""
 
     def __init__(
-        self, trial: Trial, folder: Path, grid: _WatchedGrid, probe: Probe, judges: Judges
+        self, trial: Trial, folder: Path, grid: _WatchedGrid, probe: Probe, evaluators: Evaluators
     ) -> None:
         self._trial = trial
         self._folder = folder
         self._grid = grid
         self._probe = probe
-        self._judges = judges
-        self._judge: Judge | None = None
+        self._evaluators = evaluators
+        self._evaluator: Evaluator | None = None
         self._names: list[str] = []
         self._metrics: dict[int, Metrics] = {}
         self._put_off: tuple[int, Model] | None = None
@@ -176,7 +180,7 @@ class _JudgedRun:
         return TrialResult(
             strategy=project.facts,
             work=work,
-            judge=self._judge.description if self._judge else "",
+            judge=self._evaluator.description if self._evaluator else "",
             curve=curve,
             seconds=(run.end.simulated_seconds or 0.0) if run.end else 0.0,
             through_server=last.bytes_through_server if last else 0,
@@ -213,12 +217,12 @@ class _JudgedRun:
     def _evaluate_new(self) -> None:
         for round, model in self._probe.take():
             self._names = list(model)
-            if self._judge is None:
-                self._judge, self._metrics[round] = self._judges.choose(model)
+            if self._evaluator is None:
+                self._evaluator, self._metrics[round] = self._evaluators.choose(model)
             elif self._is_early(round):
                 self._put_off = round, model
             else:
-                self._evaluate(self._judge, round, model)
+                self._evaluate(self._evaluator, round, model)
 
     def _is_early(self, round: int) -> bool:
         """Return True for every other round while the run is still far from its goal."""
@@ -230,18 +234,18 @@ class _JudgedRun:
             return False
         return (before - first) / (goal.value - first) < _EARLY
 
-    def _evaluate(self, judge: Judge, round: int, model: Model) -> None:
+    def _evaluate(self, evaluator: Evaluator, round: int, model: Model) -> None:
         """Evaluate a model; if it has arrived, also the one before, if that was put off."""
-        self._metrics[round] = judge.evaluate(round, model)
+        self._metrics[round] = evaluator.evaluate(round, model)
         goal, put_off = self._trial.goal, self._put_off
         self._put_off = None
         if goal and put_off and goal.is_met(self._metrics[round]):
-            self._metrics[put_off[0]] = judge.evaluate(*put_off)
+            self._metrics[put_off[0]] = evaluator.evaluate(*put_off)
 
     def _evaluate_final(self, run: Run) -> None:
         """Evaluate the model that the run has delivered, and delete its file."""
         file = run.folder / MODEL
-        if not (self._judge and run.rounds and file.exists()):
+        if not (self._evaluator and run.rounds and file.exists()):
             return
         saved = load_file(file)
         file.unlink()
@@ -251,7 +255,7 @@ class _JudgedRun:
             and not self._has_arrived()
             and saved.keys() == {*self._names}
         ):
-            self._evaluate(self._judge, round, {name: saved[name] for name in self._names})
+            self._evaluate(self._evaluator, round, {name: saved[name] for name in self._names})
 
     def _run_folder(self) -> Path:
         with suppress(StopIteration):

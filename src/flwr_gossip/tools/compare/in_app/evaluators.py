@@ -37,7 +37,7 @@ Ask = Callable[[int, RecordDict], Message]
 
 
 @dataclass(frozen=True)
-class Judge:
+class Evaluator:
     """A way to evaluate ``(round, model)``. It gives no metrics for a round that the app skips."""
 
     description: str
@@ -45,7 +45,7 @@ class Judge:
 
 
 @dataclass(frozen=True)
-class Judges:
+class Evaluators:
     """The evaluations that an app has. ``arguments`` are those of the message API's ``start``."""
 
     strategy: Any
@@ -54,14 +54,14 @@ class Judges:
     num_nodes: int
     ask: Ask
 
-    def choose(self, initial: Model) -> tuple[Judge, Metrics]:
-        """Return the judge, and its metrics of the initial model; raise ``PlanError`` if none."""
+    def choose(self, initial: Model) -> tuple[Evaluator, Metrics]:
+        """Return an evaluator and the initial model's metrics; raise ``PlanError`` if none."""
         if metrics := self._at_server(0, initial):
-            return Judge("the app's evaluation at the server", self._at_server), metrics
+            return Evaluator("the app's evaluation at the server", self._at_server), metrics
         count = min(PANEL_SIZE, self.num_nodes)
         which = f"all {count}" if count == self.num_nodes else f"the same {count}"
-        judge = Judge(f"the app's evaluation at {which} nodes", self._at_nodes)
-        return judge, self._at_nodes(0, initial)
+        evaluator = Evaluator(f"the app's evaluation at {which} nodes", self._at_nodes)
+        return evaluator, self._at_nodes(0, initial)
 
     def _at_server(self, round: int, model: Model) -> Metrics:
         if self.is_old:
