@@ -250,7 +250,7 @@ def open_exchange(
     publishes_start = False
     # The user's rule comes first. All other ways compute a weighted sum, whatever the plan says,
     # and so would silently turn a median into a mean.
-    if not plan.is_linear:
+    if not plan._is_linear:
         if plan.mixer:
             averaging = UsersMixer(plan.mixer, context, whole, validator)
     elif options.secure and options.secure.in_turn:

@@ -22,7 +22,7 @@ from .sections.secure_sums import UPDATE_BITS
 from .support.logs import log
 from .topologies import Topology, resized
 
-Chosen = Mapping[str, Any]
+ChosenOptions = Mapping[str, Any]
 """Name -> value of the options that are not at their defaults."""
 
 
@@ -53,9 +53,9 @@ class Option:
 
     name: str
     values: str = ""  # describes those that pass
-    test: Callable[[Chosen], bool] = lambda chosen: True
+    test: Callable[[ChosenOptions], bool] = lambda chosen: True
 
-    def is_in(self, chosen: Chosen) -> bool:
+    def is_in(self, chosen: ChosenOptions) -> bool:
         """Return whether the option has one of these values."""
         return self.name in chosen and self.test(chosen)
 
@@ -66,7 +66,7 @@ class Off(Option):
 
     values: str = "False"
 
-    def is_in(self, chosen: Chosen) -> bool:
+    def is_in(self, chosen: ChosenOptions) -> bool:
         """Return whether the flag is not set."""
         return self.name not in chosen
 
@@ -86,7 +86,7 @@ class Rule:
     unless: Place | None = None
     in_place: ClassVar[str] = "{option} is {value}, but {place} {why}"
 
-    def message(self, option: str, chosen: Chosen, places: tuple[Place, ...]) -> str:
+    def message(self, option: str, chosen: ChosenOptions, places: tuple[Place, ...]) -> str:
         """Return the text for the user, or "" if the rule does not concern this run."""
         value, other = _shown(chosen[option]), self.where
         if self.unless in places:
@@ -117,56 +117,56 @@ class Limited(Rule):
     """The option is applied, after a warning of a surprising result."""
 
 
-def _algorithm(chosen: Chosen) -> Algorithm:
+def _algorithm(chosen: ChosenOptions) -> Algorithm:
     given = chosen["algorithm"]
     return given if isinstance(given, Algorithm) else get_algorithm(given)
 
 
-def _corrects(chosen: Chosen) -> bool:
+def _corrects(chosen: ChosenOptions) -> bool:
     """Return whether the algorithm has corrections that rely on W being applied as planned."""
     method = _algorithm(chosen)
     return bool(method.mixed) or method.needs_same_node or method.needs_planned_weights
 
 
-def _is_at_nodes(chosen: Chosen) -> bool:
+def _is_at_nodes(chosen: ChosenOptions) -> bool:
     method = _algorithm(chosen)
     return bool(method.local) or method.uses_speeds
 
 
-def _is_server_step(chosen: Chosen) -> bool:
+def _is_server_step(chosen: ChosenOptions) -> bool:
     return _algorithm(chosen).steps_after_mixing
 
 
-def _is_unweighted_step(chosen: Chosen) -> bool:
+def _is_unweighted_step(chosen: ChosenOptions) -> bool:
     return _is_server_step(chosen) and chosen.get("weighting") != "examples"
 
 
-def _saves_elsewhere(chosen: Chosen) -> bool:
+def _saves_elsewhere(chosen: ChosenOptions) -> bool:
     return chosen["checkpoint"] is not True and Path(chosen["checkpoint"]) != Path(chosen["resume"])
 
 
-def _changes(chosen: Chosen) -> bool:
+def _changes(chosen: ChosenOptions) -> bool:
     return isinstance(chosen["topology"], Topology) and chosen["topology"].period != 1
 
 
-def _is_directed(chosen: Chosen) -> bool:
+def _is_directed(chosen: ChosenOptions) -> bool:
     return isinstance(chosen["topology"], Topology) and not chosen["topology"].symmetric
 
 
-def _is_lopsided(chosen: Chosen) -> bool:
+def _is_lopsided(chosen: ChosenOptions) -> bool:
     return isinstance(chosen["topology"], Topology) and chosen["topology"]._sums != "both"
 
 
-def _needs_equal_shares(chosen: Chosen) -> bool:
+def _needs_equal_shares(chosen: ChosenOptions) -> bool:
     return _corrects(chosen) and not isinstance(_algorithm(chosen), PushSum)
 
 
-def _is_sparse(chosen: Chosen, name: str = "Teleportation's topology") -> bool:
+def _is_sparse(chosen: ChosenOptions, name: str = "Teleportation's topology") -> bool:
     topology = chosen[name]
     return getattr(topology, "spec", topology) != "complete"
 
 
-def _cannot_grow(chosen: Chosen) -> bool:
+def _cannot_grow(chosen: ChosenOptions) -> bool:
     topology = chosen["topology"]
     if not isinstance(topology, Topology):
         return False
@@ -187,6 +187,10 @@ _CORRECTING = Option("algorithm", "with corrections", _corrects)
 _SERVER_STEP = Option("algorithm", "of a server optimizer", _is_server_step)
 _BY_SPEED = Option("algorithm", "of for_devices", lambda chosen: _algorithm(chosen).uses_speeds)
 _CROSS_SITE = Option("compare", '"cross-site"', lambda chosen: chosen["compare"] == "cross-site")
+_SPARSE = Option("topology", 'other than "complete"', lambda c: _is_sparse(c, "topology"))
+_SPARSE_SLOTS = Option("Teleportation's topology", 'other than "complete"', _is_sparse)
+_ALONE = Option("topology", '"alone"', lambda chosen: chosen["topology"] == "alone")
+_FORWARD = Option("unreachable", '"forward"', lambda chosen: chosen["unreachable"] == "forward")
 
 _ONE_OUT = "leave one of them out."
 _EXACT = "a server optimizer needs the same exact average at all nodes"
@@ -292,7 +296,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             "as 'complete', 'base-graph:3' or 'ring'.",
         ),
         Refused(
-            Option("Teleportation's topology", 'other than "complete"', _is_sparse),
+            _SPARSE_SLOTS,
             "a sparse graph would give the nodes wrong shares: leave it out.",
         ),
     ),
@@ -314,7 +318,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             Option("algorithm", "with corrections, except push-sum", _needs_equal_shares),
         ),
         Refused(
-            Option("topology", 'other than "complete"', lambda c: _is_sparse(c, "topology")),
+            _SPARSE,
             f"{_EXACT}: use topology='complete', or FedAvg with momentum=0.9.",
             _SERVER_STEP,
         ),
@@ -345,7 +349,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             "can keep its optimizer's state in context.state.",
         ),
         Refused(
-            Option("topology", '"alone"', lambda chosen: chosen["topology"] == "alone"),
+            _ALONE,
             "the nodes exchange nothing: leave overlap out.",
         ),
         Refused(
@@ -383,7 +387,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     ),
     "wait_for": (
         Refused(
-            Option("topology", 'other than "complete"', lambda c: _is_sparse(c, "topology")),
+            _SPARSE,
             "a late node's update needs one exact average: use topology='complete', or "
             "max_staleness.",
         ),
@@ -413,11 +417,11 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     ),
     "secure": (
         Refused(
-            Option("topology", 'other than "complete"', lambda c: _is_sparse(c, "topology")),
+            _SPARSE,
             f"{_ONE_SUM}: use topology='complete'.",
         ),
         Refused(
-            Option("Teleportation's topology", 'other than "complete"', _is_sparse),
+            _SPARSE_SLOTS,
             f"{_ONE_SUM}: leave the topology out.",
         ),
         Refused(Option("robust"), f"clipping has to compare single models: {_ONE_OUT}"),
@@ -440,7 +444,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
         Refused(Option("compare"), f"the nodes would publish what they train alone: {_ONE_OUT}"),
         Refused(
-            Option("unreachable", '"forward"', lambda chosen: chosen["unreachable"] == "forward"),
+            _FORWARD,
             "a third node could swap the keys of a pair: use the option relay, which cannot.",
         ),
         Refused(_SEARCH, "would sum over other groups from the same model: set num_active."),
@@ -461,12 +465,12 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         Refused(_LOPSIDED, "error feedback needs nodes that count alike: use 'bf16'.", _CHOCO),
         Refused(_SIMULATE, "has no error feedback. Use another codec or an InProcessGrid.", _CHOCO),
         Refused(
-            Option("topology", 'other than "complete"', lambda c: _is_sparse(c, "topology")),
+            _SPARSE,
             f"{_SAME_BASE}: use topology='complete', or codec='bf16'.",
             _UPDATE,
         ),
         Refused(
-            Option("Teleportation's topology", 'other than "complete"', _is_sparse),
+            _SPARSE_SLOTS,
             f"{_SAME_BASE}: use topology='complete', or codec='bf16'.",
             _UPDATE,
         ),
@@ -502,7 +506,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     ),
     "relay": (
         Refused(
-            Option("unreachable", '"forward"', lambda chosen: chosen["unreachable"] == "forward"),
+            _FORWARD,
             "that mode shows the models to a third node, and is not needed: leave it out.",
         ),
         Ignored((*_SHARED_PEER, *_SIMULATE), "has no connections to relay. Leave it out."),
@@ -510,7 +514,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     "compare": (
         Refused(Option("fraction_evaluate"), "all nodes have to evaluate: leave that one out."),
         Refused(
-            Option("topology", '"alone"', lambda chosen: chosen["topology"] == "alone"),
+            _ALONE,
             "the nodes train alone already: choose another topology, or leave compare out.",
         ),
         _ONE_RUN,
@@ -576,14 +580,14 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
 }
 
 
-def refuse(chosen: Chosen, *places: Place) -> None:
+def refuse(chosen: ChosenOptions, *places: Place) -> None:
     """Raise ``PlanError`` if the table refuses the options together, or in one of the places."""
     for _, rule, message in _matches(chosen, places):
         if isinstance(rule, Refused):
             raise PlanError(message)
 
 
-def check_run(chosen: Chosen, *places: Place) -> Chosen:
+def check_run(chosen: ChosenOptions, *places: Place) -> ChosenOptions:
     """Return the options that a run applies, after one warning for each that has a rule.
 
     Call it once for each run that the user starts. Raises ``PlanError`` as :func:`refuse` does.
@@ -597,7 +601,7 @@ def check_run(chosen: Chosen, *places: Place) -> Chosen:
     return {name: v for name, v in chosen.items() if not isinstance(found.get(name), Ignored)}
 
 
-def _matches(chosen: Chosen, places: tuple[Place, ...]) -> Iterator[tuple[str, Rule, str]]:
+def _matches(chosen: ChosenOptions, places: tuple[Place, ...]) -> Iterator[tuple[str, Rule, str]]:
     for option, rules in TABLE.items():
         for rule in rules if option in chosen else ():
             if message := rule.message(option, chosen, places):

@@ -28,7 +28,7 @@ from typing import NamedTuple
 from .algorithms import DSGD, Momentum
 from .algorithms.overlap import Overlap
 from .errors import PlanError
-from .options import Chosen, Place, refuse
+from .options import ChosenOptions, Place, refuse
 from .plans import Plan
 from .run_forecast import WORTHWHILE
 from .schedules import AllActive
@@ -49,7 +49,7 @@ class Advice(NamedTuple):
     text: str
 
 
-def switched(plan: Plan, chosen: Chosen, *places: Place) -> Plan | None:
+def switched(plan: Plan, chosen: ChosenOptions, *places: Place) -> Plan | None:
     """Return the plan with the other value of ``overlap``; None if that cannot be advised."""
     beta = chosen.get("momentum", 0.0)
     if plan.algorithm.overlaps:

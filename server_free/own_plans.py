@@ -12,10 +12,9 @@ from .algorithms import DSGD, Algorithm
 from .algorithms.push_sum import PushSum
 from .decisions import checked_row
 from .errors import PlanError
-from .options import Chosen, refuse
+from .options import ChosenOptions, refuse
 from .plans import Plan
-from .schedules import VACANT, Listed
-from .schedules import Chosen as ChosenNodes
+from .schedules import VACANT, Chosen, Listed
 from .support.logs import log
 from .support.validation import check_size
 from .topologies import Topology, from_spec, num_parts
@@ -33,10 +32,10 @@ def as_data(plan: Plan, chooses_nodes: bool) -> Plan:
 
     Unless the run ``chooses_nodes`` as it goes, a :class:`.Chosen` is a user's list.
     """
-    if isinstance(plan.schedule, ChosenNodes) and not chooses_nodes:
+    if isinstance(plan.schedule, Chosen) and not chooses_nodes:
         plan.schedule.check()
         plan = replace(plan, schedule=Listed(plan.schedule))
-    if plan.has_own_schedule and plan.num_rounds:
+    if plan._has_own_schedule and plan.num_rounds:
         for round in range(1, plan.num_rounds + 1):
             if set(plan.active(round)) == {VACANT}:
                 raise PlanError(
@@ -94,7 +93,7 @@ def _tabulated(topology: Topology, num_phases: int) -> Topology:
     return from_rows(name, [[row(node, phase) for node in nodes] for phase in phases])
 
 
-def check_graph(plan: Plan, chosen: Chosen) -> None:
+def check_graph(plan: Plan, chosen: ChosenOptions) -> None:
     """Warn once if a user's graph has islands or favours nodes; raise ``PlanError`` if it is unfit.
 
     ``chosen`` are the options of the run.

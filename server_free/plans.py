@@ -213,7 +213,7 @@ class Plan:
         """True if all slots give all models the same weight, so that one row serves them all."""
         cache = self._cache
         if cache.is_complete is None:
-            cache.is_complete = self._has_complete_graph and not self.has_decided_rows
+            cache.is_complete = self._has_complete_graph and not self._has_decided_rows
         return cache.is_complete
 
     @property
@@ -225,25 +225,25 @@ class Plan:
         """Return whether this round is complete, even if ``configure_round`` has changed others."""
         if self.is_complete or not self.decided:
             return self.is_complete
-        decision = self.decision(round)
+        decision = self._decision(round)
         return not (decision and decision.rows) and self._has_complete_graph
 
     @property
-    def is_linear(self) -> bool:
+    def _is_linear(self) -> bool:
         """True if a mixed model is the weighted sum. Only then can nodes share the work on it."""
         return not (self.robust or self.mixer)
 
     @property
-    def has_own_schedule(self) -> bool:
+    def _has_own_schedule(self) -> bool:
         """True if the schedule is a user's, which only the ServerApp can compute."""
         return type(self.schedule) not in (AllActive, Teleport, Batches, Chosen)
 
     @property
-    def has_decided_rows(self) -> bool:
+    def _has_decided_rows(self) -> bool:
         """True if ``configure_round`` has changed W in any round."""
         return any(one.rows for one in self.decided)
 
-    def decision(self, round: int) -> Decision | None:
+    def _decision(self, round: int) -> Decision | None:
         """Return the change that ``configure_round`` has made to a round, if any."""
         if not self.decided:
             return None
@@ -263,7 +263,7 @@ class Plan:
     @property
     def has_idle_nodes(self) -> bool:
         """True if only some nodes may be active in a round, as in Teleportation."""
-        return self.num_slots < self.num_nodes or self.has_own_schedule or not self.is_known_ahead
+        return self.num_slots < self.num_nodes or self._has_own_schedule or not self.is_known_ahead
 
     def live_in(self, round: int) -> tuple[int, ...] | None:
         """Return the live nodes of a round, sorted; None means all nodes."""
@@ -330,14 +330,14 @@ class Plan:
 
     def active(self, round: int) -> tuple[int, ...]:
         """Return the active set A_t, slot -> node; ``VACANT`` marks a slot without a holder."""
-        decision = self.decision(round)
+        decision = self._decision(round)
         return decision.active if decision else self._scheduled(round)
 
     def _scheduled(self, round: int) -> tuple[int, ...]:
         key = self._schedule_key(round)
         if (nodes := self._cache.active.get(key)) is not None:
             return nodes
-        if self.has_own_schedule:
+        if self._has_own_schedule:
             return self._cache.active.keep(key, _by_own_schedule(self, round))
         always = isinstance(self.schedule, AllActive)
         nodes = self.schedule.active(1 if always else round, self.live_in(round))
@@ -345,7 +345,7 @@ class Plan:
 
     def _active_key(self, round: int) -> int:
         """Return the cache key of a round's active set."""
-        return -round if self.decision(round) else self._schedule_key(round)
+        return -round if self._decision(round) else self._schedule_key(round)
 
     def _schedule_key(self, round: int) -> int:
         """Return the cache key of a scheduled set: the round, or the live list if all are active.
@@ -364,12 +364,12 @@ class Plan:
         starts with the live list. The slots of nodes that join later do not count. With
         ``speeds``, it may be one for this round alone.
         """
-        if (decision := self.decision(round)) and decision.rows:
+        if (decision := self._decision(round)) and decision.rows:
             return decision.topology, 1
         varies = type(self.schedule) in (Chosen, Batches)  # each round has other vacant slots
         place = 0 if varies else bisect_right(self.live, round, key=itemgetter(0))
         key: Hashable = place
-        if self.has_own_schedule:
+        if self._has_own_schedule:
             key = place, tuple(node == VACANT for node in self._scheduled(round))
         if (found := self._cache.topologies.get(key)) is None:
             active = self._scheduled(round) if key else ()
@@ -551,7 +551,7 @@ class Plan:
         """Return the plan as JSON; see :class:`PlanContent`."""
         text = to_json(PlanContent.of(self)).decode()
         # Earlier releases can read all other plans. These they would recompute wrongly.
-        if self.mixer or self.speeds or self.has_own_schedule or not self.is_known_ahead:
+        if self.mixer or self.speeds or self._has_own_schedule or not self.is_known_ahead:
             return f'{{"format":{PLAN.number},{text[1:]}'
         if isinstance(self.schedule, Chosen | Batches):
             return f'{{"format":{_WITH_TURNS},{text[1:]}'
@@ -702,7 +702,7 @@ class PlanContent(msgspec.Struct):
     def of(plan: Plan, rounds: range | None = None) -> PlanContent:
         """Return the content of ``plan``; of a user's schedule and speeds, only these rounds."""
         schedule = plan.schedule
-        is_own = plan.has_own_schedule
+        is_own = plan._has_own_schedule
         rounds = range(1, plan.num_rounds + 1) if rounds is None else rounds
         return PlanContent(
             topology=plan.topology.spec,

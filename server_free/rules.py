@@ -131,6 +131,18 @@ class Mixer:
         return f"{type(self).__name__}()"
 
 
+def imported(what: str, name: str) -> Any:
+    """Return the user's class with a ``name`` such as "my_app.rules:Mine"; raises ``PlanError``."""
+    module, _, attribute = name.partition(":")
+    try:
+        return attrgetter(attribute)(import_module(module))
+    except Exception as error:
+        raise PlanError(
+            f"cannot import the {what} {name!r} ({one_line(error)}); define it at the top "
+            "level of a module of your app, that all nodes have."
+        ) from None
+
+
 class MixerSpec(msgspec.Struct, frozen=True):
     """A mixer as it is sent and stored. Only :meth:`make` imports the user's code."""
 
@@ -164,14 +176,7 @@ class MixerSpec(msgspec.Struct, frozen=True):
 
     def make(self) -> Mixer:
         """Return a new object of the user's class; raises ``PlanError`` if that is impossible."""
-        module, _, name = self.name.partition(":")
-        try:
-            kind: Any = attrgetter(name)(import_module(module))
-        except Exception as error:
-            raise PlanError(
-                f"cannot import the mixer {self.name!r} ({one_line(error)}); define it at the top "
-                "level of a module of your app, that all nodes have."
-            ) from None
+        kind = imported("mixer", self.name)
         if not (isinstance(kind, type) and issubclass(kind, Mixer)):
             raise PlanError(f"{self.name!r} is not a subclass of flwr_gossip.Mixer.")
         try:

@@ -409,7 +409,7 @@ def _planner(
 ) -> OrderPlanner:
     settings = spec.settings
     admits = _admits(settings, kind)
-    relays = settings.relays if runtime.deployed else ()
+    relays = settings._relays if runtime.deployed else ()
     admits = admits and not settings.rehearsal
     check = partial(_check_members, settings)
     has_spares = plan.has_idle_nodes and runtime.deployed and not spec.orders_models

@@ -111,7 +111,7 @@ class Gossip(Decentralized):
         if robust:
             _check_degrees(topology, robust)
         schedule = Chosen(num_nodes, num_nodes) if self._is_ordered else AllActive(num_nodes)
-        mixer = self.settings.mixer_spec
+        mixer = self.settings._mixer_spec
         return Plan(topology, schedule, num_rounds, algorithm=algorithm, robust=robust, mixer=mixer)
 
     def describe(self) -> str:

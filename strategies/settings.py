@@ -25,7 +25,7 @@ from ..server_free.errors import GossipError, ModelError, PlanError
 from ..server_free.flower_internals import from_record
 from ..server_free.invited import own_coordinator
 from ..server_free.messages import INITIAL_RECORD, RECORD
-from ..server_free.options import Chosen, Place, refuse
+from ..server_free.options import ChosenOptions, Place, refuse
 from ..server_free.rules import Mixer, MixerSpec
 from ..server_free.schedules import check_seed
 from ..server_free.support.validation import check_int, check_number
@@ -472,16 +472,16 @@ class Settings:
         object.__setattr__(self, "relay", _check_relay(self.relay) or None)
         self._check_folders()
         self._check_keys()
-        _ = self.mixer_spec  # raises an error if the nodes could not make the mixer
+        _ = self._mixer_spec  # raises an error if the nodes could not make the mixer
         refuse(self.changed())
 
     @property
-    def mixer_spec(self) -> MixerSpec | None:
+    def _mixer_spec(self) -> MixerSpec | None:
         """The option ``mixer`` as a plan has it."""
         return None if self.mixer is None else MixerSpec.of(self.mixer)
 
     @property
-    def relays(self) -> tuple[str, ...]:
+    def _relays(self) -> tuple[str, ...]:
         """The relays of a deployment: those of the option ``relay``, or else the coordinator's."""
         if self.relay or self.unreachable == "forward":
             return tuple(self.relay or ())
@@ -489,7 +489,7 @@ class Settings:
         return (coordinator.relay,) if coordinator else ()
 
     @property
-    def is_linear(self) -> bool:
+    def _is_linear(self) -> bool:
         """As in a :class:`.Plan`."""
         return not self.robust and self.mixer is None
 
@@ -509,7 +509,7 @@ class Settings:
         """True if the codec or the algorithm keeps state that is tied to a node's neighbours."""
         return Codec(self.codec).feeds_back or (self.method.needs_same_node and not self.overlap)
 
-    def changed(self) -> Chosen:
+    def changed(self) -> ChosenOptions:
         """Return the options that are not at their defaults."""
         values = {field.name: getattr(self, field.name) for field in fields(self)}
         for name in ("checkpoint", "resume"):

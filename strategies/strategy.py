@@ -124,7 +124,7 @@ class Decentralized(SegmentStrategy):
         chosen = dict(self.settings.changed())
         if self._own_rounds:
             chosen["configure_round"] = self._own_rounds
-        if plan and plan.has_own_schedule:
+        if plan and plan._has_own_schedule:
             chosen["schedule"] = type(plan.schedule)
         return chosen
 
@@ -342,13 +342,13 @@ class Decentralized(SegmentStrategy):
     def _whole_plan(self, num_nodes: int, num_rounds: int) -> Plan:
         """Return the result of :meth:`plan` with all rules of the user, ready to be sent."""
         plan = as_data(self.plan(num_nodes, num_rounds), self._chooses_nodes)
-        if plan.decided or plan.mixer not in (None, self.settings.mixer_spec):
+        if plan.decided or plan.mixer not in (None, self.settings._mixer_spec):
             raise PlanError(
                 "plan() returns the rules of another run. Give the strategy that run's mixer=, and "
                 "repeat its rounds in configure_round."
             )
-        plan = replace(plan, mixer=self.settings.mixer_spec, is_known_ahead=not self._own_rounds)
-        if plan.has_own_schedule:
+        plan = replace(plan, mixer=self.settings._mixer_spec, is_known_ahead=not self._own_rounds)
+        if plan._has_own_schedule:
             refuse({**self._chosen(plan), "Teleportation's topology": plan.topology})
         return plan
 

@@ -180,7 +180,7 @@ class Teleportation(Decentralized):
         topology = topology_for(self.topology, count)
         if schedule.num_slots > count:  # batches need the complete graph
             topology = from_spec(topology.spec, schedule.num_slots)
-        mixer = self.settings.mixer_spec
+        mixer = self.settings._mixer_spec
         return Plan(algorithm.fit(topology), schedule, num_rounds, algorithm=algorithm, mixer=mixer)
 
     def rehearsal_plan(self, num_nodes: int, num_rounds: int) -> Plan:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict, is_dataclass
-from importlib import import_module
 from logging import WARNING
 from typing import Any
 
 import msgspec
 import numpy as np
 
-from ..errors import PlanError, one_line
+from ..errors import PlanError
+from ..rules import imported
 from ..support.logs import log
 from ..support.tracebacks import with_place
 from .algorithm import Algorithm, State, Vector
@@ -38,19 +38,12 @@ def get_algorithm(name: object, options: Mapping[str, Any] | None = None) -> Alg
         raise PlanError(f"algorithm is a class, allowed is an object: {name.__name__}().")
     kind = ALGORITHMS.get(str(name))
     if kind is None:
-        module, colon, attribute = str(name).partition(":")
-        if not colon:
+        if ":" not in str(name):
             raise PlanError(
                 f"algorithm is {name!r}, allowed are {', '.join(ALGORITHMS)} and an object of your "
                 "own subclass of flwr_gossip.server_free.algorithms.Algorithm."
             )
-        try:
-            kind = getattr(import_module(module), attribute)
-        except Exception as error:
-            raise PlanError(
-                f"cannot import the algorithm {name!r} ({one_line(error)}); define it at the top "
-                "level of a module of your app, that all nodes have."
-            ) from None
+        kind = imported("algorithm", str(name))
     if not (isinstance(kind, type) and issubclass(kind, Algorithm)):
         raise PlanError(
             f"{name!r} is not a subclass of flwr_gossip.server_free.algorithms.Algorithm."

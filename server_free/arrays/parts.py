@@ -167,7 +167,7 @@ def group(
     The result is empty if they average nothing exactly, if more than models is averaged, or if
     their :func:`count` is 0.
     """
-    if not plan.is_linear or plan.algorithm.mixed or not model_bytes:
+    if not plan._is_linear or plan.algorithm.mixed or not model_bytes:
         return ()
     if has_repeats(plan, round):  # a part is known by its node, and not by its slot
         return ()

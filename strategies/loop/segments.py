@@ -168,7 +168,7 @@ class SegmentLoop:
             leave_out_unreached(run)
             plan = run.planner.next_plan(run.spec, run.state)
         run.apply(ProgressChange(plan=plan))
-        if plan.has_own_schedule and plan.live_in(run.state.last + 1) is not None:
+        if plan._has_own_schedule and plan.live_in(run.state.last + 1) is not None:
             warn_once(self._warned, _WITHOUT_ABSENT, _WITHOUT_ABSENT)
         if self._steering:
             self._steer(self._steering)

@@ -122,7 +122,7 @@ def _safe_codecs(settings: Settings, plan: Plan) -> tuple[str, ...]:
     if algorithm.keeps_errors or algorithm.mixed:
         return CHOICE[:2]
     # A node that was idle lacks the last average, and would have to fetch it.
-    may_differ = plan.has_idle_nodes or not plan.is_linear or settings.max_staleness
+    may_differ = plan.has_idle_nodes or not plan._is_linear or settings.max_staleness
     return EXACT_CHOICE if plan.is_complete and not may_differ else CHOICE
 
 

@@ -25,7 +25,7 @@ def is_shared(spec: RunSpec, plan: Plan) -> bool:
     """
     if not spec.has_common_model or not spec.settings.final_average or plan.mixer:
         return False
-    return plan.has_decided_rows or num_parts(plan.topology, range(plan.num_slots)) == 1
+    return plan._has_decided_rows or num_parts(plan.topology, range(plan.num_slots)) == 1
 
 
 def is_common(plan: Plan, in_parts: bool) -> bool:

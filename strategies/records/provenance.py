@@ -106,7 +106,7 @@ class Provenance:
         if (one := next(blocked, None)) is None:
             return ""
         check = "--listen, --advertise, certificates and firewalls"
-        if spec.settings.relays:
+        if spec.settings._relays:
             check = "that the option relay has the relay's address, and that the sites can reach it"
         return (
             f"Node {one.reader} got none from node {one.holder}: {brief(one.reason, MAX_TEXT)}. "
@@ -206,10 +206,10 @@ def _with_shares(
     settings, intended = spec.settings, shares.intended.copy()
     # These mix by the models' values, by their times, or for several candidates at once.
     plan = state.plan
-    if not plan.is_linear or settings.max_staleness or isinstance(state.result, SearchResult):
+    if not plan._is_linear or settings.max_staleness or isinstance(state.result, SearchResult):
         return verdict
     # The user has chosen other shares than equal ones.
-    if plan.has_decided_rows or plan.has_own_schedule or plan.topology._sums == "rows":
+    if plan._has_decided_rows or plan._has_own_schedule or plan.topology._sums == "rows":
         return verdict
     if settings.weighting == EXAMPLES and settings.pools_metrics:  # the sizes are the group's mean
         return verdict

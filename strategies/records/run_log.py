@@ -188,7 +188,7 @@ class RunLog:
         if result.digest:
             log(INFO, "The final model has the digest %s.", short(result.digest))
         plan = None if isinstance(result, SearchResult) else result.plan
-        if plan and plan.has_idle_nodes and plan.is_known_ahead and not plan.has_own_schedule:
+        if plan and plan.has_idle_nodes and plan.is_known_ahead and not plan._has_own_schedule:
             _log_turns(plan)
         verdict = str(result.verdict)
         for line in result.problems():

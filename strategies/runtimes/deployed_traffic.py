@@ -116,7 +116,7 @@ class DeployedTraffic:
             pauses = self.policy.pauses_after(last, plan.num_rounds)
             if not (pauses or self.policy.waits_for_metrics):
                 return {}
-            if not plan.is_linear or any(task.holders for task in order.tasks.values()):
+            if not plan._is_linear or any(task.holders for task in order.tasks.values()):
                 return fetched
             if not pauses and self._mixed_again != last:  # no models are stored, so each node mixes
                 self._mixed_again = last

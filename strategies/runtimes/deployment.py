@@ -55,7 +55,7 @@ class Deployment(Runtime):
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
         """Wait for the leases, and check the relays; see :meth:`.Relays.check`."""
         roster, settings = self._roster, spec.settings
-        self._relays = open_relays(settings.relays, roster)
+        self._relays = open_relays(settings._relays, roster)
         if can_lease(roster):
             tokens = self._relays.tokens if self._relays else {}
             length = settings.rounds_per_message

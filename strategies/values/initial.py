@@ -91,7 +91,7 @@ class InitialModel:
         if private and len(private) == len(model):
             raise PlanError(f"private is {list(patterns)!r}, which leaves no array to exchange.")
         chosen = chosen_roles(model, settings.roles or {})
-        is_exact = settings.codec == NONE and settings.is_linear
+        is_exact = settings.codec == NONE and settings._is_linear
         only_averages = type(settings.method) is DSGD
         is_flowers = only_averages or settings.method.steps_after_mixing
         as_server = replaces_server and is_exact and is_flowers
@@ -209,7 +209,7 @@ def _roles(model: Model, settings: Settings, as_server: bool, private: Collectio
     """Return the roles of a run, in which those arrays are watched whose guessed role matters."""
     roles = find_roles(model, settings.roles or {}, settings.travelling)
     chosen = chosen_roles(model, settings.roles or {})
-    if not settings.is_linear:  # nobody could tell which of the models has the right lengths
+    if not settings._is_linear:  # nobody could tell which of the models has the right lengths
         roles = replace(roles, growing={})
     if as_server and settings.method.steps_after_mixing:
         roles = as_at_a_server(model, roles, chosen)

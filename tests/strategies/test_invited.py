@@ -94,7 +94,7 @@ def test_a_resume_does_without_a_site_that_was_revoked_meanwhile(record, tmp_pat
 )
 def test_the_coordinators_relay_is_the_default(record, options, expected):
     record()
-    assert Gossip(**options).settings.relays == expected
+    assert Gossip(**options).settings._relays == expected
 
 
 @pytest.mark.slow

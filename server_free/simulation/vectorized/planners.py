@@ -9,7 +9,7 @@ from typing import Protocol, runtime_checkable
 
 from ...compression.codec import NONE, Codec
 from ...errors import PlanError
-from ...options import Chosen, Place, check_run, refuse
+from ...options import ChosenOptions, Place, check_run, refuse
 from ...own_plans import check_graph
 from ...plans import Plan
 from ...searches import Search
@@ -38,7 +38,7 @@ class Searcher(Protocol):
 class _TracksChanges(Protocol):
     """The ``settings`` of this package's strategies, which cannot be imported here."""
 
-    def changed(self) -> Chosen:
+    def changed(self) -> ChosenOptions:
         """Return the options that differ from their defaults."""
 
 
@@ -66,12 +66,12 @@ class Checked:
         return self.own_plan
 
 
-def changed_settings(strategy: object) -> Chosen | None:
+def changed_settings(strategy: object) -> ChosenOptions | None:
     """Return the options chosen for a strategy of this package; None for any other planner."""
     settings = getattr(strategy, "settings", None)
     if not isinstance(settings, _TracksChanges):
         return None
-    chosen: Chosen = getattr(strategy, "_chosen", settings.changed)()
+    chosen: ChosenOptions = getattr(strategy, "_chosen", settings.changed)()
     return chosen
 
 

@@ -10,7 +10,7 @@ from statistics import median
 from ...addons.late_sites.closing import GRACE, STABLE_DELAY, num_needed
 from ...server_free.errors import PlanError
 from ...server_free.forecast import MeasuredSpeed
-from ...server_free.options import Chosen, Place, refuse
+from ...server_free.options import ChosenOptions, Place, refuse
 from ...server_free.plans import Plan
 from ...server_free.run_forecast import STANDS_OUT
 
@@ -40,7 +40,7 @@ def more_rounds(speed: MeasuredSpeed, share: float, examples: Mapping[int, float
 
 
 def advised_share(
-    plan: Plan, speed: MeasuredSpeed, chosen: Chosen, places: Sequence[Place]
+    plan: Plan, speed: MeasuredSpeed, chosen: ChosenOptions, places: Sequence[Place]
 ) -> float | None:
     """Return the value of ``wait_for`` for the slow nodes; None if there are none, or no such run.
 

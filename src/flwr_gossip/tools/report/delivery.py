@@ -67,7 +67,7 @@ def _is_common(run: Run, plan: Plan | None) -> bool:
     options = run.config.strategy.get("settings")
     if isinstance(options, dict) and (options.get("robust") or options.get("max_staleness")):
         return False
-    if plan.mixer or plan.has_decided_rows:
+    if plan.mixer or plan._has_decided_rows:
         return False
     return plan.topology.spec == "complete" or plan.num_slots == 1
 

@@ -47,7 +47,7 @@ def ending_order(
     stop = SegmentStop(caller.training, segment, order.first, order.last, identity, hold_s)
     recall = Recall(stop, frozenset(order.tasks), settings.peer_timeout)
     peers = {node: PeerAddress.of(reply) for node, reply in enumerate(caller.peers)}
-    relays = settings.relays
+    relays = settings._relays
     tickets = [
         find_token(relay, place, len(relays)).ticket(relay, caller.training, NO_NODE)
         for place, relay in enumerate(relays)

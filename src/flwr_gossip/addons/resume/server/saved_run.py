@@ -206,7 +206,7 @@ class SavedRun:
     def _check_schedule(self, plan: Plan) -> None:
         """Raise ``CheckpointError`` unless a user's schedule gives the rounds so far again."""
         earlier = self.state.plan
-        if not (plan.has_own_schedule or earlier.has_own_schedule):
+        if not (plan._has_own_schedule or earlier._has_own_schedule):
             return
         plan = replace(plan, live=earlier.live, decided=earlier.decided)
         for round in range(1, self.state.last + 1):

@@ -156,7 +156,7 @@ def contents_of(plan: Plan, order: SegmentOrder, records: UserRecords, arrays_ke
     headers = sorted(records.headers.items())
     fields = order.first, order.last, plan.active(order.first), tasks, model, headers, records.keys
     digest.update(repr(fields).encode())
-    if decision := plan.decision(order.first):  # its rows decide whether models are sent in parts
+    if decision := plan._decision(order.first):  # its rows decide whether models are sent in parts
         digest.update(repr(decision.rows).encode())
     if records.by_node is None:
         # The clients set the round themselves, and the config may be that of an earlier one.
