@@ -96,7 +96,7 @@ def test_the_limits_are_those_of_the_code() -> None:
 def test_the_epsilon_of_many_rounds(row: list[str]) -> None:
     epsilon, rounds, counted, exact = map(float, row)
     delta = 1e-5
-    noise = local_noise([LocalDpMod(1.0, 2.0, epsilon, delta)])
+    noise = local_noise(LocalDpMod(1.0, 2.0, epsilon, delta))
     assert noise is not None
     mu = sqrt(rounds) / noise.noise_multiplier
     assert mu == pytest.approx(epsilon * sqrt(rounds / (2 * log(1.25 / delta))))

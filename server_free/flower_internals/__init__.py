@@ -32,7 +32,6 @@ from .grids import announced_replies, empty_run, is_simulation, set_message_id, 
 from .lookup import find_function, is_flowers, missing, warn_missing
 from .loop_log import QuietRounds, without_routine_lines
 from .mods import (
-    LOCAL_DP_MODS,
     ClientAppCallable,
     Mod,
     Placement,
@@ -70,7 +69,6 @@ from .run_config import flatten_dict, parse_config_args
 from .sizes import content_bytes
 
 __all__ = [
-    "LOCAL_DP_MODS",
     "ClientAppCallable",
     "ErrorCode",
     "Mod",

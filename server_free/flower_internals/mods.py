@@ -8,7 +8,6 @@ refused: without these checks, a mod could be skipped or miscounted in silence.
 from __future__ import annotations
 
 import sys
-from abc import ABCMeta
 from collections.abc import Callable, Iterator
 from copy import copy
 from dataclasses import dataclass
@@ -17,30 +16,17 @@ from inspect import getclosurevars
 from itertools import islice
 from traceback import walk_stack
 from types import CodeType
-from typing import Any
 
 from flwr.app import Context, Message, Metadata, RecordDict
 from flwr.clientapp import ClientApp
 
-from .lookup import extends, missing
+from .lookup import missing
 
 ClientAppCallable = Callable[[Message, Context], Message]
 Mod = Callable[[Message, Context, ClientAppCallable], Message]
 
 _FEATURE = "gossip_mod, which checks the order and the noise of the app's mods,"
 _MAX_DEPTH = 200
-
-
-class _LocalDpMod(metaclass=ABCMeta):  # noqa: B024
-    """Stands for each ``LocalDpMod`` of Flower in ``isinstance``, without importing any."""
-
-    @classmethod
-    def __subclasshook__(cls, kind: type) -> bool:
-        return extends(kind, "LocalDpMod")
-
-
-LOCAL_DP_MODS: Any = (_LocalDpMod,)
-"""Flower's mods that add noise at the node: for the message API, and for a ``client_fn``."""
 
 
 @dataclass(frozen=True, slots=True)

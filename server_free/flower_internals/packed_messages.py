@@ -1,52 +1,33 @@
 """Flower's messages as bytes, for the way through a peer.
 
-Flower's own functions for this are internal, copy each array three times, and fail above 2 GB. A
-packed message is the length of its head, the head in MessagePack, and the data of its arrays.
+Flower's own functions for this are internal, copy each array three times, and fail above 2 GB.
+A packed message has the form of :mod:`.packed_records`, with its metadata in the head.
 """
 
 from __future__ import annotations
 
 import math
 from inspect import signature
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
 from flwr.app import (
-    Array,
-    ArrayRecord,
-    ConfigRecord,
     Error,
     Message,
     Metadata,
-    MetricRecord,
-    RecordDict,
 )
 
 from ..errors import WireError
 from ..support.logs import brief
+from .packed_records import RecordHeads, read_head, read_records, split_records, with_head
 
-_LENGTH_BYTES = 8
 _FIELDS = tuple(signature(Metadata).parameters)
 """Those of this release. The ServerApp and a client may have different ones."""
-
-Size = Annotated[int, msgspec.Meta(ge=0)]
-
-
-class _Arrays(msgspec.Struct, tag=True, array_like=True):
-    arrays: dict[str, tuple[str, tuple[Size, ...], str, Size]]  # dtype, shape, stype, bytes
-
-
-class _Metrics(msgspec.Struct, tag=True, array_like=True):
-    values: dict[str, Any]
-
-
-class _Config(msgspec.Struct, tag=True, array_like=True):
-    values: dict[str, Any]
 
 
 class _Head(msgspec.Struct, array_like=True):
     metadata: dict[str, int | float | str | None]
-    records: dict[str, _Arrays | _Metrics | _Config]
+    records: RecordHeads
     error: tuple[int, str | None] | None
 
 
@@ -55,30 +36,10 @@ def pack(message: Message) -> list[bytes]:
 
     The data of the arrays are not copied.
     """
-    records: dict[str, _Arrays | _Metrics | _Config] = {}
-    data = []
-    for key, record in message.content.items() if message.has_content() else ():
-        if isinstance(record, ArrayRecord):
-            arrays = record.items()
-            records[key] = _Arrays({n: (a.dtype, a.shape, a.stype, len(a.data)) for n, a in arrays})
-            data += [array.data for array in record.values()]
-        elif isinstance(record, MetricRecord):
-            records[key] = _Metrics(dict(record.items()))
-        else:
-            records[key] = _Config(dict(record.items()))
+    records, data = split_records(message.content if message.has_content() else {})
     metadata = {name: getattr(message.metadata, name, None) for name in _FIELDS}
     error = (message.error.code, message.error.reason) if message.has_error() else None
-    head = msgspec.msgpack.encode(_Head(metadata, records, error), enc_hook=_builtin)
-    return [len(head).to_bytes(_LENGTH_BYTES, "little"), head, *data]
-
-
-def _builtin(value: Any) -> Any:
-    """Return an instance of a subclass, such as numpy's float64, as its built-in type."""
-    kinds: tuple[type, ...] = (float, int, str, bytes)
-    for kind in kinds:
-        if isinstance(value, kind):
-            return kind(value)
-    raise TypeError(f"a message cannot carry a value of {type(value)}")
+    return with_head(_Head(metadata, records, error), data)
 
 
 def unpack(data: bytes) -> Message:
@@ -124,24 +85,11 @@ class _ReplyFields(msgspec.Struct):
 
 def _read(data: bytes) -> tuple[_Head, Any]:
     """Return the head, and the ``RecordDict`` or the ``Error`` of a packed message."""
-    view = memoryview(data)
-    start = _LENGTH_BYTES + int.from_bytes(view[:_LENGTH_BYTES], "little")
     try:
-        head = msgspec.msgpack.decode(view[_LENGTH_BYTES:start], type=_Head)
-        content = RecordDict()
-        for key, record in head.records.items():
-            if isinstance(record, _Arrays):
-                arrays = content[key] = ArrayRecord()
-                for name, (dtype, shape, stype, size) in record.arrays.items():
-                    arrays[name] = Array(dtype, shape, stype, bytes(view[start : start + size]))
-                    start += size
-            else:
-                kind = MetricRecord if isinstance(record, _Metrics) else ConfigRecord
-                content[key] = kind(record.values)
+        head, arrays = read_head(memoryview(data), _Head)
+        content = read_records(head.records, arrays)
     except (msgspec.MsgspecError, TypeError, ValueError, RecursionError) as error:
         raise _invalid(error) from None
-    if start != len(view):
-        raise WireError(f"a message has {len(view)} bytes, but its head announces {start}")
     return head, Error(*head.error) if head.error else content
 
 

@@ -272,9 +272,9 @@ def test_mods_are_checked_in_an_app_that_was_sent_to_another_process():
 @pytest.mark.parametrize("module", ["flwr.client.mod", "flwr.compat.client.mod.localdp_mod"])
 def test_the_old_local_dp_mod_is_recognised_in_any_module_of_flower(module):
     kind = type("LocalDpMod", (), {"__module__": module})
-    assert isinstance(kind(), internals.LOCAL_DP_MODS)
-    assert isinstance(type("Mine", (kind,), {})(), internals.LOCAL_DP_MODS)
-    assert not isinstance(type("LocalDpMod", (), {})(), internals.LOCAL_DP_MODS)
+    assert internals.is_flowers(kind(), "LocalDpMod")
+    assert internals.is_flowers(type("Mine", (kind,), {})(), "LocalDpMod")
+    assert not internals.is_flowers(type("LocalDpMod", (), {})(), "LocalDpMod")
 
 
 @pytest.mark.parametrize("what", ["make_ffn", "_mods", "_registered_funcs"])

@@ -235,7 +235,7 @@ def test_a_peer_that_has_lost_the_count_gets_it_back() -> None:
         def fetch(self, ids: list[ModelId], _: FetchTimeouts) -> list[Missing]:
             return [Missing(ids[0], "dropped", "it is alive, and has no such model")]
 
-    state, noise = RecordDict(), privacy.local_noise([local_dp()])
+    state, noise = RecordDict(), privacy.local_noise(local_dp())
     assert noise is not None
     for _ in range(3):
         link: Any = ForgetfulPeer()

@@ -38,7 +38,7 @@ from __future__ import annotations
 import math
 import sys
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -50,7 +50,7 @@ from ....clients.outcomes import Noise, TrainingOutcome, Work
 from ....clients.seams import Budget
 from ....server_free.arrays.models import metadata_of, with_metadata
 from ....server_free.errors import ModError, PeerError
-from ....server_free.flower_internals import LOCAL_DP_MODS, Mod, from_record, to_record
+from ....server_free.flower_internals import from_record, to_record
 from ....server_free.messages import (
     ADD_OR_REMOVE,
     BUDGET_RECORD,
@@ -163,7 +163,7 @@ class PrivacyBudget(Budget):
         has_noise = any(releases.values()) or bool(self._shared_releases())
         # A round without noise is stored too, since the client may be killed before it reports.
         # Only apps that have shown no sign of noise are spared the requests to the peer.
-        is_stored = has_noise or self.key in self.state or local_noise([self.mod])
+        is_stored = has_noise or self.key in self.state or local_noise(self.mod)
         spent = _with_round(self._load() if is_stored else {}, releases)
         if self.max_epsilon is not None:
             if not has_noise:
@@ -250,7 +250,7 @@ class PrivacyBudget(Budget):
                 f"so 1 / {batches} is counted. The exact rate may give a lower epsilon"
             )
             opacus = opacus._replace(sample_rate=1 / batches)
-        return {LOCAL_DP: local_noise([self.mod]) if noise.is_perturbed else None, OPACUS: opacus}
+        return {LOCAL_DP: local_noise(self.mod) if noise.is_perturbed else None, OPACUS: opacus}
 
     def add_to(self, work: Work) -> Work:
         """Return the work with the privacy that is used up."""
@@ -313,19 +313,16 @@ class PrivacyBudget(Budget):
         return self.spent
 
 
-def local_noise(mods: Iterable[Mod]) -> Release | None:
-    """Return the noise of the first ``LocalDpMod``; None if there is none, or it adds no noise.
+def local_noise(mod: Any) -> Release | None:
+    """Return the noise of a ``LocalDpMod``; None if ``mod`` is None, or adds no noise.
 
     If all data of a node are replaced by others, its clipped update changes by up to twice the
     clipping norm. Nobody hides that the node takes part, so this is the relation that counts, and
-    not the removal of its data. If there are several such mods, the first one adds its noise last.
+    not the removal of its data.
     """
-    for mod in mods:
-        if isinstance(mod, LOCAL_DP_MODS):
-            if min(mod.sensitivity, mod.epsilon, mod.delta) <= 0 or mod.delta >= 1:
-                return None
-            return Release(deviation_of(mod) / (2 * mod.clipping_norm), 1.0, 1.0, mod.delta)
-    return None
+    if mod is None or min(mod.sensitivity, mod.epsilon, mod.delta) <= 0 or mod.delta >= 1:
+        return None
+    return Release(deviation_of(mod) / (2 * mod.clipping_norm), 1.0, 1.0, mod.delta)
 
 
 def _opacus_noise(metrics: Mapping[str, Any]) -> Release | None:

@@ -61,9 +61,9 @@ from ....clients.user.records import records_of
 from ....server_free.arrays.models import Model
 from ....server_free.errors import ModError
 from ....server_free.flower_internals import (
-    LOCAL_DP_MODS,
     ClientAppCallable,
     from_record,
+    is_flowers,
     mods_in,
     to_record,
     with_mods,
@@ -109,7 +109,7 @@ class NoisyTraining:
 
     def __init__(self, train: ClientAppCallable, run: RunSetup) -> None:
         mods = mods_in(train)
-        self.mod: Any = next((mod for mod in mods if isinstance(mod, LOCAL_DP_MODS)), None)
+        self.mod: Any = next((mod for mod in mods if is_flowers(mod, "LocalDpMod")), None)
         if self.mod is not None:
             mods[mods.index(self.mod)] = self._local_dp
             train = with_mods(train, mods)

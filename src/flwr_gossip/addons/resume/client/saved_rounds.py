@@ -17,6 +17,7 @@ from ....clients.seams import RoundSaver
 from ....clients.session import Session
 from ....server_free.compression import Codec
 from ....server_free.errors import GossipError, MailboxFull
+from ....server_free.flower_internals.packed_records import as_builtin
 from ....server_free.messages import PROTOCOL, MissingModel
 from ....server_free.peers.types import Kind, ModelId, Traffic
 from ....server_free.requests import SegmentRequest
@@ -24,7 +25,6 @@ from ....server_free.support.versions import plugin_version
 from ..section import SiteProgress
 from .bookmark import Bookmark
 from .shelf import RoundLog, page_slot
-from .snapshot import as_builtin
 from .state_keeper import StateKeeper
 
 PAGE_BYTES = 32 << 10

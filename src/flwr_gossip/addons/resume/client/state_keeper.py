@@ -17,12 +17,13 @@ from msgspec.structs import replace
 
 from ....clients.repetitions import replace_state
 from ....server_free.errors import MailboxFull, one_line
+from ....server_free.flower_internals.packed_records import RecordHeads, read_head, read_records
 from ....server_free.peers.client.connect import PeerClient
 from ....server_free.peers.types import Kind, ModelId
 from ....server_free.support.logs import log
 from .bookmark import Bookmark, this_process
 from .shelf import INDEX, NOWHERE, Entry, Index, RoundLog, Shelf, free_slot
-from .snapshot import Snapshot, read_records
+from .snapshot import Snapshot
 from .valid_entries import has_gone_back, valid_entries
 
 _NO_ENTRY = Entry(number=0, round=0, is_trained=False, portions=())
@@ -151,7 +152,7 @@ class StateKeeper:
                 data = None if slot == NOWHERE else self.shelf.read(slot, digest)
                 if data is None:
                     raise ValueError("it was not stored, or its peer has dropped it")
-                saved.update(read_records(data))
+                saved.update(read_records(*read_head(data, RecordHeads)))
         except (msgspec.MsgspecError, ValueError, TypeError) as error:
             self.warn(f"its state after round {entry.round} is lost ({error}), {_BEGINS_ANEW}.")
             return
