@@ -23,7 +23,6 @@ from flwr_gossip.server_free.arrays import models, roles
 from flwr_gossip.server_free.arrays.models import Model, content_digest, with_metadata
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.forecast import MeasuredSpeed
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
@@ -31,6 +30,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import INITIAL, Missing, ModelId, RunContext
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
+from flwr_gossip.tools.rehearsal.measured_clock import MeasuredSpeed
 from flwr_gossip.tools.rehearsal.rehearsal import Rehearsal
 
 pytestmark = pytest.mark.usefixtures("early_parts")

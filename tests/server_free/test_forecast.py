@@ -1,4 +1,4 @@
-"""The forecast of a run, compared with small cases by hand and with a dense recursion."""
+"""The transfers that a forecast counts, and its summary."""
 
 from __future__ import annotations
 
@@ -6,93 +6,18 @@ import time
 from collections import Counter
 from dataclasses import replace
 
-import numpy as np
-import pytest
-
 from flwr_gossip.server_free.forecast import (
     Forecast,
-    MeasuredSpeed,
     SiteForecast,
     fetches,
-    finish_times,
     holders,
 )
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.reachability import Unreachable
-from flwr_gossip.server_free.schedules import AllActive, Teleport
+from flwr_gossip.server_free.schedules import Teleport
 from flwr_gossip.server_free.topologies import from_spec
 
 SITE = SiteForecast("partition-id 0", 10.0, 3_000_000, 4_000_000, 0, 80_000_000)
-
-
-def gossip(spec: str, nodes: int) -> Plan:
-    return Plan(from_spec(spec, nodes), AllActive(nodes), 100)
-
-
-def test_a_slow_node_delays_its_neighbours_by_one_round_and_theirs_by_two() -> None:
-    plan = gossip("ring", 6)
-    speed = MeasuredSpeed([1.0] * 5 + [3.0], [1.0] * 5 + [3.0], [0.0] * 6)
-    assert finish_times(plan, speed, 1, 1) == {0: 1, 1: 1, 2: 1, 3: 1, 4: 1, 5: 3}
-    assert finish_times(plan, speed, 1, 2) == {0: 4, 1: 2, 2: 2, 3: 2, 4: 4, 5: 6}
-    assert finish_times(plan, speed, 1, 3) == {0: 7, 1: 5, 2: 3, 3: 5, 4: 7, 5: 9}
-
-
-def test_transfers_start_when_both_nodes_have_finished_their_round() -> None:
-    plan = gossip("ring", 2)
-    speed = MeasuredSpeed([1.0, 2.0], [1.0, 2.0], [0.0, 0.0], {(0, 1): 10.0, (1, 0): 20.0})
-    assert finish_times(plan, speed, 1, 2) == {0: 2 + 10 + 1, 1: 2 + 20 + 2}
-    # In a later message, the models of the round before it are there at once.
-    assert finish_times(plan, speed, 5, 5) == {0: 11, 1: 22}
-
-
-def test_the_first_round_of_a_message_and_evaluations_take_longer() -> None:
-    speed = MeasuredSpeed([5.0], [1.0], [100.0])
-    plan = gossip("alone", 1)
-    assert finish_times(plan, speed, 1, 3) == {0: 7}
-    assert finish_times(plan, speed, 1, 5, evaluate_every=2) == {0: 209}
-    assert finish_times(plan, speed, 3, 3, evaluate_every=2) == {0: 105}
-
-
-def test_nobody_waits_for_the_evaluation_of_an_idle_node() -> None:
-    plan = Plan(from_spec("alone", 1), Teleport(100, 1, seed=0), 4)
-    speed = MeasuredSpeed([1.0] * 100, [1.0] * 100, [10.0] * 100)
-    assert list(finish_times(plan, speed, 1, 4, evaluate_every=2).values()) == [11, 12, 13, 14]
-    assert max(finish_times(plan, replace(speed, sequential=True), 1, 4, 2).values()) == 34
-
-
-def test_with_private_layers_the_next_holder_waits_for_that_evaluation() -> None:
-    plan = Plan(from_spec("alone", 1), Teleport(100, 1, seed=0), 4)
-    speed = MeasuredSpeed([1.0] * 100, [1.0] * 100, [10.0] * 100, postpones=False)
-    assert list(finish_times(plan, speed, 1, 4, evaluate_every=2).values()) == [11, 22, 33, 34]
-
-
-def test_one_node_after_another_takes_the_sum() -> None:
-    speed = MeasuredSpeed([1.0, 2.0, 3.0], [1.0, 2.0, 3.0], [0.0] * 3, sequential=True)
-    assert max(finish_times(gossip("ring", 3), speed, 1, 4).values()) == 24
-
-
-def test_a_link_that_was_not_measured_is_as_slow_as_the_slower_line() -> None:
-    links = {(0, 1): 1.0, (1, 2): 4.0, (2, 0): 1.0, (3, 2): 4.0, (2, 3): 1.0}
-    speed = MeasuredSpeed([0.0] * 4, [0.0] * 4, [0.0] * 4, links)
-    # Node 2 sends slowly, and 0 has shown that it receives fast.
-    assert finish_times(gossip("complete", 4), speed, 2, 2)[0] == 4.0
-    assert finish_times(gossip("complete", 4), speed, 2, 2)[2] == 1.0
-
-
-@pytest.mark.parametrize("spec", ["ring", "one-peer-exponential", "complete", "directed-ring"])
-def test_the_recursion_is_that_of_the_dense_matrices(spec: str) -> None:
-    nodes, rounds, random = 7, 9, np.random.default_rng(3)
-    plan, work = gossip(spec, nodes), random.uniform(1, 9, nodes)
-    transfer = random.uniform(1, 9, (nodes, nodes))
-    np.fill_diagonal(transfer, 0.0)
-    links = {(r, h): transfer[r, h] for r in range(nodes) for h in range(nodes) if r != h}
-    finish = work.copy()
-    for t in range(1, rounds):
-        reads = (plan.topology.matrix(t) > 0) | np.eye(nodes, dtype=bool)
-        arrivals = np.maximum(finish[:, None], finish[None, :]) + transfer
-        finish = np.where(reads, arrivals, 0.0).max(axis=1) + work
-    found = finish_times(plan, MeasuredSpeed(work, work, [0.0] * nodes, links), 1, rounds)
-    np.testing.assert_allclose([found[node] for node in range(nodes)], finish)
 
 
 def test_a_new_holder_also_fetches_the_model_of_its_slot() -> None:

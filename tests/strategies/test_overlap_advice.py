@@ -15,11 +15,12 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 
 from common.apps import SIZE, deployed, initial, peers, play, quadratic_app, shifting_app, to_vector
 from flwr_gossip.server_free import overlap_advice
-from flwr_gossip.server_free.forecast import Forecast, MeasuredSpeed
+from flwr_gossip.server_free.forecast import Forecast
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.server_free.simulation import LogNormal, Network, OnOff
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.tools.rehearsal import rehearsal
+from flwr_gossip.tools.rehearsal.measured_clock import MeasuredSpeed
 
 BYTES = 8 * SIZE
 EVEN = Network(compute_s=1.0, upload_bytes_per_s=BYTES)

@@ -19,6 +19,12 @@ _MOST_ROUNDS, _MOST_STEPS = 17, 20_000
 """Limits of a replay: rounds, and trainings and transfers. It has two rounds in any case."""
 
 
+def affordable_rounds(plan: Plan) -> int:
+    """Return how many rounds of a plan the clock plays in about a second."""
+    steps = plan.num_slots * (1 + fetches_per_node(replace(plan, live=()), 1))
+    return int(_MOST_STEPS / steps)
+
+
 def replayed_advice(
     plan: Plan,
     other: Plan | None,
@@ -37,8 +43,7 @@ def replayed_advice(
     # The first and the last round include what a run does only once.
     round_s = (times[-2] - times[0]) / (len(times) - 2)
     network = replace(network, availability=None, message_s=0.0, server_bytes_per_s=None)
-    steps = plan.num_slots * (1 + fetches_per_node(replace(plan, live=()), 1))
-    count = min(len(times), _MOST_ROUNDS, max(2, int(_MOST_STEPS / steps)))
+    count = min(len(times), _MOST_ROUNDS, max(2, affordable_rounds(plan)))
 
     def pace_s(of: Plan) -> float:
         timeline = new_timeline(network, replace(of, live=()))

@@ -29,7 +29,6 @@ from flwr_gossip.server_free.arrays import trees
 from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.forecast import MeasuredSpeed
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.requests import SegmentRequest
@@ -42,6 +41,7 @@ from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.results import lateness
 from flwr_gossip.tools.rehearsal import rehearsal
 from flwr_gossip.tools.rehearsal.late_forecast import share_without_slow_nodes
+from flwr_gossip.tools.rehearsal.measured_clock import MeasuredSpeed
 from flwr_gossip.tools.report.page import page
 from flwr_gossip.tools.report.reading import read_all
 from stateful_sites import Killed, mortal

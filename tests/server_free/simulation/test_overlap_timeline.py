@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from math import inf
 from typing import Any
 
@@ -10,7 +9,6 @@ import numpy as np
 import pytest
 
 from flwr_gossip.server_free.algorithms.overlap import Overlap
-from flwr_gossip.server_free.forecast import MeasuredSpeed, finish_times
 from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.runs.devices import DeviceStates
 from flwr_gossip.server_free.schedules import AllActive
@@ -88,7 +86,7 @@ def test_a_node_that_has_missed_a_round_waits_for_the_models_once() -> None:
 
 
 @pytest.mark.parametrize("spec", ["one-peer-exponential", "complete", "torus:2x3"])
-def test_uneven_nodes_follow_the_recursion_and_the_forecast(spec: str) -> None:
+def test_uneven_nodes_follow_the_recursion(spec: str) -> None:
     plan, network = overlapping(spec, 6, 12), Network(compute_s=LogNormal(1, 0.5), latency_s=0.6)
     training = network.compute(np.arange(6), 1)
     published = training
@@ -98,11 +96,6 @@ def test_uneven_nodes_follow_the_recursion_and_the_forecast(spec: str) -> None:
         assert step.start == pytest.approx(published)
         published = np.maximum(published + training, arrived)
         assert np.maximum(step.finish, step.mixed) == pytest.approx(published)
-    links = {(reader, holder): 1.2 for reader in range(6) for holder in range(6)}
-    speed = MeasuredSpeed(training, training, [0.0] * 6, links)
-    assert [*finish_times(plan, speed, 1, 12).values()] == pytest.approx(published)
-    one_by_one = finish_times(plan, replace(speed, links={}, sequential=True), 1, 12)
-    assert max(one_by_one.values()) == pytest.approx(12 * training.sum())
 
 
 @pytest.mark.parametrize(("transfer_s", "training"), [(1.0, 10 / 11), (2.0, 10 / 21)])

@@ -9,10 +9,10 @@ from statistics import median
 
 from ...addons.late_sites.closing import GRACE, STABLE_DELAY, num_needed
 from ...server_free.errors import PlanError
-from ...server_free.forecast import MeasuredSpeed
 from ...server_free.options import ChosenOptions, Place, refuse
 from ...server_free.plans import Plan
 from ...server_free.run_forecast import STANDS_OUT
+from .measured_clock import MeasuredSpeed
 
 MORE_ROUNDS = 1.3
 """Rounds with late updates that count as much as one without: a margin over docs/accuracy.md."""

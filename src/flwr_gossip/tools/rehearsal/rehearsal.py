@@ -2,7 +2,8 @@
 
 The rounds are ordinary ones, so that the nodes exchange their models as they will in the run, at
 the same time and over the same lines. Each node reports how long it trained, and how long each
-model took from the moment when it was ready. Waiting for slow nodes is in neither of them.
+model took from the moment when it was ready. Waiting for slow nodes is in neither of them. The
+simulated clock then plays the run with these times (:mod:`.measured_clock`).
 
 - It always trains one round. Up to 14 more follow, for at most a minute or one hundredth of the
   run, whichever is longer. If rounds are so long that none follows, the forecast includes in each
@@ -58,7 +59,7 @@ from ...server_free.arrays import parts
 from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.compression.codec import NONE, UPDATES
 from ...server_free.errors import PlanError
-from ...server_free.forecast import MeasuredSpeed, fetches_per_node, finish_times
+from ...server_free.forecast import fetches_per_node
 from ...server_free.options import refuse
 from ...server_free.plans import Plan
 from ...server_free.reports import Measured
@@ -80,6 +81,7 @@ from ...strategies.values.order import Policy, Task
 from ...strategies.values.outcome import Change, CostChange
 from ..compare.alone import Alone
 from . import late_forecast
+from .measured_clock import MeasuredSpeed, MeasuredTimeline, OrderTimes
 from .traffic_forecast import TrafficForecast
 
 MOST_ROUNDS = 15
@@ -172,7 +174,7 @@ class Rehearsal:
     measurements: Measurements
     is_ordered: bool
     """True if a project's strategy will order each training and each evaluation."""
-    _rounds: list[tuple[int, int, float]] = field(default_factory=list)  # first, last, seconds
+    _orders: list[tuple[int, float]] = field(default_factory=list)  # last round, seconds
     _first_s: float = 0.0  # until the end of the first round
     _message_s: float = 0.0  # for an order that asks for nothing, on the sites' carrier
     _opened_s: float = 0.0  # until the first order
@@ -207,10 +209,9 @@ class Rehearsal:
         """
         run, scheduler, clock = self.run, self.run.planner.scheduler, self.arguments.log
         now, last = clock.seconds(), run.state.last
-        is_first = not self._rounds
-        first = 1 if is_first else self._rounds[-1][1] + 1
+        is_first = not self._orders
         took_s = now - self._resumed_s if self._sequential else run.answers.rounds_s
-        self._rounds.append((first, last, took_s))
+        self._orders.append((last, took_s))
         self._trained_s = now
         if is_first:
             self._first_s = now
@@ -237,18 +238,15 @@ class Rehearsal:
         measured = speed = self._speed()
         # The segment that has had the evaluation, by its last round.
         interval = {_EVALUATED + 1: _EVALUATED} if self._with_evaluation() else {}
-        trained = [
-            finish_times(run.state.plan, speed, first, last, interval.get(last)).values()
-            for first, last, _ in self._rounds
-        ]
-        # ``rounds_s`` is the time of the node that started last, which ends among the first ones.
-        expected = [max(times) if self._sequential else min(times) for times in trained]
+        timeline = MeasuredTimeline(run.state.plan, speed)
+        played = [timeline.play_order(last, interval.get(last)) for last, _ in self._orders]
         factor = 1.0
-        if steady_s := sum(expected[1:]):
-            # What the model of a round leaves out, such as the mixing, is in this factor.
-            factor = sum(seconds for _, _, seconds in self._rounds[1:]) / steady_s
+        # ``rounds_s`` is the time of the node that started last, which ends among the first ones.
+        if steady_s := sum(order.earliest_s for order in played[1:]):
+            # What the clock leaves out, such as the mixing, is in this factor.
+            factor = sum(seconds for _, seconds in self._orders[1:]) / steady_s
             speed = speed.scaled(factor, factor)
-        overheads = self._overheads(first_round_s=factor * max(trained[0]))
+        overheads = self._overheads(first_round_s=factor * sum(played[0].rounds_s))
         once_s = overheads.start_s + overheads.end_s
         course = Course(plan, speed, self._policy(), self.is_ordered)
         course = self._waiting_for(run.spec.settings.wait_for, course)
@@ -408,7 +406,7 @@ class Rehearsal:
         every = policy.evaluate_every
         num_rounds = self._num_computed(plan)
         scheduler = SegmentScheduler(num_rounds, arguments.timeout_s)
-        evaluates_within = None if policy.waits_for_metrics or is_ordered else every
+        times = OrderTimes(plan, speed, None if policy.waits_for_metrics or is_ordered else every)
         has_helper = plan.algorithm.overlaps and runtime.deployed
         message_s = self._message_s + has_helper * _OVERLAP_START_S
         evaluation_s = self._message_s + max(self._final_evaluation_s())
@@ -418,7 +416,7 @@ class Rehearsal:
         last, seconds, num_messages = 0, 0.0, 0
         while last < num_rounds:
             first, last = last + 1, scheduler.last_round(last + 1, policy)
-            trained_s = max(finish_times(plan, speed, first, last, evaluates_within).values())
+            trained_s = times.order_s(first, last)
             scheduler.record_duration(last - first + 1, trained_s, trained_s + message_s)
             seconds += trained_s + message_s
             num_messages += 1

@@ -1,0 +1,218 @@
+"""Plays a run on the simulated clock, with the times that the nodes have measured in a rehearsal.
+
+A transfer was timed while all nodes exchanged their models, so its time includes the sharing of the
+lines. On the clock, it is therefore the latency of a link without a limit on the rate.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import NamedTuple
+
+import numpy as np
+
+from ...server_free.plans import Plan, holders
+from ...server_free.run_forecast import Pair
+from ...server_free.simulation.network.distributions import Floats, Ints
+from ...server_free.simulation.network.jobs import Job, Round
+from ...server_free.simulation.network.networks import Network
+from ...server_free.simulation.network.replay import affordable_rounds
+from ...server_free.simulation.network.timeline import Timeline
+
+_FEWEST_PLAYED, _MOST_PLAYED = 8, 1000
+"""Limits of the rounds that the clock plays for a forecast."""
+
+_Kind = tuple[bool, bool]
+"""Whether a round is the first of its order, and whether its nodes evaluate."""
+
+
+@dataclass(frozen=True)
+class MeasuredSpeed:
+    """The speed of the nodes and of the links between them, in seconds.
+
+    Parameters
+    ----------
+    first_s, round_s : sequence of float
+        Node -> seconds for the first round of an order, and for each further one, from the moment
+        when all models are there until its own is published. The first one takes longer, since the
+        client's process has just started.
+    evaluation_s : sequence of float
+        Node -> seconds of the evaluate function.
+    links : dict of (reader, holder) to float
+        Seconds for the transfer of a model, while all nodes exchange theirs.
+    sequential : bool (default: False)
+        True if the nodes work one after another, as in a simulation.
+    postpones : bool (default: True)
+        True if a node that will be idle evaluates after it has published its model. It cannot with
+        private layers, which the training replaces.
+    """
+
+    first_s: Sequence[float]
+    round_s: Sequence[float]
+    evaluation_s: Sequence[float]
+    links: Mapping[Pair, float] = field(default_factory=dict)
+    sequential: bool = False
+    postpones: bool = True
+
+    def scaled(self, work: float, transfer: float) -> MeasuredSpeed:
+        """Return the speed with all times of the nodes, and of the links, multiplied."""
+        return replace(
+            self,
+            first_s=[work * seconds for seconds in self.first_s],
+            round_s=[work * seconds for seconds in self.round_s],
+            evaluation_s=[work * seconds for seconds in self.evaluation_s],
+            links={pair: transfer * seconds for pair, seconds in self.links.items()},
+        )
+
+    def shortened(self, seconds: float) -> MeasuredSpeed:
+        """Return the speed with rounds that are so much shorter."""
+        return replace(
+            self,
+            first_s=[max(0.0, one - seconds) for one in self.first_s],
+            round_s=[max(0.0, one - seconds) for one in self.round_s],
+        )
+
+    def transfer_s(self, holders: Ints, readers: Ints) -> Floats:
+        """Return the seconds of transfers; a pair without a measurement has its slower line's."""
+        reading, sending = self._lines
+        seconds = [
+            self.links.get((reader, holder), max(reading.get(reader, 0), sending.get(holder, 0)))
+            for reader, holder in zip(readers.tolist(), holders.tolist(), strict=True)
+        ]
+        return np.array(seconds)
+
+    @cached_property
+    def _lines(self) -> tuple[dict[int, float], dict[int, float]]:
+        """Each node's fastest transfer as a reader and as a holder, which shows its own line."""
+        reading: dict[int, float] = {}
+        sending: dict[int, float] = {}
+        for (reader, holder), seconds in self.links.items():
+            reading[reader] = min(seconds, reading.get(reader, seconds))
+            sending[holder] = min(seconds, sending.get(holder, seconds))
+        return reading, sending
+
+
+class PlayedOrder(NamedTuple):
+    """The seconds that each round adds to an order, and those until a first node has finished."""
+
+    rounds_s: list[float]
+    earliest_s: float
+
+
+class MeasuredTimeline(Timeline):
+    """A timeline whose nodes have the measured ``speed``, and evaluate between their trainings."""
+
+    def __init__(self, plan: Plan, speed: MeasuredSpeed) -> None:
+        super().__init__(Network(latency_s=speed.transfer_s), plan, model_bytes=0)
+        self._speed = speed
+        self._order = range(1)
+        self._every: int | None = None
+        self._started: set[int] = set()  # the nodes that have had a turn in this order
+        self._last_turns: set[tuple[int, int]] = set()  # as (node, round)
+        self._postponed = Round(0)  # its jobs are the evaluations that follow a publication
+
+    def play_order(self, last: int, evaluate_every: int | None = None) -> PlayedOrder:
+        """Play the next rounds up to ``last``, for which all nodes begin at once.
+
+        With ``evaluate_every``, nodes evaluate the models of its multiples before they train them.
+        A node that will be idle at that point evaluates in its last turn.
+        """
+        plan, began_s = self._plan, self._clock.now
+        self._order = range(self._order.stop, last + 1)
+        self._every = evaluate_every
+        self._started, self._last_turns = set(), set()
+        if evaluate_every and plan.has_idle_nodes:
+            for round in plan.next_evaluations(self._order.start, last, evaluate_every):
+                self._last_turns.update(plan.last_turns(round, evaluate_every).items())
+        if self._speed.sequential:  # no node waits for a model
+            rounds_s = [sum(self._turn_s(n, t) for n in holders(plan, t)) for t in self._order]
+            return PlayedOrder(rounds_s, sum(rounds_s))
+        ends = [began_s]
+        for round in self._order:
+            step = self.play(round)
+            ends.append(step.seconds)
+        while self._postponed.unfinished:
+            self._clock.advance()
+        ends[-1] = self._clock.now
+        published = step.finish if step.mixed is None else np.maximum(step.finish, step.mixed)
+        return PlayedOrder(np.diff(ends).tolist(), float(np.nanmin(published)) - began_s)
+
+    def _turn_s(self, node: int, round: int) -> float:
+        """Return the seconds for which a node works in a round before others can go on."""
+        speed = self._speed
+        seconds = speed.round_s[node] if node in self._started else speed.first_s[node]
+        self._started.add(node)
+        if _evaluates(round, self._every):
+            seconds += speed.evaluation_s[node]
+        if (node, round) in self._last_turns and (speed.sequential or not speed.postpones):
+            seconds += speed.evaluation_s[node]
+        return seconds
+
+    def _ordered_at(self, first: int, ended_s: float) -> float:
+        return self._clock.now
+
+    def _segment_end(self, first: int) -> int:
+        return self._order[-1]
+
+    def _seconds(self, held: Mapping[int, int], round: int) -> Floats:
+        return np.array([self._turn_s(node, round) for node in held.values()])
+
+    def _add_inputs(self, round: Round) -> None:
+        super()._add_inputs(round)
+        for job in round.jobs.values():
+            node = job.node.node
+            evaluation_s = self._speed.evaluation_s[node]
+            if self._speed.postpones and (node, round.number) in self._last_turns:
+                self._postponed.add(node, job.node, evaluation_s)
+            if self._overlaps and _evaluates(round.number, self._every):
+                # An evaluation needs the mixed model, so the transfers cannot hide it.
+                for transfer in job.inputs:
+                    transfer.latency += evaluation_s
+
+    def _on_job_end(self, job: Job) -> None:
+        if job.round is not self._postponed:
+            super()._on_job_end(job)
+
+
+class OrderTimes:
+    """The durations of a run's orders, of which the clock plays only the first rounds.
+
+    A later round takes as long as the played ones of its kind did on average: the first round of
+    an order is slower than the others, and so is one with an evaluation.
+    """
+
+    def __init__(self, plan: Plan, speed: MeasuredSpeed, evaluate_every: int | None) -> None:
+        self._timeline = MeasuredTimeline(plan, speed)
+        self._every = evaluate_every
+        self._evaluation_s = max(speed.evaluation_s)
+        self._num_played = plan.num_rounds
+        if not speed.sequential:
+            self._num_played = min(_MOST_PLAYED, max(_FEWEST_PLAYED, affordable_rounds(plan)))
+        self._sums_s = defaultdict[_Kind, float](float)
+        self._counts = Counter[_Kind]()
+
+    def order_s(self, first: int, last: int) -> float:
+        """Return the seconds of the next order, until all nodes have finished its rounds."""
+        kinds = [(t == first, _evaluates(t, self._every)) for t in range(first, last + 1)]
+        played_s: list[float] = []
+        if first <= self._num_played:
+            played_s = self._timeline.play_order(min(last, self._num_played), self._every).rounds_s
+        for place, seconds in enumerate(played_s):
+            if first + place > 1:  # round 1 has no exchange
+                self._sums_s[kinds[place]] += seconds
+                self._counts[kinds[place]] += 1
+        return sum(played_s) + sum(map(self._usual_s, kinds[len(played_s) :]))
+
+    def _usual_s(self, kind: _Kind) -> float:
+        if self._counts[kind]:
+            return self._sums_s[kind] / self._counts[kind]
+        _, evaluates = kind
+        return sum(self._sums_s.values()) / self._counts.total() + evaluates * self._evaluation_s
+
+
+def _evaluates(round: int, every: int | None) -> bool:
+    """Return whether the nodes of a round evaluate the models of the round before."""
+    return every is not None and round > 1 and (round - 1) % every == 0
