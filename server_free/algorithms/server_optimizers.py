@@ -4,12 +4,14 @@ T.-M. H. Hsu, H. Qi, M. Brown, arXiv:1909.06335 (FedAvgM), and S. Reddi et al., 
 Optimization", ICLR 2021, arXiv:2003.00295. The formulas are those of Flower's strategies, with the
 model x from which a round began, and d = mean - x. All slots have the same state.
 
-This file belongs to the add-on ``serverless``, but plans and checkpoints store its path.
+Only ``serverless`` uses these classes. They are here and not in its folder because stored plans
+name them by the path of this module.
 
-``serverless`` runs ``FedAvgM``, ``FedAdam``, ``FedYogi`` and ``FedAdagrad`` of either API this way.
-The result of the step is the model that is trained next, evaluated and saved. For a subclass that
-overrides a method, Flower's own code takes the step in the ServerApp instead, which costs the
-server two models in each round. With a checkpoint, the nodes always take it.
+Given Flower's ``FedAvgM``, ``FedAdam``, ``FedYogi`` or ``FedAdagrad``, of either API,
+``serverless`` has the nodes take the step with the class of the same name in this file. The result
+of the step is the model that is trained next, evaluated and saved. For a subclass that overrides a
+method, Flower's own code takes the step in the ServerApp instead, which costs the server two models
+in each round. With a checkpoint, the nodes always take it.
 
 All nodes need the same exact average. So topologies other than "complete", ``weighting="equal"``,
 codecs, ``robust`` and ``max_staleness`` are refused, and so is the vectorized simulation.

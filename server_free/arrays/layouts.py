@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from ..support.logs import brief
 from .models import SEPARATOR, Model, Signature, signature_bytes
 from .roles import checksum
+from .serialization import DTYPES, MAX_DIMENSIONS
 
 Array = NDArray[Any]
 
@@ -33,8 +34,7 @@ UNRETURNED = (KEEP, DROP)
 MAX_NAME = 1000
 
 _MAX_ARRAYS = 100_000
-_MAX_DIMENSIONS = 32
-_DTYPES = frozenset(np.dtype(code).name for code in "?bhiqBHIQefdFD")
+
 
 _ROUNDING = 1e-14
 """The mean of equal numbers in float64 differs from them by less than this share."""
@@ -139,9 +139,9 @@ def check_shapes(shapes: Signature, max_bytes: int) -> None:
         raise ValueError(f"it has {len(shapes)} arrays, allowed are {_MAX_ARRAYS}")
     for spec in shapes:
         name = brief(spec.name)
-        if spec.dtype not in _DTYPES:
+        if spec.dtype not in DTYPES:
             raise ValueError(f"{name!r} has the dtype {brief(spec.dtype)!r}, which has no mean")
-        is_valid = len(spec.shape) <= _MAX_DIMENSIONS and min(spec.shape, default=0) >= 0
+        is_valid = len(spec.shape) <= MAX_DIMENSIONS and min(spec.shape, default=0) >= 0
         if not is_valid or math.prod(length or 1 for length in spec.shape) > max_bytes:
             raise ValueError(f"{name!r} has the impossible shape {brief(str(spec.shape))}")
     check_names(tuple((spec.name, spec.name) for spec in shapes), shapes)

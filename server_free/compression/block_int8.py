@@ -61,7 +61,7 @@ class BlockInt8:
         for piece in pieces(len(values)):
             found, levels = scaled(in_blocks(values[piece]), self._top)
             scales[piece.start // BLOCK : piece.stop // BLOCK] = found
-            target = codes[piece.start // self._per_byte : piece.stop // self._per_byte]
+            target = codes[piece]
             target[:] = self._packed(levels, bits)[: len(target)]
         return coded
 
@@ -93,29 +93,18 @@ class BlockInt8:
 class BlockInt4(BlockInt8):
     """The levels -7 to 7, of which a byte has two: the first one in its low four bits.
 
-    That is too coarse for models, but not for their updates. Stochastic rounding is unbiased up to
-    2^-13 of the scale.
+    It is only decoded, for the updates that release 0.8 has stored.
     """
 
     name: ClassVar[str] = "block-int4"
     description: ClassVar[str] = (
         f"each number moves by up to 15 % of the largest of the {BLOCK} in its block"
     )
-    _top: ClassVar[np.float32] = np.float32(7)
     _per_byte: ClassVar[int] = 2
 
-    def _packed(self, levels: NDArray[np.float32], bits: Words | None) -> NDArray[np.int8]:
-        levels *= 1 << 12  # fixed-point numbers with 12 bits after the point, which fill an int16
-        fixed = np.rint(levels, out=levels).astype(np.int16)
-        if bits is None:
-            fixed += 1 << 11
-        else:
-            # Any two of these are independent, so the errors are uncorrelated. Random bits for
-            # each number would take longer than all the rest.
-            drawn = (sixteen_bits(bits, BLOCK + len(fixed)) >> 4).view(np.int16)
-            fixed += drawn[:BLOCK] ^ drawn[BLOCK:, None]
-        pairs = fixed.astype("<i2", copy=False).view("<u4").reshape(-1)
-        return (pairs >> 12 & 0x0F | pairs >> 24 & 0xF0).astype(np.int8)
+    def for_values(self, values: Array) -> BlockInt8:
+        """Return the format with whole bytes, since nothing new is encoded in this one."""
+        return BlockInt8()
 
     def _unpacked(self, codes: NDArray[np.int8]) -> NDArray[np.int8]:
         pairs = codes.view(np.uint8).astype(np.uint16)

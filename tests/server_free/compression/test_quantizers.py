@@ -137,3 +137,9 @@ def test_numbers_beyond_the_range_are_refused(name: str, value: float, limit: st
 def test_sizes() -> None:
     assert [get_quantizer(name).size(1000) for name in NAMES] == [1000, 1000, 1000 + 4 * 4]
     assert [get_quantizer(name).dtype.itemsize for name in NAMES] == [2, 2, 1]
+
+
+def test_the_four_bit_updates_of_release_0_8_are_decoded() -> None:
+    coded = np.array([0, 0, 0, 63, 151, 1, 14], np.uint8)
+    decoded = get_quantizer("block-int4").decode(coded, 5, np.dtype(np.float32))
+    assert decoded.tolist() == [3.5, -3.5, 0.5, 0, -1]
