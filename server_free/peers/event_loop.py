@@ -243,10 +243,7 @@ class Tasks:
 
 async def _end_tasks() -> None:
     """Cancel all remaining tasks and wait for them, so that their cleanup runs."""
-    tasks = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in tasks:
-        task.cancel()
-    await asyncio.wait_for(asyncio.gather(*tasks, return_exceptions=True), STOP_S)
+    await asyncio.wait_for(cancel(asyncio.all_tasks() - {asyncio.current_task()}), STOP_S)
 
 
 async def in_thread(call: Callable[[], T]) -> T:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import islice
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import grpc
 from google.protobuf.message import DecodeError, Message
@@ -355,15 +355,9 @@ SIZE = struct.Struct("<I")
 LOCAL_PEER = pb.DESCRIPTOR.services_by_name["LocalPeer"].full_name
 
 
-class Methods(NamedTuple):
-    """The gRPC methods for getting a model.
-
-    ``fetch`` returns a stream of bytes. ``ask`` returns a single packed reply (see :func:`unpack`);
-    it is None for a peer that relays.
-    """
-
-    fetch: Callable[..., Any]
-    ask: Callable[..., Any] | None
+def status_text(code: grpc.StatusCode, details: str) -> str:
+    """Return the status of a failed call in words, followed by its ``details``."""
+    return f"{code.name.lower().replace('_', ' ')}: {details}"
 
 
 def parse(kind: type[M], message: bytes) -> M:
@@ -398,26 +392,17 @@ def unpack(kind: type[M], packed: bytes) -> tuple[M, memoryview]:
     return parse(kind, packed[SIZE.size : end]), memoryview(packed)[start:]
 
 
-def raw_fetch(channel: Any) -> Callable[..., Any]:
-    """Return the method Fetch of a peer, which yields bytes."""
-    return _fetch(channel, PEER)
-
-
-def fetch_methods(channel: Any) -> Methods:
-    """Return the methods for getting a model from the peer that holds it."""
-    to_bytes = pb.FetchRequest.SerializeToString
-    ask = channel.unary_unary(f"/{PEER}/Ask", request_serializer=to_bytes)
-    return Methods(raw_fetch(channel), ask)
-
-
-def relay_methods(channel: Any) -> Methods:
-    """Return the methods for getting a model through a peer that relays it."""
-    return Methods(_fetch(channel, RELAY), None)
-
-
-def _fetch(channel: Any, service: str) -> Callable[..., Any]:
+def raw_fetch(channel: Any, service: str = PEER) -> Callable[..., Any]:
+    """Return the method Fetch of a peer, or of the ``RELAY`` in it, which yields bytes."""
     path, to_bytes = f"/{service}/Fetch", pb.FetchRequest.SerializeToString
     method: Callable[..., Any] = channel.unary_stream(path, request_serializer=to_bytes)
+    return method
+
+
+def raw_ask(channel: Any) -> Callable[..., Any]:
+    """Return the method Ask of a peer, which returns the result of :func:`pack`."""
+    to_bytes = pb.FetchRequest.SerializeToString
+    method: Callable[..., Any] = channel.unary_unary(f"/{PEER}/Ask", request_serializer=to_bytes)
     return method
 
 

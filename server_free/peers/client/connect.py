@@ -75,14 +75,15 @@ def describe(local: str, *, timeout_s: float = 10.0) -> PeerInfo:
 
         return find_host(local).info
     check_peers_can_run(f"a client of the peer at {local!r}")
-    from .link import describe_peer
+    from .link import ask_once
 
-    return describe_peer(local, timeout_s=timeout_s)
+    return ask_once(local, timeout_s, lambda own: own.describe())
 
 
 def check_relays(local: str, tickets: Collection[bytes]) -> None:
     """Raise ``PeerUnreachable`` unless a relay of ``tickets`` admits the peer at ``local``."""
-    from .link import why_no_relay
+    from .link import ask_once
+    from .routes import DIAGNOSE_S
 
-    if reason := why_no_relay(local, tickets):
+    if reason := ask_once(local, 10.0, lambda own: own.try_relays(tickets, DIAGNOSE_S)):
         raise PeerUnreachable(reason)

@@ -38,7 +38,7 @@ from ..types import (
     RunContext,
     Traffic,
 )
-from ..wire import ModelHeader, chunks_of, fetch_request, from_frame, parse, unpack
+from ..wire import ModelHeader, chunks_of, fetch_request, from_frame, parse, status_text, unpack
 from .channels import Target
 from .deadlines import FetchDeadline
 from .missing import MISSING_REPLY_S, MissingNodes
@@ -301,12 +301,11 @@ class Fetch:
         shared, deadline, wanted = self.shared, self.deadline, self.wanted
         timeouts, address = deadline.timeouts, deadline.address
         self._line = line
-        methods = line.relayed if self._is_relayed else line.direct
         # Ask is a single request and reply. With small models that saves a quarter of the processor
         # time of a round. If it does not settle the matter, for example because the model is not
         # ready, Fetch follows.
-        ask = None if self._requests or address not in shared.small else methods.ask
-        if timeouts.ceiling_s < MIN_ASK_CEILING_S:
+        ask = None if self._requests or address not in shared.small else line.ask
+        if self._is_relayed or timeouts.ceiling_s < MIN_ASK_CEILING_S:
             ask = None
         self._requests += 1
         challenge = shared.challenges.get(address, b"")
@@ -315,7 +314,8 @@ class Fetch:
             shared.context, wanted.id, timeouts.silence_s, challenge, wanted.oldest, self._room
         )
         self._asked_at = time.monotonic()
-        call = (ask or methods.fetch)(request)
+        fetch = line.fetch_relayed if self._is_relayed else line.fetch
+        call = (ask or fetch)(request)
         try:
             while True:
                 data: memoryview | None = None
@@ -352,10 +352,7 @@ class Fetch:
                 self._waits_from = self._waits_from or now
                 if ask is not None:
                     return None
-                reason = shared.missing.reason(deadline.id)
-                if reason is not None and not shared.missing.may_start(deadline, state):
-                    return deadline.already_missing(reason)
-                if (late := deadline.overdue(state, now)) is not None:
+                if (late := self._why_not_to_wait(state, now)) is not None:
                     return late
                 timer.reschedule(asyncio.get_running_loop().time() + timeouts.silence_s)
         except (WireError, grpc.aio.AioRpcError):
@@ -376,10 +373,15 @@ class Fetch:
 
     def _not_started(self) -> Missing | None:
         """Go on as after a heartbeat of a peer whose client has not started; None is to wait."""
-        deadline, missing, state = self.deadline, self.shared.missing, NotReady(False, 0, {})
+        state = NotReady(False, 0, {})
         self._problem, now = "", time.monotonic()
-        deadline.update(state, now)
+        self.deadline.update(state, now)
         self._waits_from = self._waits_from or now
+        return self._why_not_to_wait(state, now)
+
+    def _why_not_to_wait(self, state: NotReady, now: float) -> Missing | None:
+        """Return why to give up after a heartbeat, or None to go on waiting."""
+        deadline, missing = self.deadline, self.shared.missing
         reason = missing.reason(deadline.id)
         if reason is not None and not missing.may_start(deadline, state):
             return deadline.already_missing(reason)
@@ -507,5 +509,4 @@ class Fetch:
 
 def _detail(error: grpc.aio.AioRpcError) -> str:
     """Return the status and the text of an error; the text may be the other side's."""
-    text = brief(error.details() or "", MAX_REASON)
-    return f"{error.code().name.lower().replace('_', ' ')}: {text}"
+    return status_text(error.code(), brief(error.details() or "", MAX_REASON))

@@ -31,7 +31,6 @@ from ..types import (
     Kind,
     Missing,
     ModelId,
-    PeerInfo,
     RunContext,
     SegmentEnded,
     Traffic,
@@ -45,7 +44,6 @@ from .node_peers import NodeConnections, NodePeers
 from .own_peer import OwnPeer, Registration
 from .receive import ReceiveWindow
 from .redial import RedialingChannel
-from .routes import DIAGNOSE_S
 from .spares import Spares
 
 T = TypeVar("T")
@@ -53,17 +51,9 @@ SHORT_WAIT_S, LONG_WAIT_S = 0.1, 1.0
 """A wait is announced to the own peer after a fifth of its ceiling, within these bounds."""
 
 
-def describe_peer(local: str, timeout_s: float) -> PeerInfo:
-    """Return the self-description of the peer at ``local``; raises ``PeerUnreachable``."""
-    return _ask_once(local, timeout_s, LocalPeerClient.describe)
+def ask_once(local: str, timeout_s: float, call: Callable[[LocalPeerClient], Awaitable[T]]) -> T:
+    """Return the answer of the peer at ``local`` to one call; raises ``PeerUnreachable``."""
 
-
-def why_no_relay(local: str, tickets: Collection[bytes], timeout_s: float = 10.0) -> str:
-    """Return why no relay of ``tickets`` admits the peer at ``local``, or "" if one does."""
-    return _ask_once(local, timeout_s, lambda own: own.try_relays(tickets, DIAGNOSE_S))
-
-
-def _ask_once(local: str, timeout_s: float, call: Callable[[LocalPeerClient], Awaitable[T]]) -> T:
     async def ask() -> T:
         async with open_channel(local) as channel:
             return await call(LocalPeerClient(channel, local, timeout_s))
@@ -82,16 +72,12 @@ class _IdleConnections:
         self.local = local
         self._own: RedialingChannel | None = None
         self._nodes: NodeConnections | None = None
-        self._loop = ForkSafeLoop(self._disconnect, lambda: None, CLOSE_S)
+        self.loop = ForkSafeLoop(self._disconnect, lambda: None, CLOSE_S)
 
     def keep(self, own: RedialingChannel | None, nodes: NodeConnections) -> None:
         """Take over connections, in the loop."""
         self._own = own
         self._nodes = nodes
-
-    def watch_forks(self) -> None:
-        """Close the connections before a fork."""
-        suspend_during_forks(self._loop)
 
     def hand_over(self) -> tuple[RedialingChannel | None, NodeConnections | None]:
         """Give up the connections, in the loop."""
@@ -101,7 +87,7 @@ class _IdleConnections:
 
     def close(self) -> None:
         """Close the connections that were not handed over, and release the loop."""
-        self._loop.close(self._disconnect)
+        self.loop.close(self._disconnect)
 
     async def _disconnect(self) -> None:
         for one in self.hand_over():
@@ -305,7 +291,7 @@ class GrpcPeerClient(PeerClient):
     def traffic(self) -> Traffic:
         """Transfer counters up to now."""
         fetched = self._fetches.meter.total()
-        indirect = tuple(self._peers.indirect)
+        indirect = tuple(self._peers.routes.indirect)
         return replace(fetched, bytes_published=self._bytes_published, indirect=indirect)
 
     def free_buffers(self) -> None:
@@ -330,7 +316,7 @@ class GrpcPeerClient(PeerClient):
         try:
             self._loop.close(hand_over)
         finally:
-            idle.watch_forks()
+            suspend_during_forks(idle.loop)
             self._spares.put(idle)
 
     async def _disconnect(self, failure: str | None = None, *, for_good: bool = False) -> None:

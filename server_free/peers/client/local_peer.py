@@ -286,7 +286,7 @@ def own_peer_error(local: str, cause: grpc.aio.AioRpcError | str) -> PeerError:
             return Unregistered(details)
         if code in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.INVALID_ARGUMENT):
             return PeerError(details)
-        cause = f"{code.name.lower().replace('_', ' ')}: {details}"
+        cause = frames.status_text(code, details)
     return PeerUnreachable(
         f"this client's own peer at {local!r} does not answer ({cause}). Check the "
         "node-config field gossip-peer; a peer is started with: flwr-gossip peer --listen "

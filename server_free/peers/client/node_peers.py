@@ -55,11 +55,6 @@ class NodePeers:
         self.routes = Routes(context, own, self._probe_peer)
         self._channels: dict[Target, RedialingChannel] = {}
 
-    @property
-    def indirect(self) -> frozenset[int]:
-        """The nodes to which no direct way is known to work; may be read in any thread."""
-        return self.routes.indirect
-
     async def fetch(self, wanted: Wanted, timeouts: FetchTimeouts) -> Model | Missing:
         """Fetch a model from its holder's peer, and again if a better route has come up."""
         node = wanted.id.node

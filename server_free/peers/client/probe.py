@@ -30,6 +30,7 @@ from ..tls import check_files
 from ..tunnel.proxies import proxy_variable
 from ..tunnel.site import gateway_channel
 from ..types import WIRE_VERSION, ModelId, RunContext, TlsFiles
+from ..wire import status_text
 from .channels import Target
 
 _HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
@@ -247,7 +248,10 @@ class Prober:
         started, is_repeated = time.monotonic(), False
         while True:
             try:
-                reply = await self._ask(channel, node, wait_for_ready=is_repeated)
+                request = probe_request(self.context, node)
+                reply: pb.ProbeReply = await PeerStub(channel).Probe(
+                    request, timeout=self.timeout_s, wait_for_ready=is_repeated
+                )
                 break
             except grpc.aio.AioRpcError as error:
                 kind, reason, persists = await self._explain(node, error)
@@ -268,13 +272,6 @@ class Prober:
             node, reply.kind if reply.kind in KINDS else "failed", reply.reason
         )
 
-    async def _ask(self, channel: Any, node: int, wait_for_ready: bool = False) -> pb.ProbeReply:
-        request = probe_request(self.context, node)
-        reply: pb.ProbeReply = await PeerStub(channel).Probe(
-            request, timeout=self.timeout_s, wait_for_ready=wait_for_ready
-        )
-        return reply
-
     async def _explain(self, node: int, error: grpc.aio.AioRpcError) -> tuple[str, str, bool]:
         """Return the kind and reason of a failed call, and whether the cause persists."""
         code, details = error.code(), error.details() or ""
@@ -291,7 +288,7 @@ class Prober:
         if code == grpc.StatusCode.DEADLINE_EXCEEDED:
             waited = f"{self.timeout_s:g} s"
             return "timed-out", f"it accepts connections and did not answer within {waited}", False
-        return "failed", f"{code.name.lower().replace('_', ' ')}: {details}", False
+        return "failed", status_text(code, details), False
 
     def _unreachable(self, node: int, kind: str, reason: str) -> Unreachable:
         address = self.context.address_of(node)

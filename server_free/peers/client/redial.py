@@ -26,7 +26,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import partial
 from typing import Any
 
 import grpc
@@ -35,7 +35,8 @@ from ...errors import PeerError
 from .. import peer_pb2 as pb
 from ..event_loop import Tasks
 from ..peer_pb2_grpc import PeerStub
-from ..wire import Methods, fetch_methods, relay_methods
+from ..tunnel.connection import expire
+from ..wire import RELAY, raw_ask, raw_fetch
 
 REDIAL_S = 3.0
 """The silence after which a second connection is opened: three heartbeats, and at most a third of
@@ -65,15 +66,10 @@ class Line:
     gap_s: float = 0.0  # from then to the next attempt, if it stays silent
     knocked_at: float = 0.0  # of the latest attempt, also a short one
 
-    @cached_property
-    def direct(self) -> Methods:
-        """The methods for the peer's own models."""
-        return fetch_methods(self.channel)
-
-    @cached_property
-    def relayed(self) -> Methods:
-        """The methods for the models that it relays."""
-        return relay_methods(self.channel)
+    def __post_init__(self) -> None:
+        self.fetch = raw_fetch(self.channel)
+        self.ask = raw_ask(self.channel)
+        self.fetch_relayed = raw_fetch(self.channel, RELAY)
 
     def hear(self) -> None:
         """Take note that something has arrived."""
@@ -131,13 +127,8 @@ class RedialingChannel:
     @asynccontextmanager
     async def use_until_replaced(self, silence_s: float) -> AsyncIterator[Line]:
         """Like :meth:`use`, but end the block with ``TimeoutError`` if another line takes over."""
-
-        def interrupt() -> None:
-            if not timer.expired():
-                timer.reschedule(0)
-
         async with asyncio.timeout(None) as timer:
-            with self.use(silence_s, interrupt) as line:
+            with self.use(silence_s, partial(expire, timer)) as line:
                 yield line
 
     @property

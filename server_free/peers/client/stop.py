@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
 from typing import Any
@@ -80,13 +80,21 @@ class SegmentStop:
 
         ``tickets`` are the ServerApp's own for the relays of the training.
         """
+        async with self.calling(peers, tickets) as callers:
+            return await self.agree(callers)
+
+    @asynccontextmanager
+    async def calling(
+        self, peers: Mapping[int, PeerAddress], tickets: Sequence[Ticket]
+    ) -> AsyncIterator[dict[int, _Caller]]:
+        """Yield a caller for each node, and close their connections afterwards."""
         async with AsyncExitStack() as stack:
             ways = Ways(self.identity, tickets)
             stack.push_async_callback(ways.close)
             callers = {node: _Caller(ways, peer, node) for node, peer in peers.items()}
             for caller in callers.values():
                 stack.push_async_callback(caller.close)
-            return await self.agree(callers)
+            yield callers
 
     async def agree(self, callers: Mapping[int, _Caller]) -> int:
         """Do :meth:`run` with these callers."""
@@ -146,12 +154,7 @@ class Recall:
 
     async def run(self, peers: Mapping[int, PeerAddress], tickets: Sequence[Ticket]) -> None:
         """Work until :meth:`end`; the arguments are those of :meth:`SegmentStop.run`."""
-        async with AsyncExitStack() as stack:
-            ways = Ways(self.stop.identity, tickets)
-            stack.push_async_callback(ways.close)
-            callers = {node: _Caller(ways, peer, node) for node, peer in peers.items()}
-            for caller in callers.values():
-                stack.push_async_callback(caller.close)
+        async with self.stop.calling(peers, tickets) as callers:
             work = asyncio.create_task(self._work(callers))
             await self._ended.wait()
             await cancel([work])

@@ -21,6 +21,7 @@ from ..client.channels import Target, open_node_channel
 from ..client.probe import awaits_members
 from ..client.redial import Line, RedialingChannel
 from ..peer_pb2_grpc import RelayServicer
+from ..tunnel.connection import expire
 from ..wire import parse
 from .credentials import Served, ServerCredentials
 from .limits import Refusal
@@ -129,7 +130,7 @@ class _RelayedFetch(Admission):
 
     async def _copy(self, line: Line, timeout_s: float) -> int:
         """Send the request on ``line``, pass its answers on, and return their size in bytes."""
-        call = line.direct.fetch(self._request, timeout=timeout_s)
+        call = line.fetch(self._request, timeout=timeout_s)
         nbytes, is_transfer = 0, False
         try:
             while True:
@@ -151,8 +152,8 @@ class _RelayedFetch(Admission):
 
     def _interrupt(self) -> None:
         """Stop waiting for a heartbeat on a line that was replaced."""
-        if self._waiting is not None and not self._waiting.expired():
-            self._waiting.reschedule(0)
+        if self._waiting is not None:
+            expire(self._waiting)
 
     def _check_token(self, key: bytes) -> None:
         """Check that the reader has the key of the run.

@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 
 from ...errors import WireError, one_line
 from ...support.logs import RateLimitedLog
+from ..tunnel.connection import expire
 from ..wire import keepalive_options
 
 MAX_CONNECTIONS = 4096
@@ -190,7 +191,9 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             async with asyncio.timeout(self._message_timeout_s) as timer:
                 self._silent[timer] = None
                 if len(self._silent) > MAX_SILENT:
-                    self._end_oldest()
+                    oldest = next(iter(self._silent))
+                    del self._silent[oldest]
+                    expire(oldest)
                 try:
                     return await _next(context)
                 finally:
@@ -199,12 +202,6 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             # Not INVALID_ARGUMENT: an honest client on a bad connection may try again.
             reason = "the message of the request did not arrive in time"
             raise Refusal(grpc.StatusCode.RESOURCE_EXHAUSTED, reason) from None
-
-    def _end_oldest(self) -> None:
-        oldest = next(iter(self._silent))
-        del self._silent[oldest]
-        if not oldest.expired():  # else it is about to end anyway
-            oldest.reschedule(asyncio.get_running_loop().time())
 
 
 async def _next(context: Any) -> bytes:

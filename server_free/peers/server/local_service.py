@@ -384,9 +384,7 @@ def _copied(data: memoryview, chunk_bytes: int, checksums: Sequence[int]) -> tup
     """Return the chunks of a model. Views would keep the others of its message in memory."""
     size = max(chunk_bytes, frames.MIN_CHUNK_BYTES)
     pieces = [bytes(data[start : start + size]) for start in range(0, len(data), size)]
-    if len(checksums) != len(pieces):
-        raise WireError(f"received {len(pieces)} chunks, but {len(checksums)} checksums")
-    return tuple(map(Chunk, pieces, checksums))
+    return _chunks(pieces, checksums)
 
 
 async def _receive(
@@ -398,7 +396,10 @@ async def _receive(
         pieces.append(await _next(messages))
         if len(pieces[-1]) != min(chunk_bytes, nbytes - start):
             raise WireError(f"a chunk has {len(pieces[-1])} bytes, the header states {chunk_bytes}")
-    checksums = (await _frame(messages)).checksums.crc32
+    return _chunks(pieces, (await _frame(messages)).checksums.crc32)
+
+
+def _chunks(pieces: Sequence[bytes], checksums: Sequence[int]) -> tuple[Chunk, ...]:
     if len(checksums) != len(pieces):
         raise WireError(f"received {len(pieces)} chunks, but {len(checksums)} checksums")
     return tuple(map(Chunk, pieces, checksums))

@@ -49,8 +49,8 @@ class Mailbox:
     - needed it for a segment before the last two.
 
     A model published with ``keep`` stays until two newer segments have begun, unless the next one
-    names its readers. Models of round 0 stay until :meth:`close_training`. The parts and sums of an
-    exact average go sooner, mostly by :meth:`free`. :class:`.PeerMemory` says what happens when
+    names its readers. Models of round 0 stay until their training is closed. The parts and sums of
+    an exact average go sooner, mostly by :meth:`free`. :class:`.PeerMemory` says what happens when
     memory runs low.
 
     Methods that write take ``run``, the fingerprint of the run's key. They raise ``StaleRun`` if a
@@ -142,10 +142,6 @@ class Mailbox:
                 if record_of(training, state) != before:
                     self._disk.note(training, state)
                 self._changed(training)
-
-    def close_training(self, training: str) -> None:
-        """Delete ``training`` with its models."""
-        self.trainings.close(training)
 
     def key(self, training: str) -> bytes | None:
         """Return the key of ``training``, None if it is not registered."""

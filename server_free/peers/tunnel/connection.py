@@ -139,6 +139,12 @@ async def cancel(tasks: Iterable[asyncio.Task[Any]]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
+def expire(timer: asyncio.Timeout) -> None:
+    """End the block of a timer with ``TimeoutError`` now, unless it is about to end anyway."""
+    if not timer.expired():
+        timer.reschedule(0)
+
+
 async def race(*work: Coroutine[Any, Any, Any]) -> None:
     """Run coroutines until one returns or raises, and cancel the others."""
     tasks = [asyncio.create_task(one) for one in work]

@@ -33,7 +33,7 @@ from ...files import FolderLock, private_folder, write_whole
 from ...support.logs import RateLimitedLog, brief
 from ..addresses import HostPort
 from ..own_keys import make_key
-from .connection import IDLE_S, Connection, cancel, forward, race, serve
+from .connection import IDLE_S, Connection, cancel, expire, forward, race, serve
 from .protocol import (
     FAULTS,
     PING_S,
@@ -146,8 +146,7 @@ class RelayServer:
             # Members show their tickets at once, so silent connections cannot keep them out.
             oldest = next(iter(self._strangers))
             del self._strangers[oldest]
-            if not oldest.expired():
-                oldest.reschedule(0)
+            expire(oldest)
         async with asyncio.timeout(self._limits.handshake_s) as deadline:
             self._strangers[deadline] = host
             try:
@@ -173,8 +172,8 @@ class RelayServer:
         self._removals = {run: one for run, one in self._removals.items() if one.expires >= now}
         self._removals[ticket.run] = ticket
         for timer, reader in self._tunnels.items():
-            if self._is_revoked(reader) and not timer.expired():
-                timer.reschedule(0)
+            if self._is_revoked(reader):
+                expire(timer)
 
     def _is_revoked(self, ticket: Ticket) -> bool:
         # A later ticket counts: the run may have been resumed from before the removal.

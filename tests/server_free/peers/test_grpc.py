@@ -41,9 +41,9 @@ from flwr_gossip.server_free.peers.types import (
     RunContext,
 )
 from flwr_gossip.server_free.peers.wire import (
-    fetch_methods,
     pack,
     parse,
+    raw_ask,
     raw_fetch,
     raw_publish,
     raw_publish_whole,
@@ -455,7 +455,7 @@ def test_a_model_is_a_header_and_its_bytes(host: PeerHost, publish: Callable[...
 
 def answer_of(host: PeerHost, id: ModelId = FIRST, **changes: Any) -> tuple[pb.FetchFrame, bytes]:
     with grpc.insecure_channel(host.address, options=frames.CHANNEL_OPTIONS) as channel:
-        answer = fetch_methods(channel).ask(request_of(host, id, **changes), timeout=WAIT_S)
+        answer = raw_ask(channel)(request_of(host, id, **changes), timeout=WAIT_S)
     frame, data = unpack(pb.FetchFrame, answer)
     return frame, bytes(data)
 

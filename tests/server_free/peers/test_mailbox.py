@@ -272,7 +272,7 @@ def test_round_zero_stays_until_the_training_is_closed(box: Mailbox) -> None:
     for round in range(1, 6):
         box.put("t", at(round), MODEL)
     assert box.held("t")[0] == INITIAL
-    box.close_training("t")
+    box.trainings.close("t")
     assert box.held("t") == ()
     assert box.trainings.nbytes == 0
 

@@ -281,7 +281,7 @@ def test_files_of_models_that_were_dropped_are_closed(host: PeerHost, base: Path
     while open_files(base) > len(host.mailbox.held("t")) and time.monotonic() < deadline:
         time.sleep(0.01)
     assert open_files(base) == len(host.mailbox.held("t")) <= 3
-    host.mailbox.close_training("t")
+    host.mailbox.trainings.close("t")
     assert open_files(base) == 0
 
 

@@ -141,7 +141,7 @@ def test_nothing_is_left_of_a_training_that_is_closed_while_a_model_is_written(
     write = Store.write
 
     def write_late(self: Store, training: str, stored: StoredModel) -> None:
-        box.close_training("t")
+        box.trainings.close("t")
         write(self, training, stored)
 
     with opened(tmp_path) as box:
@@ -237,7 +237,7 @@ def test_closed_and_old_trainings_are_deleted_from_disk(
         for training in ("closed", "old", "new"):
             box.open(training, KEY)
             box.put(training, at(1), MODEL)
-        box.close_training("closed")
+        box.trainings.close("closed")
     assert len(files(tmp_path)) == 4
     (old,) = (
         path.parent for path in tmp_path.glob("*/training.json") if '"old"' in path.read_text()
