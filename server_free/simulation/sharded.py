@@ -192,7 +192,7 @@ class Shard:
         self._shards, *arriving = references
         if training and training.name != self._training:
             if self._training:
-                self._mailbox.close_training(self._training)
+                self._mailbox.trainings.close(self._training)
             self._training = training.name
             self._peer.open(training.name, training.key)
             self._peer.put_initial(training.name, ray.get(training.initial))

@@ -18,7 +18,7 @@ from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.simulation import Network, OnlineTrace, OnOff, Timeline
 from flwr_gossip.server_free.simulation.network.description import described
 from flwr_gossip.server_free.simulation.network.jobs import Flows, direct_rate
-from flwr_gossip.server_free.simulation.network.order_clock import SERVER, Move, TransferClock
+from flwr_gossip.server_free.simulation.network.transfer_clock import SERVER, Move, TransferClock
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 
 

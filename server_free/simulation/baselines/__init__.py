@@ -3,8 +3,8 @@
 Flower has no hook for the start and the end of a run, and its loops wait in real time. So they are
 patched while a grid with a network is open, and in ``flwr-gossip simulate``:
 
-- :mod:`.patches` applies and undoes every patch, and :mod:`.call_stack` reads Flower's frames;
-- :mod:`.flower_loops` runs around Flower's loops, and starts the timing and the recording;
+- :mod:`.flower_loops` wraps Flower's loops, and starts the timing and the recording;
+- :mod:`.patches` has the other patches, and :mod:`.call_stack` reads Flower's frames;
 - :mod:`.timing` answers the grid's calls on a clock, with :mod:`.round_trips` and :mod:`.threads`;
 - :mod:`.server_folders` writes a run folder, with the rows of :mod:`.server_rows`.
 """

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import partial, wraps
-from inspect import signature
+from inspect import isfunction, signature
 from io import BytesIO
-from math import inf
 from threading import Event, get_ident
 from typing import Any
 
@@ -29,14 +28,16 @@ from ...flower_internals import (
     missing,
     old,
     old_evaluation,
+    old_loops,
     running_server,
     warn_missing,
     workflow_tensors,
 )
 from ...runs.server_config import RUN_FOLDER
+from ...support.patching import wrapped
 from ..network.server_clock import OutOfTime
 from .call_stack import find_left_loop
-from .patches import observed_evaluate, replaced_loops, replaced_wait_for
+from .patches import observed_evaluate, replaced_wait_for
 from .server_folders import ServerRecorder, examples_key_of, recorded_server, records_itself
 from .server_log import log_last_metrics, shortened_loop
 from .timing import ServerTiming, paused_timing, timing_of
@@ -52,14 +53,24 @@ _old_grid: ContextVar[Any] = ContextVar("old_grid", default=None)
 """The grid of the timed loop of the old API that runs in this thread."""
 
 
-def wrapped_loops() -> AbstractContextManager[None]:
+@contextmanager
+def wrapped_loops() -> Iterator[None]:
     """Wrap the loops of the old API, and ``start`` of each strategy class that exists by now."""
     old_wrappers: dict[str, Callable[..., Any]] = {
         "run_fl": _serve,
         "DefaultWorkflow": _work,
         "_handle_finished_future_after_fit": _take_result,
     }
-    return replaced_loops(_start, old_wrappers, is_exempt=records_itself)
+    with ExitStack() as stack:
+        classes: list[type[Any]] = [Strategy]
+        for one in classes:  # grows meanwhile
+            classes += [sub for sub in one.__subclasses__() if sub not in classes]
+            function = vars(one).get("start")
+            if isfunction(function) and not records_itself(one):
+                stack.enter_context(wrapped(function, _start))
+        for name, function in old_loops().items():
+            stack.enter_context(wrapped(function, old_wrappers[name]))
+        yield
 
 
 @contextmanager
@@ -244,14 +255,13 @@ def _timed_old(grid: Any, strategy: Any, manager: Any, loop: Callable[[], Any], 
         with paused_timing(grid):
             return loop()
 
-    def wait_for(num_clients: int, timeout: float = inf) -> bool:
-        if len(manager.all()) < num_clients:
-            timing.trips.clock.await_nodes(num_clients)
-        return len(manager.all()) >= num_clients  # all() also registers the nodes that have come
-
     token = _old_grid.set(grid)
     try:
-        with replaced_wait_for(manager, wait_for), timing.running(old_thread=get_ident()):
+        with (
+            # Each run has a new clock, so it is looked up late.
+            replaced_wait_for(manager, lambda wanted: timing.trips.clock.await_nodes(wanted)),
+            timing.running(old_thread=get_ident()),
+        ):
             return _timed(timing, loop, kind)
     finally:
         _old_grid.reset(token)

@@ -1,6 +1,5 @@
-"""All that a simulation replaces in Flower and in the standard library, and its undoing.
+"""Patches of Flower and the standard library for a simulation, beside those of the loops.
 
-- Each ``Strategy.start`` and the loops of the old API, while a grid needs them.
 - ``time.sleep``, while a server is about to sleep between two polls.
 - ``evaluate`` in the class of an old strategy, while its run is recorded.
 - ``wait_for`` of an old client manager, while its run is timed.
@@ -12,42 +11,20 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial, wraps
-from inspect import getattr_static, isfunction, unwrap
+from inspect import getattr_static, unwrap
+from math import inf
 from types import CodeType, FrameType
 from typing import Any
 from unittest.mock import patch
 
-from flwr.serverapp.strategy import Strategy
-
-from ...flower_internals import old_loops
-from ...support.patching import Undo, Wrapper, entered, shared, wrapped
+from ...support.patching import Undo, entered, shared
 
 # A frame is known by its id and its code: the frame itself would keep the grid alive.
 _sleepers: list[tuple[tuple[int, CodeType], Callable[[float], None]]] = []
 _observers: list[tuple[object, Callable[[int, Any], None]]] = []
-
-
-# ----- the loops
-
-
-@contextmanager
-def replaced_loops(
-    start: Wrapper, old_wrappers: Mapping[str, Wrapper], is_exempt: Callable[[type], bool]
-) -> Iterator[None]:
-    """Wrap ``start`` of each strategy class that exists by now, and the old API's loops by name."""
-    with ExitStack() as stack:
-        classes: list[type[Any]] = [Strategy]
-        for one in classes:  # grows meanwhile
-            classes += [sub for sub in one.__subclasses__() if sub not in classes]
-            function = vars(one).get("start")
-            if isfunction(function) and not is_exempt(one):
-                stack.enter_context(wrapped(function, start))
-        for name, function in old_loops().items():
-            stack.enter_context(wrapped(function, old_wrappers[name]))
-        yield
 
 
 # ----- sleep
@@ -113,6 +90,14 @@ def _patch_evaluate(kind: type) -> Undo:
     return undo.close
 
 
-def replaced_wait_for(manager: Any, wait_for: Callable[..., bool]) -> AbstractContextManager[Any]:
-    """Replace the method with which a client manager waits for nodes. It serves only one run."""
+def replaced_wait_for(
+    manager: Any, await_nodes: Callable[[int], None]
+) -> AbstractContextManager[Any]:
+    """Have a client manager wait for a number of nodes by ``await_nodes``; it serves one run."""
+
+    def wait_for(num_clients: int, timeout: float = inf) -> bool:
+        if len(manager.all()) < num_clients:
+            await_nodes(num_clients)
+        return len(manager.all()) >= num_clients  # all() also registers the nodes that have come
+
     return patch.object(manager, "wait_for", wait_for)

@@ -156,7 +156,7 @@ class ServerTiming:
 
     def _track(self, trip: RoundTrip) -> None:
         if self._states:
-            add_work(self._states, [trip.job] if trip.job else [], trip.transfers)
+            add_work(self._states, filter(None, (trip.job, *trip.transfers)))
 
     @property
     def seconds(self) -> float:
@@ -205,7 +205,7 @@ class ServerTiming:
             self.restore_sleep()
             if not (in_pool and timed) or self.threads.has_any(nodes):
                 self.threads.play()
-            lost_down, lost_up = self.trips.clock.lost(np.array(nodes, np.int64))
+            lost_down, lost_up = self.trips.clock.lost(nodes, self.trips.clock.round)
         unsent = {_id(one) for one, is_lost in zip(timed, lost_down, strict=True) if is_lost}
         replies = run([one for one in messages if _id(one) not in unsent])
         contents = {id(one.content): one.content for one in timed}  # usually one for all

@@ -8,7 +8,6 @@ from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
 from math import inf, isnan
-from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -21,7 +20,7 @@ from ...runs.devices import DeviceStates
 from ...uplinks import with_speeds
 from .clock import Clock
 from .distributions import Bools, Floats
-from .jobs import Job, Round, Transfer
+from .jobs import Job, RoundJobs, Transfer, usual_s
 from .networks import Network, cutting_on
 from .planned_averages import Exchange, SlotBytes
 from .presence import Presence
@@ -247,14 +246,7 @@ class AppTimeline(Timeline):
 
         One that will be played again must not be recorded in ``states``.
         """
-        states = self.states
-        self.states = states if is_recorded else None
-        try:
-            return self._next()
-        finally:
-            self.states = states
-
-    def _next(self) -> Played:
+        self._is_recorded = is_recorded
         if self._before and self._is_outdated(self._before):
             self._reset(self._before, self._before.seconds)
         sent, received = Counter[int](), Counter[int]()
@@ -279,7 +271,7 @@ class AppTimeline(Timeline):
         spans = (step.finish - step.start).tolist()
         in_parts_s = self._averages.transfer_s(current.number)
         times = [
-            (spans[slot], in_parts_s[slot] if slot in in_parts_s else _transfer_s(job))
+            (spans[slot], in_parts_s[slot] if slot in in_parts_s else usual_s(job.inputs))
             for slot, job in current.jobs.items()
             if job.trained
         ]
@@ -297,7 +289,7 @@ class AppTimeline(Timeline):
         other = copy(self)
         other._averages = self._averages.emptied(speeds)
         other._plan = replace(step.plan, num_rounds=step.round)
-        other.states, other._model_bytes, other._arrives, other._server_bytes = None, {}, {}, 0
+        other._model_bytes, other._arrives, other._server_bytes = {}, {}, 0
         other._pause, other._measures = None, False
         published = step.finish if step.mixed is None else np.maximum(step.finish, step.mixed)
         ends = np.nan_to_num(published, nan=step.seconds).tolist()
@@ -305,10 +297,9 @@ class AppTimeline(Timeline):
         other._last += 1
         round, clock = other._rounds[step.round], other._clock
         for slot, job in list(round.jobs.items()):  # as if they were still training
-            round.add(slot, job.node, 0.0)
             end = partial(clock.end_job, trained=bool(job.trained))
-            clock.at(ends[slot], end, round.jobs[slot])
-        return other.next()
+            clock.at(ends[slot], end, round.add(slot, job.node, 0.0))
+        return other.next(is_recorded=False)
 
     def collectable(self, step: Step) -> Step:
         """Return the last exchange without the nodes that have gone offline by its end."""
@@ -364,7 +355,7 @@ class AppTimeline(Timeline):
         seconds += network.server_latency(nodes[:1], round)[0] + upload_s
         return float(seconds), int(np.rint(sent * models)), size
 
-    def _time(self, round: Round) -> None:
+    def _time(self, round: RoundJobs) -> None:
         """Note how long the models took from their first byte on, as real readers do."""
         for one in round.transfers:
             if not isnan(seconds := one.arrived - one.began - one.latency):
@@ -418,7 +409,7 @@ class AppTimeline(Timeline):
         self._rounds, self._before = clock.rounds, step
         self._averages = self._averages.emptied(self._averages.speeds)
         self._played = self._last = number = step.round if step else 0
-        self._rounds[number] = round = Round(number, ended_at=time_s)
+        self._rounds[number] = round = RoundJobs(number, ended_at=time_s)
         self._stale_fetcher = self._stale_fetcher.on(clock)
         clock.now = time_s
         if step is None:
@@ -509,7 +500,7 @@ class AppTimeline(Timeline):
         self._server_bytes += len(new) * size
         for node, end in zip(new, ends.tolist(), strict=True):
             self._arrives[node] = end
-            if self.states:
+            if self.states and self._is_recorded:
                 self.states.add(node, "transfer", began, end)
 
     def _seconds(self, held: Mapping[int, int], round: int) -> Floats:
@@ -522,7 +513,9 @@ class AppTimeline(Timeline):
         model, own, exact = sizes.round().astype(np.int64).T.tolist()
         return SlotBytes(model, own, exact)
 
-    def _add_averages(self, before: Round, round: Round, sizes: SlotBytes) -> dict[int, Exchange]:
+    def _add_averages(
+        self, before: RoundJobs, round: RoundJobs, sizes: SlotBytes
+    ) -> dict[int, Exchange]:
         if self._secure is None:
             return super()._add_averages(before, round, sizes)
         # Unlike other averages, the sums of a pause are not computed again.
@@ -530,16 +523,10 @@ class AppTimeline(Timeline):
         played = pause.summed if pause else None
         return self._averages.add_secure(self._clock, before, round, sizes, self._secure, played)
 
-    def _add_inputs(self, round: Round) -> None:
+    def _add_inputs(self, round: RoundJobs) -> None:
         super()._add_inputs(round)
         clock = self._clock
         for job in round.jobs.values():
             if (end := self._arrives.pop(job.node.node, 0.0)) > clock.now:
                 job.pending += 1
                 clock.at(end, clock.arrive, Transfer(job.node, job.node, 0, job, job.slot))
-
-
-def _transfer_s(job: Job) -> float:
-    """Return the mean time of the transfers that have reached a job from other nodes."""
-    times = [one.arrived - one.began for one in job.inputs]
-    return fmean([seconds for seconds in times if not isnan(seconds)] or [0.0])

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from ...errors import NoNodesLeft
-from .jobs import Flows, Job, Node, Round, Transfer
+from .jobs import Flows, Job, Node, RoundJobs, Transfer
 from .networks import Network
 from .server_link import ServerFlows
 
@@ -36,8 +36,9 @@ class Clock:
     def __init__(
         self, network: Network, timeout_s: float, on_job_end: Callable[[Job], None]
     ) -> None:
+        self.network = network
         self.now = 0.0
-        self.rounds = {0: Round(0)}
+        self.rounds = {0: RoundJobs(0)}
         relay_rate = network.relay_bytes_per_s
         self.flows = ServerFlows(Node(-1, inf, inf), relay_rate) if relay_rate else Flows()
         self.nodes = Nodes(self, network, timeout_s)

@@ -16,15 +16,15 @@ from .jobs import Job, Transfer
 from .networks import Network
 
 
-def add_work(states: DeviceStates, jobs: Iterable[Job], transfers: Iterable[Transfer]) -> None:
+def add_work(states: DeviceStates, ended: Iterable[Job | Transfer]) -> None:
     """Note jobs and transfers that have ended. A negative node, such as a server, is left out."""
-    for job in jobs:
-        if job.trained and job.node.node >= 0:
-            states.add(job.node.node, "training", *job.training)
-    for transfer in transfers:
-        for end in (transfer.sender, transfer.receiver):
-            if end.node >= 0:
-                states.add(end.node, "transfer", transfer.began, transfer.since)
+    for one in ended:
+        if isinstance(one, Transfer):
+            for end in (one.sender, one.receiver):
+                if end.node >= 0:
+                    states.add(end.node, "transfer", one.began, one.since)
+        elif one.trained:
+            states.add(one.node.node, "training", *one.training)
 
 
 def described(network: Network) -> dict[str, Any]:

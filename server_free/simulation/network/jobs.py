@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import count
 from math import inf, isnan, nan
+from statistics import fmean
 
 CROWDING_LOSS = 0.2
 """Fitted to the case ``equal`` of ``benchmarks/slow_line.py``; its other cases check it."""
@@ -40,8 +41,6 @@ class Node:
     node : int
     up, down : float
         Upload and download rate in bytes per second, above 0, may be infinite.
-    is_server : bool
-        Whether it is the server.
     up_share, down_share : float
         The part of these rates that each running transfer gets. Dense graphs need them often.
     out, into, stalled : dict of Transfer
@@ -60,8 +59,6 @@ class Node:
         Whether the latest timeout has already ended one of its jobs.
     newest : int
         The latest round that it has trained.
-    awaited : list of Transfer
-        With ``max_staleness``: the transfers that wait for a newer model of this node.
     on_give_up : callable, optional
         Set while others wait for its next step in an exact average, and called if it is given up.
     """
@@ -69,7 +66,6 @@ class Node:
     node: int
     up: float
     down: float
-    is_server: bool = False
     up_share: float = inf
     down_share: float = inf
     online: bool = True
@@ -84,7 +80,6 @@ class Node:
     given_up: bool = False
     timeout_used: bool = False
     newest: int = 0
-    awaited: list[Transfer] = field(default_factory=list)
     on_give_up: Callable[[], None] | None = None
 
     @property
@@ -121,7 +116,7 @@ class Job:
         The transfers of its model to the next round's jobs, once that round exists.
     """
 
-    round: Round
+    round: RoundJobs
     slot: int
     node: Node
     seconds: float
@@ -213,7 +208,7 @@ class Transfer:
 
 
 @dataclass(slots=True, eq=False)
-class Round:
+class RoundJobs:
     """The jobs of a round, by slot.
 
     Attributes
@@ -233,16 +228,23 @@ class Round:
     ended_at: float = 0.0
     secure: list[Transfer] = field(default_factory=list)
 
-    def add(self, slot: int, node: Node, seconds: float) -> None:
-        """Add a job. A node runs one at a time, in the order in which they are added."""
+    def add(self, slot: int, node: Node, seconds: float) -> Job:
+        """Add and return a job. A node runs one at a time, in the order in which they are added."""
         self.jobs[slot] = job = Job(self, slot, node, seconds, pending=bool(node.jobs))
         node.jobs[job] = None
         self.unfinished += 1
+        return job
 
     @property
     def transfers(self) -> list[Transfer]:
         """All transfers that bring models or averages to the jobs of this round."""
         return [transfer for job in self.jobs.values() for transfer in job.inputs] + self.secure
+
+
+def usual_s(transfers: Iterable[Transfer]) -> float:
+    """Return the mean time of those transfers that have arrived from other nodes; 0 without any."""
+    times = [one.arrived - one.began for one in transfers]
+    return fmean([seconds for seconds in times if not isnan(seconds)] or [0.0])
 
 
 def direct_rate(transfer: Transfer) -> float:

@@ -7,7 +7,7 @@ which 16 are active costs no more than one of 16 nodes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from math import inf, nan
 from typing import Any, TypeAlias
@@ -298,6 +298,15 @@ class Network:
         """
         more = {"availability": OnOff(600, 60), "compute_jitter": LogNormal(1.0, 0.2)}
         return _example(more | changes, 0.025, LogNormal(1.25e6, 0.7), LogNormal(5e6, 0.7))
+
+
+def chances(
+    network: Network, pairs: Sequence[tuple[int, int]], number: int
+) -> Iterator[tuple[float, bool]]:
+    """Return the latency of a transfer for each (sender, receiver), and whether it is lost."""
+    senders, receivers = np.array(pairs, np.int64).reshape(-1, 2).T
+    latency = network.latency(senders, receivers, number).tolist()
+    return zip(latency, network.lost(senders, receivers, number).tolist(), strict=True)
 
 
 def cutting_on(network: Network, nodes: Collection[int], sent_bytes: int) -> Cutting:

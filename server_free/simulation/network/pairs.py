@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 Pair = tuple[int, int]
-"""(receiving slot, sending slot)."""
+"""Two slots or two nodes; in ``Step.arrivals``, (receiving slot, sending slot)."""
 
 MissingEdge = tuple[int, int, int]
 """(receiving slot, round t, sending slot): a model of round t that a slot had to mix without."""

@@ -12,8 +12,8 @@ from ....addons.secure.sizes import SumSizes
 from ...arrays import parts
 from ...plans import Plan
 from .clock import Clock
-from .jobs import Job, Round
-from .networks import Network, cutting_on
+from .jobs import Job, RoundJobs
+from .networks import cutting_on
 from .pairs import ArrivalTimes, MissingEdges, Pair
 from .secure_sum import Messages, SecureAverage, SumEnd
 from .tree_average import Group, GroupMember, KnownSpeeds, TreeAverage
@@ -36,24 +36,23 @@ class SlotBytes(NamedTuple):
 class PlannedAverages:
     """The exchanges of the rounds in progress; ``whole_bytes`` is as in :class:`.Timeline`."""
 
-    network: Network
     whole_bytes: int
     speeds: KnownSpeeds
     _by_round: dict[int, dict[int, Exchange]] = field(default_factory=dict)  # then by slot
 
     def emptied(self, speeds: KnownSpeeds) -> PlannedAverages:
         """Return a copy without any exchange, which uses these ``speeds``."""
-        return PlannedAverages(self.network, self.whole_bytes, speeds)
+        return PlannedAverages(self.whole_bytes, speeds)
 
     def add(
-        self, plan: Plan, clock: Clock, before: Round, round: Round, sizes: SlotBytes
+        self, plan: Plan, clock: Clock, before: RoundJobs, round: RoundJobs, sizes: SlotBytes
     ) -> dict[int, Exchange]:
         """Create the exchanges whose readers are the jobs of ``round``, and return them by slot."""
         averages = self._by_round[round.number] = {}
         if not self.whole_bytes or (before.number == plan.num_rounds and not plan.is_complete):
             return averages
         holders = [job.node.node for job in before.jobs.values()]
-        cutting = cutting_on(self.network, holders, max(sizes.exact))
+        cutting = cutting_on(clock.network, holders, max(sizes.exact))
         for slot in round.jobs:
             if slot in averages:
                 continue
@@ -65,8 +64,8 @@ class PlannedAverages:
     def add_secure(
         self,
         clock: Clock,
-        before: Round,
-        round: Round,
+        before: RoundJobs,
+        round: RoundJobs,
         sizes: SlotBytes,
         secure: SumSizes,
         played: SumEnd | None,
@@ -77,19 +76,23 @@ class PlannedAverages:
             s: GroupMember(s, holders.get(s), round.jobs.get(s), sizes.model[s], sizes.own[s])
             for s in sorted({*holders, *round.jobs})
         }
-        messages = Messages(clock, self.network, before.number, round.secure)
-        average = SecureAverage(clock, messages, secure, members, max(sizes.exact), played)
+        messages = Messages(clock, before.number, round.secure)
+        average = SecureAverage(messages, secure, members, max(sizes.exact), played)
         self._by_round[round.number] = dict.fromkeys(members, average)
         return self._by_round[round.number]
 
+    def before(self, round: int) -> Mapping[int, Exchange]:
+        """Return slot -> its exchange before ``round``, for the slots that are in one."""
+        return self._by_round.get(round, {})
+
     def sum_end(self, round: int) -> SumEnd | None:
         """Return the end of the secure sums before ``round``, if there are any."""
-        average = next(iter(self._by_round.get(round, {}).values()), None)
+        average = next(iter(self.before(round).values()), None)
         return average.end if isinstance(average, SecureAverage) else None
 
     def end(self, round: int) -> None:
         """Learn the speeds from the exchanges of a round that has ended; drop the earlier ones."""
-        for average in dict.fromkeys(self._by_round.get(round, {}).values()):
+        for average in dict.fromkeys(self.before(round).values()):
             if isinstance(average, TreeAverage):
                 self.speeds.add(average)
         self._by_round.pop(round - 1, None)
@@ -100,13 +103,13 @@ class PlannedAverages:
 
     def transfer_s(self, round: int) -> dict[int, float]:
         """Return slot -> :meth:`.TreeAverage.transfer_s` of its exchange before ``round``."""
-        averages = self._by_round.get(round, {})
+        averages = self.before(round)
         seconds = {one: one.transfer_s() for one in set(averages.values())}
         return {slot: seconds[one] for slot, one in averages.items()}
 
     def arrivals(self, round: int, readers: Sequence[Job]) -> Mapping[Pair, float]:
         """Return ``Step.arrivals`` for these jobs of a round."""
-        by_slot = self._by_round.get(round, {})
+        by_slot = self.before(round)
         whole = (one for job in readers if job.slot not in by_slot for one in job.inputs)
         direct = {(one.reader.slot, one.slot): one.arrived for one in whole}
         direct = {pair: seconds for pair, seconds in direct.items() if not isnan(seconds)}
@@ -129,18 +132,14 @@ class PlannedAverages:
                 by_reader[job.slot] = reasons
         return MissingEdges(round - 1, by_reader)
 
-    def has_parts(self, round: int) -> bool:
-        """Return whether any models are averaged in parts in the exchange before ``round``."""
-        return bool(self._by_round.get(round))
-
     def _of_group(
         self,
         plan: Plan,
         clock: Clock,
         slots: Sequence[int],
         num_parts: int,
-        before: Round,
-        round: Round,
+        before: RoundJobs,
+        round: RoundJobs,
         sizes: SlotBytes,
     ) -> dict[int, TreeAverage]:
         members = [
@@ -158,5 +157,5 @@ class PlannedAverages:
         if plan.is_complete and (top.children or not readers <= set(top.owners)):
             returned = (job for slot, job in round.jobs.items() if slot not in before.jobs)
             group = group._replace(guests=[GroupMember(job.slot, None, job, 0) for job in returned])
-        average = TreeAverage(clock, self.network, group, top, before.number, clock.count_down)
+        average = TreeAverage(clock, group, top, before.number, clock.count_down)
         return {member.slot: average for member in (*members, *group.guests)}

@@ -11,8 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import permutations
-from math import isnan
-from statistics import fmean
 from typing import NamedTuple
 
 import numpy as np
@@ -21,8 +19,8 @@ from ....addons.secure.protocol import ATTEMPTS, Step, quorum_of
 from ....addons.secure.sizes import StepBytes, SumSizes, pair_bytes
 from ...schedules import SMALLEST_GROUP
 from .clock import Clock
-from .jobs import Job, Node, Round, Transfer
-from .networks import Network
+from .jobs import Job, Node, RoundJobs, Transfer, usual_s
+from .networks import Network, chances
 from .pairs import Average, Pair
 from .tree_average import DRAWS_PER_STEP, DRAWS_PER_TRY, GroupMember
 
@@ -57,16 +55,13 @@ class SumWork(NamedTuple):
         return SumWork(sizes, max(updates.values(), default=0), num_planned, with_model, hiding)
 
 
+@dataclass(slots=True)
 class Messages:
-    """Plays transfers, and repeats lost ones; each is added to ``transfers``."""
+    """Plays the transfers of a ``round``, and repeats lost ones; each is added to ``transfers``."""
 
-    def __init__(
-        self, clock: Clock, network: Network, round: int, transfers: list[Transfer]
-    ) -> None:
-        self._transfers = transfers
-        self._clock = clock
-        self._network = network
-        self._round = round
+    clock: Clock
+    round: int
+    transfers: list[Transfer]
 
     def send(
         self,
@@ -86,18 +81,17 @@ class Messages:
             else:
                 then(transfer)
 
-        network, draw = self._network, self._round + step * DRAWS_PER_STEP + tries * DRAWS_PER_TRY
-        senders, receivers = np.array([(a.node, b.node) for a, b in pairs], np.int64).T
-        latency = network.latency(senders, receivers, draw).tolist()
-        lost = network.lost(senders, receivers, draw).tolist()
+        network = self.clock.network
+        draw = self.round + step * DRAWS_PER_STEP + tries * DRAWS_PER_TRY
+        drawn = chances(network, [(one.node, other.node) for one, other in pairs], draw)
         # A member may have no job in the next round, or lose it while the others still need it.
-        readers = {node: Job(Round(0), 0, node, 0.0) for node in {pair[1] for pair in pairs}}
-        for (sender, receiver), seconds, fails in zip(pairs, latency, lost, strict=True):
+        readers = {node: Job(RoundJobs(0), 0, node, 0.0) for node in {pair[1] for pair in pairs}}
+        for (sender, receiver), (seconds, fails) in zip(pairs, drawn, strict=True):
             sent = size + network.overhead_bytes
             transfer = Transfer(sender, receiver, sent, readers[receiver], 0, seconds, is_part)
             transfer.fails, transfer.then = fails, ended
-            self._transfers.append(transfer)
-            self._clock.fetch(transfer)
+            self.transfers.append(transfer)
+            self.clock.fetch(transfer)
 
 
 @dataclass(slots=True)
@@ -165,7 +159,7 @@ class PlayedSum:
                 ends = transfer.sender, transfer.receiver
                 given_up.update([end.node for end in ends if end.given_up] or [ends[0].node])
             if len(ended) == len(pairs):
-                self.transfer_s += _usual_s(ended) if is_part else 0.0
+                self.transfer_s += usual_s(ended) if is_part else 0.0
                 self._continue(steps, frozenset(given_up))
 
         self._num_steps += 1
@@ -180,7 +174,6 @@ class SecureAverage:
     sums were played before, as in a pause, their ``end`` is given.
     """
 
-    clock: Clock
     messages: Messages
     sizes: SumSizes
     members: Mapping[int, GroupMember]
@@ -217,7 +210,7 @@ class SecureAverage:
 
     def give_up(self, slot: int) -> None:
         """End the wait of a reader whose job has ended."""
-        self._ended_at.setdefault(slot, self.clock.now)
+        self._ended_at.setdefault(slot, self.messages.clock.now)
 
     def average(self, slot: int) -> Average:
         """Return the average that the reader of a slot has got."""
@@ -276,10 +269,10 @@ class SecureAverage:
     def _arrive(self, slot: int, reason: str = "") -> None:
         reader = self.members[slot].reader
         if reader and slot not in self._ended_at:
-            self._ended_at[slot] = self.clock.now
+            self._ended_at[slot] = self.messages.clock.now
             if reason:
                 self._cut_off[slot] = reason
-            self.clock.count_down(reader)
+            self.messages.clock.count_down(reader)
 
 
 def evaluation_cost(
@@ -297,8 +290,3 @@ def evaluation_cost(
     all_bytes = len(nodes) * node_bytes
     transfer_s = max(node_bytes / slowest, network.relay_s(all_bytes))
     return float(num_steps * latency_s + transfer_s), all_bytes
-
-
-def _usual_s(transfers: Sequence[Transfer]) -> float:
-    times = [one.arrived - one.began for one in transfers]
-    return fmean([seconds for seconds in times if not isnan(seconds)] or [0.0])

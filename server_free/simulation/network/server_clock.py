@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from logging import WARNING
 from math import inf
 from typing import NoReturn
@@ -14,8 +15,8 @@ import numpy as np
 from ...errors import NoNodesLeft
 from ...support.logs import log, time_text
 from .clock import Clock
-from .distributions import Bools, Ints
-from .jobs import Job, Node, Round, Transfer
+from .distributions import Bools
+from .jobs import Job, Node, RoundJobs, Transfer
 from .networks import Network
 from .presence import MAX_POLLS, Presence
 from .server_link import ServerFlows
@@ -47,8 +48,6 @@ class RoundTrip:
         The time at which the message's time to live ends.
     transfers, job
         The download and the upload, and the training once the download has arrived.
-    after_s : float
-        The part of ``message_s`` that comes after the upload.
     failure : str
         Why no reply arrives; empty if it does.
     """
@@ -63,7 +62,6 @@ class RoundTrip:
     expires: float = inf
     transfers: tuple[Transfer, ...] = ()
     job: Job | None = None
-    after_s: float = 0.0
     failure: str = ""
 
 
@@ -83,16 +81,15 @@ class WaitingClock(Clock):
     ) -> None:
         super().__init__(network, timeout_s, on_job_end)
         rate = network.server_bytes_per_s or inf
-        self.network = network
         self.num_nodes = num_nodes
         self.is_out_of_time = False
         self.waited_s = 0.0  # for more nodes, while some were online
-        self._server = Node(-1, rate, rate, is_server=True)
+        self._server = Node(-1, rate, rate)
         self.flows = ServerFlows(self._server, network.relay_bytes_per_s)
         self._max_seconds = max_seconds
         self._devices = self.nodes.get(range(num_nodes))
         self._presence = Presence(network, range(num_nodes))
-        self._round = 1  # counts the calls of send, for the random numbers
+        self.round = 1  # counts the calls of send, for the random numbers
 
     def run_until(self, deadline: float, is_done: Callable[[], object] = bool) -> None:
         """Advance to the ``deadline``, or to the first event after which ``is_done`` is true."""
@@ -114,11 +111,18 @@ class WaitingClock(Clock):
         """Return which nodes are online at a time."""
         return self._presence.at(time_s)
 
+    def lost(self, nodes: Sequence[int], round: int) -> tuple[list[bool], list[bool]]:
+        """Return which messages of a round to these nodes are lost, and which replies."""
+        devices = np.array(nodes, np.int64)
+        server = np.full_like(devices, self.num_nodes)  # in the random numbers, it comes last
+        lost = self.network.lost
+        return lost(server, devices, round).tolist(), lost(devices, server, round).tolist()
+
     def await_nodes(self, wanted: int) -> None:
         """Advance until this many nodes are online; raise ``NoNodesLeft`` if they do not come."""
         time = self.now
         for _ in range(MAX_POLLS):
-            if time > self._max_seconds and self._round > 1:
+            if time > self._max_seconds and self.round > 1:
                 self.run_until(time)  # raises OutOfTime
             if time == inf:
                 break
@@ -153,15 +157,7 @@ class ServerClock(WaitingClock):
     ) -> None:
         super().__init__(network, num_nodes, max_seconds, self._upload)
         self._on_end = on_end
-        # By the server's job, which reads both transfers, and by the node's.
-        self._exchanges: dict[Job, tuple[RoundTrip, float]] = {}
         self._queues: dict[int, deque[RoundTrip]] = {}  # by node, which works on the first one
-
-    def lost(self, nodes: Ints) -> tuple[Bools, Bools]:
-        """Return which downloads and which uploads of the next call of :meth:`send` fail."""
-        server = np.full(len(nodes), len(self._devices))
-        lost = self.network.lost
-        return lost(server, nodes, self._round), lost(nodes, server, self._round)
 
     def send(self, exchanges: Sequence[RoundTrip]) -> None:
         """Send messages now. Their order matters only among those to the same node."""
@@ -171,13 +167,13 @@ class ServerClock(WaitingClock):
         network, server = self.network, self._server
         nodes = np.array([one.node for one in exchanges], np.int64)
         examples, measured = np.array([(one.examples, one.measured_s) for one in exchanges]).T
-        seconds = network.training_seconds(nodes, self._round, examples, measured).tolist()
-        latency = network.server_latency(nodes, self._round).tolist()
-        lost_down, lost_up = (lost.tolist() for lost in self.lost(nodes))
+        seconds = network.training_seconds(nodes, self.round, examples, measured).tolist()
+        latency = network.server_latency(nodes, self.round).tolist()
+        lost_down, lost_up = self.lost(nodes.tolist(), self.round)
         devices = [self._devices[one.node] for one in exchanges]
         self.nodes.update_online([node for node in devices if node.next_change <= self.now])
-        round = Round(self._round)
-        self._round += 1
+        round = RoundJobs(self.round)
+        self.round += 1
         for i, (one, node) in enumerate(zip(exchanges, devices, strict=True)):
             reader = Job(round, i, server, 0.0)
             down = Transfer(server, node, one.message_bytes + network.overhead_bytes, reader, i)
@@ -185,56 +181,49 @@ class ServerClock(WaitingClock):
             # Nodes poll out of step, so their downloads begin within one interval. The rest of
             # message_s comes after the upload.
             before_s = min(network.message_s, _NODE_POLL_S) * (i + 0.5) / len(exchanges)
-            one.after_s = network.message_s - before_s
             down.latency, down.fails = latency[i] + before_s, lost_down[i]
             up.latency, up.fails = latency[i], lost_up[i]
+            down.then = partial(self._train, seconds[i] * one.trains)
+            up.then = partial(self._reply, network.message_s - before_s)
             one.transfers = down, up
-            self._exchanges[reader] = one, seconds[i] * one.trains
             queue = self._queues.setdefault(one.node, deque())
             queue.append(one)
             if len(queue) == 1:
                 self._download(one)
 
-    def arrive(self, transfer: Transfer) -> None:
-        """Let the node train, or give its reply to the server."""
-        transfer.arrived = self.now
-        if transfer.receiver is self._server:
-            exchange, _ = self._exchanges.pop(transfer.reader)
-            self.at(self.now + exchange.after_s, self._end, exchange)
-            return
-        exchange, seconds = self._exchanges[transfer.reader]
-        round = transfer.reader.round
-        round.add(transfer.slot, transfer.receiver, seconds)
-        exchange.job = job = round.jobs[transfer.slot]
-        self._exchanges[job] = exchange, seconds
-        self.schedule(job)
-
-    def mark_missing(self, transfer: Transfer, reason: str) -> None:
-        """Give up an exchange."""
-        exchange, _ = self._exchanges.pop(transfer.reader)
-        lost = LOST_REPLY if transfer.receiver is self._server else LOST_MESSAGE
-        exchange.failure = {"lost": lost, "expired": TOO_LATE}.get(reason, OFFLINE)
-        self._end(exchange)
-
     def _download(self, exchange: RoundTrip) -> None:
         if self.now < exchange.expires:
             self.fetch(exchange.transfers[0])
         else:
-            self.mark_missing(exchange.transfers[0], "expired")
+            self._end(exchange, TOO_LATE)
+
+    def _train(self, seconds: float, down: Transfer) -> None:
+        exchange = self._queues[down.receiver.node][0]
+        if down.reason:
+            self._end(exchange, LOST_MESSAGE if down.reason == "lost" else OFFLINE)
+        else:
+            exchange.job = down.reader.round.add(down.slot, down.receiver, seconds)
+            self.schedule(exchange.job)
 
     def _upload(self, job: Job) -> None:
-        exchange, _ = self._exchanges.pop(job)
+        exchange = self._queues[job.node.node][0]
         del job.round.jobs[job.slot]  # or else they would form a cycle that holds all of the round
         if not job.trained:
-            self.mark_missing(exchange.transfers[1], "sender offline")
+            self._end(exchange, OFFLINE)
         elif self.now > exchange.expires:
-            self.mark_missing(exchange.transfers[1], "expired")
+            self._end(exchange, TOO_LATE)
         else:
             self.fetch(exchange.transfers[1])
 
-    def _end(self, exchange: RoundTrip) -> None:
-        if self.now > exchange.expires and not exchange.failure:
-            exchange.failure = TOO_LATE
+    def _reply(self, after_s: float, up: Transfer) -> None:
+        exchange = self._queues[up.sender.node][0]
+        if up.reason:
+            self._end(exchange, LOST_REPLY if up.reason == "lost" else OFFLINE)
+        else:
+            self.at(self.now + after_s, self._end, exchange)
+
+    def _end(self, exchange: RoundTrip, failure: str = "") -> None:
+        exchange.failure = failure or (TOO_LATE if self.now > exchange.expires else "")
         queue = self._queues[exchange.node]
         queue.popleft()
         if queue:

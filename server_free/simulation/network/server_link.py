@@ -18,7 +18,7 @@ from math import inf
 import numpy as np
 
 from .distributions import Floats
-from .jobs import Flows, Job, Node, Round, Transfer, direct_rate
+from .jobs import Flows, Job, Node, RoundJobs, Transfer, direct_rate
 
 
 class _Queue:
@@ -133,7 +133,7 @@ class ServerFlows(Flows):
             return self._out
         if transfer.receiver is self._server:
             return self._into
-        return None if transfer.sender.is_server else self._relay
+        return self._relay
 
     def _insert(self, transfer: Transfer, now: float) -> None:
         if self._relay and self._direction(transfer) is self._relay:
@@ -185,7 +185,7 @@ class ServerFlows(Flows):
 def simultaneous_s(rate: float, others: Floats, size: int) -> Floats:
     """Return the times of simultaneous transfers between one link and each of the ``others``."""
     hub = Node(-1, rate, rate)
-    flows, job = ServerFlows(hub), Job(Round(0), 0, hub, 0.0)
+    flows, job = ServerFlows(hub), Job(RoundJobs(0), 0, hub, 0.0)
     for place, other in enumerate(others.tolist()):
         flows.start(Transfer(hub, Node(place, other, other), size, job, place), 0.0)
     times, now = np.zeros(len(others)), 0.0

@@ -13,9 +13,7 @@ from collections import defaultdict
 
 from .clock import Clock
 from .jobs import Job, Node, Transfer
-
-Edge = tuple[int, int, int]
-"""(receiving slot, round, sending slot)"""
+from .pairs import MissingEdge
 
 
 class StaleFetcher:
@@ -28,7 +26,8 @@ class StaleFetcher:
         self._clock = clock
         self._max_staleness = max_staleness
         self._last = last
-        self._used: dict[Edge, int] = {}
+        self._used: dict[MissingEdge, int] = {}
+        self._awaited = defaultdict[Node, list[Transfer]](list)  # they wait for a newer model of it
         self._waited_s = defaultdict[Node, float](float)  # for models that were not trained
 
     def on(self, clock: Clock) -> StaleFetcher:
@@ -52,13 +51,12 @@ class StaleFetcher:
         node = job.node
         if node.jobs:
             self.begin(next(iter(node.jobs)))
-        if node.awaited and not job.skipped:
-            awaited, node.awaited = node.awaited, []
-            for transfer in awaited:
+        if not job.skipped:
+            for transfer in self._awaited.pop(node, ()):
                 self._waited_s[transfer.receiver] += self._clock.now - transfer.since
                 self._fetch_newest(transfer)
 
-    def take(self, round: int) -> dict[Edge, int]:
+    def take(self, round: int) -> dict[MissingEdge, int]:
         """Return the round of each older model that was mixed; forget those before ``round``."""
         used = self._used
         self._used = {edge: older for edge, older in used.items() if edge[1] >= round}
@@ -93,7 +91,7 @@ class StaleFetcher:
         up_to_date = transfer.receiver.newest == round
         if more_to_come and up_to_date and sender.newest < max(least, round - self._max_staleness):
             transfer.since = self._clock.now
-            sender.awaited.append(transfer)
+            self._awaited[sender].append(transfer)
             return
         used = sender.newest if source.trained is None else source.newest
         if used < least:

@@ -38,8 +38,8 @@ from ...topologies import Topology
 from .clock import Clock
 from .description import add_work
 from .distributions import Floats
-from .jobs import Job, Round, Transfer
-from .networks import Network
+from .jobs import Job, RoundJobs, Transfer
+from .networks import Network, chances
 from .pairs import MissingEdge, MissingEdges
 from .planned_averages import Exchange, PlannedAverages, SlotBytes
 from .presence import Presence
@@ -248,12 +248,13 @@ class Timeline:
         self._last = 0
         self._played = 0
         self._sources = lru_cache(maxsize=64 * plan.num_slots)(_sources)
-        self._averages = PlannedAverages(network, self._whole_bytes, KnownSpeeds())
+        self._averages = PlannedAverages(self._whole_bytes, KnownSpeeds())
         timeout_s = timeout_s if plan.num_nodes > 1 else inf
         self._clock = Clock(network, timeout_s, self._on_job_end)
         self._rounds = self._clock.rounds
         self._stale_fetcher = StaleFetcher(self._clock, max_staleness)
         self.states: DeviceStates | None = None  # if set, it gets the work of every round
+        self._is_recorded = True  # False for a round that will be played again
 
     @property
     def plan(self) -> Plan:
@@ -307,8 +308,8 @@ class Timeline:
         self._played = round
         current.ended_at = max(current.ended_at, self._rounds.pop(round - 1).ended_at)
         self._averages.end(round)
-        if self.states:
-            add_work(self.states, current.jobs.values(), current.transfers)
+        if self.states and self._is_recorded:
+            add_work(self.states, [*current.jobs.values(), *current.transfers])
         return self._step(current)
 
     # --- segments and rounds ------------------------------------------------------------------
@@ -367,11 +368,11 @@ class Timeline:
             "the strategy's minimum numbers of nodes."
         )
 
-    def _round(self, number: int) -> Round:
+    def _round(self, number: int) -> RoundJobs:
         """Return a round; create it with its jobs and transfers on first use."""
         if number in self._rounds:
             return self._rounds[number]
-        self._rounds[number] = round = Round(number)
+        self._rounds[number] = round = RoundJobs(number)
         is_final = number > self._plan.num_rounds
         active = enumerate(self._plan.active(number - is_final))
         held = {slot: node for slot, node in active if node != VACANT}
@@ -404,7 +405,7 @@ class Timeline:
             exact=[self._whole_bytes] * num_slots,
         )
 
-    def _add_inputs(self, round: Round) -> None:
+    def _add_inputs(self, round: RoundJobs) -> None:
         """Add the models that the jobs of a round read, according to W of the round before."""
         if round.number == 1:
             return
@@ -418,16 +419,14 @@ class Timeline:
                 job.pending += 1
             else:
                 self._connect(before.jobs, self._sources(topology, phase, slot), job, sizes)
-        transfers = round.transfers
-        remote = [one for one in transfers if one.sender is not one.receiver]
-        senders = np.array([one.sender.node for one in remote], dtype=np.int64)
-        receivers = np.array([one.receiver.node for one in remote], dtype=np.int64)
-        latency = self.network.latency(senders, receivers, before.number).tolist()
-        failures = self.network.lost(senders, receivers, before.number).tolist()
-        for transfer, seconds, fails in zip(remote, latency, failures, strict=True):
-            transfer.latency, transfer.fails = seconds, fails
+        remote = [one for one in round.transfers if one.sender is not one.receiver]
+        pairs = [(one.sender.node, one.receiver.node) for one in remote]
+        for one, drawn in zip(remote, chances(self.network, pairs, before.number), strict=True):
+            one.latency, one.fails = drawn
 
-    def _add_averages(self, before: Round, round: Round, sizes: SlotBytes) -> dict[int, Exchange]:
+    def _add_averages(
+        self, before: RoundJobs, round: RoundJobs, sizes: SlotBytes
+    ) -> dict[int, Exchange]:
         return self._averages.add(self._plan, self._clock, before, round, sizes)
 
     def _connect(
@@ -468,7 +467,7 @@ class Timeline:
 
     # --- the outcome --------------------------------------------------------------------------
 
-    def _step(self, round: Round) -> Step:
+    def _step(self, round: RoundJobs) -> Step:
         jobs = map(round.jobs.get, range(self._plan.num_slots))
         trained = [job if job and job.trained else None for job in jobs]
         readers = [job for job in round.jobs.values() if job.trained]
@@ -499,7 +498,7 @@ class Timeline:
             offline=frozenset(offline),
             stale=self._stale_fetcher.take(round.number),
             mixed=mixed if self._overlaps else None,
-            in_parts=self._averages.has_parts(round.number),
+            in_parts=bool(self._averages.before(round.number)),
         )
 
 

@@ -16,13 +16,11 @@ from math import ceil, isnan
 from statistics import fmean
 from typing import NamedTuple
 
-import numpy as np
-
 from ...arrays import speeds, trees
 from ...arrays.trees import NOBODY, Cell, edges
 from .clock import Clock
 from .jobs import Job, Node, Transfer
-from .networks import Network
+from .networks import Network, chances
 from .pairs import Average, Pair
 from .tree_steps import MODEL, NONE, Lacking, TreeSteps, Work
 
@@ -139,7 +137,6 @@ class TreeAverage:
     def __init__(
         self,
         clock: Clock,
-        network: Network,
         group: Group,
         top: Cell,
         round: int,
@@ -147,7 +144,6 @@ class TreeAverage:
         repeats: int = 0,
     ) -> None:
         self._clock = clock
-        self._network = network
         self._group = group
         self._on_end = on_end
         self._repeats = repeats
@@ -170,7 +166,7 @@ class TreeAverage:
         self._missing: dict[Lacking, dict[int, str]] = {}  # the reasons that readers share
         self._times = defaultdict[int, list[float]](list)  # of the transfers, by step
         self._timed: dict[tuple[int, int], speeds.TimedParts] = {}  # by reader and holder
-        self._links = _Links(network, round, is_repeated=repeats > 0)
+        self._links = _Links(clock.network, round, is_repeated=repeats > 0)
         nodes = {place: job.node for place, job in self._readers.items()}
         self._links.draw_edges(top, self._holders, nodes)
 
@@ -326,13 +322,13 @@ class TreeAverage:
             return
         reader, member = self._readers[fetch.place], self._members[source]
         sender = self._holders[source] if step == MODEL else self._readers[source].node
-        size = self._size(member, step, sent) + self._network.overhead_bytes
+        size = self._size(member, step, sent) + self._clock.network.overhead_bytes
         transfer = Transfer(sender, reader.node, size, reader, member.slot, is_part=True)
         if sender is reader.node:
             self._ended_transfer(request, sent, tries, transfer)
             return
-        link = (sender.node, reader.node.node, self._steps.is_average(step), tries)
-        transfer.latency, transfer.fails = self._links.of(*link)
+        link = sender.node, reader.node.node
+        transfer.latency, transfer.fails = self._links.of(link, self._steps.is_average(step), tries)
         transfer.then = partial(self._ended_transfer, request, sent, tries)
         reader.inputs.append(transfer)
         self._clock.fetch(transfer)
@@ -387,7 +383,7 @@ class _Links:
     network: Network
     round: int
     is_repeated: bool
-    _drawn: dict[tuple[int, int, int], tuple[float, bool]] = field(default_factory=dict)
+    _drawn: dict[tuple[Pair, int], tuple[float, bool]] = field(default_factory=dict)
 
     def draw_edges(self, top: Cell, holders: Mapping[int, Node], nodes: Mapping[int, Node]) -> None:
         """Draw the numbers of all edges at once, which is much faster than one at a time."""
@@ -400,21 +396,19 @@ class _Links:
         self._draw(up, self._number(False, 0))
         self._draw(down, self._number(True, 0))
 
-    def of(self, sender: int, receiver: int, is_average: bool, tries: int) -> tuple[float, bool]:
-        """Return the latency of a transfer, and whether it fails."""
+    def of(self, link: Pair, is_average: bool, tries: int) -> tuple[float, bool]:
+        """Return the latency of a transfer from a sender to a receiver, and whether it fails."""
         number = self._number(is_average, tries)
-        if (sender, receiver, number) not in self._drawn:
-            self._draw([(sender, receiver)], number)
-        return self._drawn[sender, receiver, number]
+        if (link, number) not in self._drawn:
+            self._draw([link], number)
+        return self._drawn[link, number]
 
     def _number(self, is_average: bool, tries: int) -> int:
         # Unless transfers are repeated, a loss cuts a link for the round, as with whole models.
         is_later = is_average and self.is_repeated
         return self.round + is_later * DRAWS_PER_STEP + tries * DRAWS_PER_TRY
 
-    def _draw(self, pairs: Iterable[tuple[int, int]], number: int) -> None:
-        links = [(sender, receiver, number) for sender, receiver in pairs if sender != receiver]
-        senders, receivers, _ = np.array(links, np.int64).reshape(-1, 3).T
-        latency = self.network.latency(senders, receivers, number).tolist()
-        lost = self.network.lost(senders, receivers, number).tolist()
-        self._drawn.update(zip(links, zip(latency, lost, strict=True), strict=True))
+    def _draw(self, pairs: Iterable[Pair], number: int) -> None:
+        links = [(sender, receiver) for sender, receiver in pairs if sender != receiver]
+        for link, drawn in zip(links, chances(self.network, links, number), strict=True):
+            self._drawn[link, number] = drawn

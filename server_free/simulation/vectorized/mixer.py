@@ -58,7 +58,7 @@ class MixingMatrix:
     weights: Floats
 
 
-class Mixer:
+class BatchMixer:
     """Computes mixed models and counts transfers, with a cache of recent mixing matrices.
 
     With ``sizes``, (n,), models are weighted by the examples of their nodes.
@@ -71,7 +71,7 @@ class Mixer:
         self._sizes = sizes
         self._exchange = lru_cache(maxsize=64)(partial(_exchange, dtype, device))
 
-    def for_plan(self, plan: Plan) -> Mixer:
+    def for_plan(self, plan: Plan) -> BatchMixer:
         """Return a mixer for a plan with further live lists, which shares this one's cache."""
         other = copy(self)
         other.plan = plan

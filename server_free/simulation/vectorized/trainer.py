@@ -23,7 +23,7 @@ from ..network.pairs import MissingEdge
 from ..network.timeline import NodeUsage, Step, Timeline, untrained_edges
 from .batched import BatchedModel
 from .jsonl import Record
-from .mixer import Compression, Mixer
+from .mixer import BatchMixer, Compression
 from .node_data import NodeData
 from .sgd import SGD, Momenta, rows_of
 
@@ -131,7 +131,7 @@ class Trainer:
             self.chunk_nodes = check_int("chunk_nodes", self.chunk_nodes)
         device = model.start.device
         sizes = np.diff(data.starts) if self.is_weighted else None
-        self.mixer = Mixer(plan, model.layout.dtype, device, sizes)
+        self.mixer = BatchMixer(plan, model.layout.dtype, device, sizes)
         # All slots start from x0.
         first = plan.algorithm.init(model.start.repeat(plan.num_slots, 1))
         self._z, self._own = _side_by_side(first), dict(first.own)

@@ -1,21 +1,43 @@
-"""Holds back the replies of simulated nodes until they arrive on the clock, for ``wait_for``."""
+"""Plays orders to train that ``wait_for`` may close early, while their late nodes go on.
+
+The replies of these nodes are held back until they arrive on the clock.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from math import inf
 
+from ....addons.late_sites.closing import ReadyCount
 from ....addons.late_sites.server.late_orders import has_result
 from ....server_free.sections.early_close import Closing, StillWorking
-from ....server_free.simulation.network.late_turns import LateTurns
-from ....server_free.simulation.network.order_clock import TrainingEnd, TrainingOrder
+from ....server_free.simulation.network.transfer_clock import TrainingEnd, TrainingOrder
 from ...nodes.messenger import Answers
+
+
+@dataclass(slots=True)
+class _Turn:
+    """A node's training, which is overdue at the ``deadline``."""
+
+    deadline: float
+    has_model: bool
+    """False if the training has failed, as its report will say."""
+    is_wanted: bool = True
+    failure: str | None = None
+    """None until it has ended on the clock; then why there is no report, or ""."""
+
+    @property
+    def is_ready(self) -> bool:
+        """True unless it has failed, at its client or on the clock."""
+        return self.has_model and not self.failure
 
 
 @dataclass(slots=True)
 class LateAnswers:
     """The late trainings of one run. Their clients have run already."""
 
-    _turns: LateTurns = field(default_factory=LateTurns)
+    _turns: dict[int, _Turn] = field(default_factory=dict)  # running, or with a report to take
+    _count: ReadyCount | None = None
     _held: Answers = field(default_factory=Answers)
     _working: StillWorking = field(default_factory=StillWorking)
     _wanted: frozenset[int] = frozenset()  # the held replies that count for the latest order
@@ -33,12 +55,40 @@ class LateAnswers:
         order: TrainingOrder,
         is_briefed: bool,
     ) -> TrainingEnd:
-        """Play the order with these ``answers`` until it closes."""
-        ready = {n for n, one in answers.reports.items() if has_result(one)}
-        failing = answers.replies.keys() - ready
-        end, self._working = self._turns.play(order, closing, failing, timeout_s, is_briefed)
+        """Play the order with these ``answers`` until it closes; the ``late`` nodes are overdue."""
+        clock, turns = order.clock, self._turns
         self._wanted = closing.earlier or frozenset()
-        return end
+        for node, turn in turns.items():
+            turn.is_wanted &= node in self._wanted
+        earlier = [node for node, turn in turns.items() if turn.is_wanted]
+        deadline = clock.now + timeout_s
+        count = self._count = ReadyCount(closing.share, order.turns, earlier, clock.now)
+        for node in earlier:
+            if turns[node].failure is not None:
+                count.add(node, turns[node].is_ready, clock.now)
+        ready = {node for node, one in answers.reports.items() if has_result(one)}
+        failing = answers.replies.keys() - ready
+        own = {node: _Turn(deadline, node not in failing) for node in order.turns}
+        turns.update(own)
+
+        def end_turn(node: int, failure: str) -> None:
+            turn = own[node]
+            turn.failure = failure
+            # It may end during a later order, which has a count of its own.
+            if self._count and turn.is_wanted and self._turns.get(node) is turn:
+                self._count.add(node, turn.is_ready, clock.now)
+
+        order.begin(is_briefed, end_turn)
+        clock.run_until(deadline, lambda: count.closes_at < inf)
+        clock.run_until(min(deadline, count.closes_at), lambda: count.closes_at <= clock.now)
+
+        ended = {node: one for node, one in turns.items() if one.failure is not None}
+        overdue = {n for n, one in turns.items() if n not in ended and one.deadline <= clock.now}
+        self._turns = {n: one for n, one in turns.items() if n not in ended and n not in overdue}
+        failures = {n: one.failure for n, one in ended.items() if one.failure and one.is_wanted}
+        late = frozenset(node for node, one in self._turns.items() if one.is_wanted)
+        self._working = StillWorking(late, frozenset(self._turns))
+        return order.end()._replace(failures=failures, late=frozenset(overdue))
 
     def arrived(self, answers: Answers) -> Answers:
         """Return the answers that have arrived when the order closes, also to earlier ones."""

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
-from math import inf
 from typing import Any
 
 from ....server_free.simulation.baselines.call_stack import find_poller, is_configuring_evaluation
 from ....server_free.simulation.baselines.patches import replaced_sleep, replaced_wait_for
 from ....server_free.simulation.network.server_clock import WaitingClock
 from ...nodes.roster import Roster
+from ..timekeeper import Timekeeper
 
 
-class NodeOffers:
+class NodeOffers(Timekeeper):
     """Answers a strategy that asks for nodes. Its waits for more of them pass on the ``clock``."""
 
     def __init__(self, clock: WaitingClock, roster: Roster) -> None:
@@ -44,13 +44,7 @@ class NodeOffers:
 
     def waiting_in(self, manager: Any) -> AbstractContextManager[object]:
         """Return the block in which a client manager of the old API waits on the clock."""
-
-        def wait_for(num_clients: int, timeout: float = inf) -> bool:
-            if len(manager.all()) < num_clients:
-                self._await_nodes(num_clients)
-            return len(manager.all()) >= num_clients  # all() also registers those that have come
-
-        return replaced_wait_for(manager, wait_for)
+        return replaced_wait_for(manager, self._await_nodes)
 
     def end_polling(self) -> None:
         """Restore ``time.sleep``, since the strategy has its nodes or the run is over."""

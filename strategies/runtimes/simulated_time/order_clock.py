@@ -36,11 +36,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import compress
 from math import inf
-from typing import Any
 
 import numpy as np
 from flwr.app import Message, MetricRecord, RecordDict
@@ -56,12 +55,18 @@ from ....server_free.plans import Plan, has_repeats
 from ....server_free.reports import Measured
 from ....server_free.runs.devices import DeviceStates
 from ....server_free.sections.ordered_models import INITIAL_NUMBER, MOST_HOLDERS, ModelAtNodes
-from ....server_free.simulation.network import order_clock
+from ....server_free.simulation.network import transfer_clock
 from ....server_free.simulation.network.description import add_work
 from ....server_free.simulation.network.jobs import Job, Transfer
 from ....server_free.simulation.network.lease_times import LeaseTimes
 from ....server_free.simulation.network.networks import Network, cutting_on
-from ....server_free.simulation.network.order_clock import (
+from ....server_free.simulation.network.secure_sum import SumEnd, SumWork, evaluation_cost
+from ....server_free.simulation.network.server_clock import (
+    OFFLINE,
+    warn_of_absent_model,
+    warn_of_waiting,
+)
+from ....server_free.simulation.network.transfer_clock import (
     SERVER,
     Averaged,
     MeanWork,
@@ -69,12 +74,6 @@ from ....server_free.simulation.network.order_clock import (
     TrainingOrder,
     TransferClock,
     Turn,
-)
-from ....server_free.simulation.network.secure_sum import SumEnd, SumWork, evaluation_cost
-from ....server_free.simulation.network.server_clock import (
-    OFFLINE,
-    warn_of_absent_model,
-    warn_of_waiting,
 )
 from ....server_free.simulation.network.tree_average import KnownSpeeds
 from ...nodes.messenger import Answers
@@ -86,7 +85,6 @@ from ...values.outcome import ClockChange, CostChange, MixingChange, Outcome, Si
 from ...values.spec import RunSpec
 from ...values.state import RunState
 from ..runtime import Send
-from ..timekeeper import Timekeeper
 from .late_answers import LateAnswers
 from .node_offers import NodeOffers
 from .round_costs import RoundCosts
@@ -127,7 +125,7 @@ class Whereabouts:
     def average(self, number: int, mean: MeanWork, round: int) -> Averaged:
         """Let the nodes compute a mean."""
         self._report_averaging(round)
-        averaged = order_clock.average(self.clock, mean, self.speeds, round)
+        averaged = transfer_clock.average(self.clock, mean, self.speeds, round)
         self.holders[number] = self.averaging = averaged.holders
         if averaged.is_at_server:
             self.at_server.add(number)
@@ -141,9 +139,9 @@ class Whereabouts:
         holders = self.holders[number]
         if self.averaging != holders:
             self._report_averaging(round)
-            order_clock.signal(self.clock, sorted(holders)[:1], round)
+            transfer_clock.signal(self.clock, sorted(holders)[:1], round)
         self.averaging = frozenset()
-        order_clock.collect(self.clock, holders, size, round)
+        transfer_clock.collect(self.clock, holders, size, round)
         self.at_server.add(number)
 
     def renew(self, round: int) -> None:
@@ -198,12 +196,12 @@ class Whereabouts:
         clock = self.clock
         holders = sorted(self.holders.get(number, ()))
         if number in self.at_server and not clock.online(clock.now)[holders].any():
-            return order_clock.upload(clock, nodes, size, round)
+            return transfer_clock.upload(clock, nodes, size, round)
         online = clock.await_any(holders, f"the model for round {round}")
         return holders if len(online) + MOST_HOLDERS > len(holders) else online
 
     def _report_averaging(self, round: int) -> None:
-        order_clock.signal(self.clock, self.averaging, round)
+        transfer_clock.signal(self.clock, self.averaging, round)
         self.averaging = frozenset()
 
 
@@ -218,12 +216,10 @@ class TrafficCounter:
 
     def add(self, ended: Transfer | Job) -> None:
         """Count a transfer or a training that has ended."""
-        if isinstance(ended, Job):
-            if self.states:
-                add_work(self.states, [ended], [])
-            return
         if self.states:
-            add_work(self.states, [], [ended])
+            add_work(self.states, [ended])
+        if isinstance(ended, Job):
+            return
         if SERVER in (ended.sender.node, ended.receiver.node):
             self._through += ended.sent
         elif ended.sent:
@@ -260,7 +256,7 @@ class _Round:
     summed: SumEnd | None = None
 
 
-class OrderClock(Timekeeper):
+class OrderClock(NodeOffers):
     """The clock of one run whose strategy orders each step.
 
     That strategy sees the nodes as it would with a server on the same network.
@@ -272,14 +268,13 @@ class OrderClock(Timekeeper):
         num_nodes = len(roster.members)
         self.spec = spec
         self._network = network
-        self._roster = roster
         self._max_seconds = options.max_seconds or inf
         states = DeviceStates(num_nodes, network.online) if options.is_recorded else None
         self._traffic = TrafficCounter(states)
         timeout_s = spec.settings.peer_timeout
         self.clock = TransferClock(network, num_nodes, self._traffic.add, timeout_s)
         self.clock.run_until(network.message_s)  # the message that asks the nodes who they are
-        self._offers = NodeOffers(self.clock, roster)
+        super().__init__(self.clock, roster)
         self._where = Whereabouts(self.clock, lease_times(spec), KnownSpeeds())
         self._costs = RoundCosts(network, spec)
         self._late = LateAnswers()
@@ -298,21 +293,9 @@ class OrderClock(Timekeeper):
         """Go on with the model that the first training has returned."""
         self.spec = spec
 
-    def offered(self, node_ids: list[int]) -> list[int]:
-        """Return the nodes that are online, at least one. An evaluation may use all."""
-        return self._offers.offered(node_ids)
-
-    def waiting_in(self, manager: Any) -> AbstractContextManager[object]:
-        """Return the block in which the manager waits on the clock."""
-        return self._offers.waiting_in(manager)
-
-    def before_waiting(self, save_models: Callable[[], None]) -> None:
-        """Have a function called before each wait for more nodes."""
-        self._offers.before_waiting(save_models)
-
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
         """Have an order carried out by ``send``, and return the answers that arrive in time."""
-        self._offers.end_polling()
+        self.end_polling()
         self._plan = plan
         real = replace(records, closing=None)
         if records.timeout_s is not None:
@@ -339,7 +322,7 @@ class OrderClock(Timekeeper):
         slots = {node: slot for slot, node in enumerate(plan.active(round.number))}
         updates = {node: round.sizes.get(slots[node], 0) for node in answers.reports}
         work = SumWork.of(sizes, updates, num_planned=len(plan.row(0, round.number)))
-        summed = order_clock.secure_sum(self.clock, answers.reports, work, round.number)
+        summed = transfer_clock.secure_sum(self.clock, answers.reports, work, round.number)
         # After a skipped sum, there is no mean to try out.
         kept = {} if summed.is_skipped else round.sizes
         self._round = replace(round, sizes=kept, secure=work, summed=summed)
@@ -390,7 +373,7 @@ class OrderClock(Timekeeper):
 
     def finish(self, state: RunState, is_complete: bool) -> Outcome:
         """Return the totals, which have the final model's way to the server."""
-        self._offers.end_polling()
+        self.end_polling()
         if self._is_finished:
             return self.take()
         self._is_finished = True
@@ -465,7 +448,7 @@ class OrderClock(Timekeeper):
         nodes = [node for node in order.tasks if node in self._roster.live]
         self._close_rounds(round - 1)
         self._where.renew(round)
-        lost = self.clock.lost_orders(nodes, round)
+        lost = set(compress(nodes, self.clock.lost(nodes, round)[0]))
         tasks = {node: task for node, task in order.tasks.items() if node not in lost}
         answers = send(structs.replace(order, tasks=tasks))
         # With new shapes, the order is given again.
@@ -549,7 +532,7 @@ class OrderClock(Timekeeper):
         mean = MeanWork(sizes)
         if round.secure:
             work = round.secure._replace(num_planned=len(turns), with_model=nodes, hiding=nodes)
-            summed = order_clock.secure_sum(clock, nodes, work, round.number + 1)
+            summed = transfer_clock.secure_sum(clock, nodes, work, round.number + 1)
             if summed.is_skipped:
                 return number
             mean = MeanWork(sizes, holders=summed.holders)

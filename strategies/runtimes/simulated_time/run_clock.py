@@ -518,11 +518,16 @@ class RunClock(Timekeeper):
         states = None
         if self._options.is_recorded:
             states = DeviceStates(self._plan.num_nodes, self.network.online)
-        new_timeline = partial(
-            _timeline_maker(self.spec), replans=replans, measures=measures, states=states
+        return _timeline_maker(self.spec)(
+            self.network,
+            self._plan,
+            self._costs,
+            segments,
+            replans=replans,
+            measures=measures,
+            least_nodes=max(1, self.spec.least_nodes),
+            states=states,
         )
-        least = max(1, self.spec.least_nodes)
-        return new_timeline(self.network, self._plan, self._costs, segments, least_nodes=least)
 
     def _advice(self, times: list[float]) -> str:
         """Return the advice to switch overlap on or off, if the run would be faster then."""

@@ -23,7 +23,7 @@ from .order_clock import OrderClock
 from .run_clock import ClockOptions, RunClock
 
 _CLOCK_START_S = 0.01
-"""The same with a simulated network, whose offline nodes must not cost real time."""
+"""The wait for a client that has not started; offline nodes must not cost real time."""
 
 
 def on_network(
@@ -31,9 +31,8 @@ def on_network(
 ) -> Runtime:
     """Return the runtime of this ``kind`` whose nodes share the peer ``host``."""
     _warn_of_order(roster, network)
-    if options.orders_models:
-        return OrderedNetwork(kind, host, network, options, roster)
-    return SimulatedNetwork(kind, host, network, options)
+    runtime = OrderedNetwork if options.orders_models else PlannedNetwork
+    return runtime(kind, host, network, options, roster)
 
 
 def _warn_of_order(roster: Roster, network: Network) -> None:
@@ -51,30 +50,46 @@ def _warn_of_order(roster: Roster, network: Network) -> None:
 
 
 class SimulatedNetwork(SharedPeer):
-    """A simulation whose times, traffic and offline nodes are those of a :class:`.RunClock`.
+    """A simulation whose times, traffic and offline nodes are those of a clock."""
 
-    The clock decides on each round anew, so clients get one round at a time.
-    """
+    time: RunClock | OrderClock
 
-    time: RunClock
-
-    def __init__(self, kind: str, host: Any, network: Network, options: ClockOptions) -> None:
+    def __init__(
+        self, kind: str, host: Any, network: Network, options: ClockOptions, roster: Roster
+    ) -> None:
         super().__init__(kind, True, host, options.policy, unmasked_sums)
         self.network = described(network)
         self._network = network
         self._options = options
+        self._roster = roster
         self._pin = host.pin
+
+    def begin_again(self, spec: RunSpec) -> None:
+        """Also tell the clock, since the model has another size now."""
+        super().begin_again(spec)
+        self.time.begin_again(spec)
+
+    def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
+        """Return no change: only what the clock has moved counts."""
+        return []
+
+    def _start_s(self, spec: RunSpec) -> float:
+        return _CLOCK_START_S
+
+
+class PlannedNetwork(SimulatedNetwork):
+    """A simulation on a :class:`.RunClock`, which decides on each round of a plan anew.
+
+    So clients get one round at a time.
+    """
+
+    time: RunClock
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
         """Also start the clock."""
         super().begin(spec, plan)
         self.time = RunClock(self._network, spec, plan, self.places, self._options, self._pin)
         return self.time.totals.take()
-
-    def begin_again(self, spec: RunSpec) -> None:
-        """Also tell the clock, since the model has another size now."""
-        super().begin_again(spec)
-        self.time.begin_again(spec)
 
     def request_fields(
         self, spec: RunSpec, plan: Plan, order: Order, nodes: Sequence[int], started: set[int]
@@ -100,27 +115,11 @@ class SimulatedNetwork(SharedPeer):
         """Return those of the simulated devices."""
         return self.time.timings(answers.last)
 
-    def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
-        """Return no change: only what the clock has moved counts."""
-        return []
 
-    def _start_s(self, spec: RunSpec) -> float:
-        return _CLOCK_START_S
-
-
-class OrderedNetwork(SharedPeer):
+class OrderedNetwork(SimulatedNetwork):
     """A simulation on an :class:`.OrderClock`, in which a project's strategy orders each step."""
 
     time: OrderClock
-
-    def __init__(
-        self, kind: str, host: Any, network: Network, options: ClockOptions, roster: Roster
-    ) -> None:
-        super().__init__(kind, True, host, options.policy, unmasked_sums)
-        self.network = described(network)
-        self._network = network
-        self._options = options
-        self._roster = roster
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
         """Also start the clock."""
@@ -128,18 +127,6 @@ class OrderedNetwork(SharedPeer):
         self.time = OrderClock(self._network, spec, self._roster, self._options)
         return self.time.take()
 
-    def begin_again(self, spec: RunSpec) -> None:
-        """Also tell the clock, since the model has another size now."""
-        super().begin_again(spec)
-        self.time.begin_again(spec)
-
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
         """Return the answers that arrive on the clock."""
         return self._pooled(plan, order, self.time.carry_out(plan, order, records, send))
-
-    def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
-        """Return no change: only what the clock has moved counts."""
-        return []
-
-    def _start_s(self, spec: RunSpec) -> float:
-        return _CLOCK_START_S

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_gossip.server_free.simulation.network.jobs import Flows, Job, Node, Round, Transfer
+from flwr_gossip.server_free.simulation.network.jobs import Flows, Job, Node, RoundJobs, Transfer
 
 UP, DOWN = 10.0, 10.0
 Sent = tuple[float, int, int, float]
@@ -22,7 +22,7 @@ def ports(count: int, up: float = UP, down: float = DOWN) -> list[Node]:
 
 
 def transfer(sender: Node, receiver: Node, size: float) -> Transfer:
-    reader = Job(Round(1), 0, receiver, seconds=1.0)
+    reader = Job(RoundJobs(1), 0, receiver, seconds=1.0)
     return Transfer(sender, receiver, size, reader, slot=0)  # type: ignore[arg-type]
 
 

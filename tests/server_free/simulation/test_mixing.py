@@ -10,7 +10,7 @@ from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 
 torch = pytest.importorskip("torch")
-from flwr_gossip.server_free.simulation.vectorized.mixer import Mixer  # noqa: E402
+from flwr_gossip.server_free.simulation.vectorized.mixer import BatchMixer  # noqa: E402
 
 ROUNDS = 7
 TOPOLOGIES = {
@@ -30,8 +30,8 @@ def plan_of(topology: str, teleports: bool, live: str) -> Plan:
     return Plan(TOPOLOGIES[topology], schedule, ROUNDS, LIVE[live])
 
 
-def mixer_of(plan: Plan) -> Mixer:
-    return Mixer(plan, torch.float64, torch.device("cpu"))
+def mixer_of(plan: Plan) -> BatchMixer:
+    return BatchMixer(plan, torch.float64, torch.device("cpu"))
 
 
 @pytest.mark.parametrize("live", LIVE)

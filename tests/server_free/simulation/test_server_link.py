@@ -10,8 +10,8 @@ import pytest
 
 from flwr_gossip.server_free.simulation import LogNormal, Network, OnOff
 from flwr_gossip.server_free.simulation.network.jobs import Flows
-from flwr_gossip.server_free.simulation.network.order_clock import SERVER, Move, TransferClock
 from flwr_gossip.server_free.simulation.network.server_clock import RoundTrip, ServerClock
+from flwr_gossip.server_free.simulation.network.transfer_clock import SERVER, Move, TransferClock
 
 
 def play(network, nodes, flows=None):

@@ -17,7 +17,7 @@ import numpy as np
 from ...server_free.plans import Plan, holders
 from ...server_free.run_forecast import Pair
 from ...server_free.simulation.network.distributions import Floats, Ints
-from ...server_free.simulation.network.jobs import Job, Round
+from ...server_free.simulation.network.jobs import Job, RoundJobs
 from ...server_free.simulation.network.networks import Network
 from ...server_free.simulation.network.replay import affordable_rounds
 from ...server_free.simulation.network.timeline import Timeline
@@ -112,7 +112,7 @@ class MeasuredTimeline(Timeline):
         self._every: int | None = None
         self._started: set[int] = set()  # the nodes that have had a turn in this order
         self._last_turns: set[tuple[int, int]] = set()  # as (node, round)
-        self._postponed = Round(0)  # its jobs are the evaluations that follow a publication
+        self._postponed = RoundJobs(0)  # its jobs are the evaluations that follow a publication
 
     def play_order(self, last: int, evaluate_every: int | None = None) -> PlayedOrder:
         """Play the next rounds up to ``last``, for which all nodes begin at once.
@@ -160,7 +160,7 @@ class MeasuredTimeline(Timeline):
     def _seconds(self, held: Mapping[int, int], round: int) -> Floats:
         return np.array([self._turn_s(node, round) for node in held.values()])
 
-    def _add_inputs(self, round: Round) -> None:
+    def _add_inputs(self, round: RoundJobs) -> None:
         super()._add_inputs(round)
         for job in round.jobs.values():
             node = job.node.node

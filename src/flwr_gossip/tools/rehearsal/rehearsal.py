@@ -186,11 +186,6 @@ class Rehearsal:
         self._opened_s = self.arguments.log.seconds()
 
     @property
-    def measured(self) -> Mapping[int, Sequence[Measured]]:
-        """Node -> its measurements, one for each order."""
-        return self.measurements.by_node
-
-    @property
     def _sequential(self) -> bool:
         return self.run.runtime.sequential
 
@@ -275,7 +270,7 @@ class Rehearsal:
             received, sent = traffic.of_orders()
         else:
             received, sent = traffic.of_plan(half_step=self._fetched_bytes())
-        roster, reports = run.roster, self.measured
+        roster, reports = run.roster, self.measurements.by_node
         own_s = self._of_all(self.measurements.call_s) if sum_sizes(run.spec) else measured.round_s
         sites = tuple(
             SiteForecast(
@@ -329,7 +324,7 @@ class Rehearsal:
         """
         first: dict[int, float] = {}
         steady: dict[int, float] = {}
-        for node, reports in self.measured.items():
+        for node, reports in self.measurements.by_node.items():
             trained = [one.rounds_s for one in reports if one.rounds_s]
             trained = trained[1:] or trained
             if trained:
@@ -351,7 +346,7 @@ class Rehearsal:
         """Return (reader, holder) -> the seconds for the transfer of a model."""
         num_models = defaultdict[Pair, float](float)
         links_s = defaultdict[Pair, float](float)
-        for node, reports in self.measured.items():
+        for node, reports in self.measurements.by_node.items():
             for one in _with_fetches(reports):
                 for holder, (count, seconds) in one.links.items():
                     share: float = count
@@ -375,14 +370,14 @@ class Rehearsal:
 
     def _with_evaluation(self) -> dict[int, Measured]:
         """Return node -> its report of the segment in which it has also evaluated."""
-        measured = self.measured.items()
+        measured = self.measurements.by_node.items()
         return {n: one for n, own in measured for one in own if one.rounds_s and one.evaluation_s}
 
     def _final_evaluation_s(self) -> list[float]:
         """Return the seconds of each node's evaluation in a message of its own."""
         found = {
             node: max((one.evaluation_s for one in reports if not one.rounds_s), default=0.0)
-            for node, reports in self.measured.items()
+            for node, reports in self.measurements.by_node.items()
         }
         return self._of_all(found)
 
@@ -554,7 +549,7 @@ class Rehearsal:
         """Return the size of a model between nodes, which may be compressed."""
         if self.run.spec.settings.secure:
             return max(1, self.run.codecs.sizes[NONE])
-        reports = [one for own in self.measured.values() for one in _with_fetches(own)]
+        reports = [one for own in self.measurements.by_node.values() for one in _with_fetches(own)]
         fetched = sum(one.bytes_fetched for one in reports)
         return fetched / max(1, sum(one.fetches for one in reports))
 

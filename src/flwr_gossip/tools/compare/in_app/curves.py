@@ -11,7 +11,7 @@ from ....server_free.plans import VACANT
 from ....server_free.runs.reader import METRICS, Run
 from ....server_free.runs.rows import EvaluationRow, ServerEvaluationRow, parse_row, to_line
 from ....server_free.simulation.network.networks import Network
-from ....server_free.simulation.network.order_clock import TransferClock, collect
+from ....server_free.simulation.network.transfer_clock import TransferClock, collect
 from ..values import Point
 from .evaluators import Metrics
 

@@ -1,4 +1,4 @@
-"""The clock of a run in which a strategy orders each step: averaging, training, and collecting.
+"""The steps that a strategy may order, on a simulated clock: averaging, training, and collecting.
 
 The steps follow each other, as the orders of a deployment do. An order and its report follow the
 rules of :mod:`.server_clock`, with the same random numbers, so with the same timeout the same
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from math import ceil, inf, isnan
+from math import ceil, inf
 from statistics import fmean, mode
 from typing import NamedTuple
 
@@ -20,7 +20,7 @@ from ....addons.serverless.holders import KEEPERS, Holders, passing_tree
 from ...arrays import parts
 from ...errors import NoNodesLeft
 from ...sections.ordered_models import COPIES
-from .jobs import Job, Node, Round, Transfer
+from .jobs import Job, Node, RoundJobs, Transfer, usual_s
 from .networks import Network
 from .presence import Presence
 from .secure_sum import Messages, PlayedSum, SumEnd, SumWork
@@ -168,12 +168,6 @@ class TransferClock(WaitingClock):
             transfer.then = partial(ended, move)
             self.fetch(transfer)
 
-    def lost_orders(self, nodes: Sequence[int], round: int) -> set[int]:
-        """Return the nodes whose orders to train in a round will be lost."""
-        indices = np.array(nodes, np.int64)
-        lost = self.network.lost(np.full_like(indices, self.num_nodes), indices, round)
-        return set(indices[lost].tolist())
-
     def move_all(self, moves: Iterable[Move], round: int) -> dict[Move, Transfer]:
         """Play transfers until all have ended, and return them. Those within a node are free."""
         wanted = [move for move in moves if move.sender != move.receiver]
@@ -184,7 +178,7 @@ class TransferClock(WaitingClock):
 
     def work(self, node: int, seconds: float, then: Callable[[bool], None]) -> None:
         """Let a node train, after its earlier jobs."""
-        round = Round(0)
+        round = RoundJobs(0)
         round.add(0, self._devices[node], seconds)
         job = round.jobs.pop(0)
         self._working[job] = then
@@ -251,7 +245,9 @@ def _average_whole(
     moves = (Move(node, to, size) for node, size in sizes.items() for to in averagers)
     ended = clock.move_all(moves, round)
     gone = _at_fault(ended)
-    return Averaged(frozenset(averagers) - gone, frozenset(gone & sizes.keys()), _usual_s(ended))
+    return Averaged(
+        frozenset(averagers) - gone, frozenset(gone & sizes.keys()), usual_s(ended.values())
+    )
 
 
 def _average_in_parts(
@@ -279,7 +275,7 @@ def _average_in_parts(
             move = Move(sender, SERVER, mean.whole_bytes)
             clock.move([move], round + DRAWS_PER_STEP, lambda _, one: uploads.append(one))
 
-    trees = TreeAverage(clock, clock.network, group, top, round, on_end, _MAX_TRIES)
+    trees = TreeAverage(clock, group, top, round, on_end, _MAX_TRIES)
     for node in holders:
         trees.offer(node, is_trained=True)
     for node in readers:
@@ -304,7 +300,7 @@ def _average_in_parts(
 def secure_sum(clock: TransferClock, nodes: Collection[int], work: SumWork, round: int) -> SumEnd:
     """Play the secure sums of the nodes that have done their training."""
     ends: list[SumEnd] = []
-    messages = Messages(clock, clock.network, round, [])
+    messages = Messages(clock, round, [])
     PlayedSum(messages, {node: clock.node(node) for node in nodes}, work, ends.append).begin()
     clock.run_until(inf, lambda: ends)
     return ends[0]
@@ -456,8 +452,3 @@ def _at_fault(ended: Mapping[Move, Transfer]) -> set[int]:
         for move, transfer in ended.items()
         if transfer.reason
     }
-
-
-def _usual_s(ended: Mapping[Move, Transfer]) -> float:
-    times = [one.arrived - one.began for one in ended.values()]
-    return fmean([seconds for seconds in times if not isnan(seconds)] or [0.0])
