@@ -20,6 +20,7 @@ from flwr.app import ArrayRecord, ConfigRecord
 from flwr.serverapp import Grid
 
 from ..server_free.algorithms import Algorithm, Tensors, check_algorithm
+from ..server_free.algorithms.for_devices import ForDevices
 from ..server_free.arrays.models import signature_bytes
 from ..server_free.arrays.weighting import SizeCheck
 from ..server_free.compression import Codec
@@ -105,7 +106,7 @@ class Decentralized(SegmentStrategy):
         super().__init__(Settings.of(options))
         has_own_weights = options.get("mixer") or self._own_rounds
         remedy = "weighting='examples'"
-        if self.settings.method.uses_speeds:
+        if self.settings.method.name == ForDevices.name:
             remedy = f"Teleportation(..., {remedy}), without the rules for devices"
         self._sizes = SizeCheck("weighting" not in options and not has_own_weights, remedy)
 

@@ -23,6 +23,7 @@ from typing import Any
 
 import numpy as np
 
+from ...server_free.algorithms.for_devices import ForDevices
 from ...server_free.arrays.models import Signature, short, signature_bytes
 from ...server_free.plans import Plan
 from ...server_free.reachability import relayed_text
@@ -238,7 +239,7 @@ class RunLog:
             self._add_row(done, cells, now, is_evaluation=False)
         self._before = now
         self._exchanged = {t: size for t, size in self._exchanged.items() if t >= done}
-        if state.plan.algorithm.uses_speeds and self._done < CHECKED_AFTER <= done:
+        if state.plan.algorithm.name == ForDevices.name and self._done < CHECKED_AFTER <= done:
             warn_if_stalled(state.result.train_metrics_clientapp)
         self._done = done
 

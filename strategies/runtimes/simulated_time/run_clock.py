@@ -90,6 +90,7 @@ import numpy as np
 
 from ....addons.secure.server.unmasked_sums import sum_sizes
 from ....server_free import overlap_advice
+from ....server_free.algorithms.for_devices import ForDevices
 from ....server_free.arrays import parts
 from ....server_free.arrays.serialization import CHUNK_BYTES
 from ....server_free.arrays.weighting import EXAMPLES
@@ -306,7 +307,7 @@ class RunClock(Timekeeper):
         pin: Callable[[str, frozenset[ModelId]], None],
     ) -> None:
         _check_density(plan, spec.bytes_in_parts)
-        if plan.algorithm.uses_speeds:
+        if plan.algorithm.name == ForDevices.name:
             _warn_of_slow_uplinks(network, spec, plan.num_nodes)
         self.network = network
         self.spec = spec
