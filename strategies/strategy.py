@@ -44,10 +44,9 @@ from .assembly import (
     train_alone,
     without_server_clock,
 )
-from .control.grid import leasing
+from .control.flower_stop import open_channel
 from .loop.contract import SegmentStrategy, is_replaced
 from .loop.evaluating import EvaluateFn, evaluate_at_server
-from .loop.flower_stop import surviving_flwr_stop
 from .loop.segments import run_segments
 from .loop.start_arguments import CurrentModel, OnRound, ShouldStop, StartArguments
 from .loop.stop_requests import stop_requests
@@ -244,8 +243,7 @@ class Decentralized(SegmentStrategy):
                 without_server_clock(grid),
                 closing(recording),
                 open_resuming(grid, settings, recording, self._why_not_resumable) as resuming,
-                surviving_flwr_stop(grid),
-                leasing(grid),
+                open_channel(grid),
             ):
                 model = initial
                 if state := resuming.state:

@@ -23,7 +23,8 @@ from flwr_gossip.server_free.peers.orders.desk import Desk
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies.control import contact, keeper, lease, roll_call, terms
+from flwr_gossip.strategies.control import keeper
+from flwr_gossip.strategies.control.machine import control, hearing, lease, terms
 
 OFFLINE_S = 1.6
 """The time after which the SuperLink misses a node that is cut off."""
@@ -40,10 +41,10 @@ def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keeper, "_SLOW_S", 0.1)
     monkeypatch.setattr(lease, "AGAIN_S", 0.05)
     monkeypatch.setattr(terms.Terms, "call_s", 1.0)
-    monkeypatch.setattr(contact, "EARLIEST_S", 1.4)
-    monkeypatch.setattr(contact, "LATEST_S", 1.8)
-    monkeypatch.setattr(contact, "_MARGIN_S", 0.3)
-    monkeypatch.setattr(roll_call, "REPEAT_S", 2.0)
+    monkeypatch.setattr(hearing, "EARLIEST_S", 1.4)
+    monkeypatch.setattr(hearing, "LATEST_S", 1.8)
+    monkeypatch.setattr(hearing, "_MARGIN_S", 0.3)
+    monkeypatch.setattr(control, "REPEAT_S", 2.0)
 
 
 def wait_until(condition: Callable[[], Any]) -> None:

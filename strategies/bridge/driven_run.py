@@ -9,7 +9,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from logging import INFO, WARNING
 from typing import Any
-from unittest.mock import patch
 
 from flwr.app import ConfigRecord, MetricRecord
 from flwr.serverapp import Grid
@@ -20,6 +19,7 @@ from ...server_free.plans import VACANT
 from ...server_free.schedules import Teleport
 from ...server_free.support.logs import counted, log, size_text, warn_once
 from ..assembly import RunKind, open_run, secure_rounds, secure_sampling
+from ..control.grid import Hooks, intercepting
 from ..loop.segments import SegmentLoop
 from ..loop.stop_requests import stop_requests
 from ..loop.training_run import TrainingRun
@@ -175,18 +175,12 @@ class DrivenRun:
         The old API tells a strategy nothing of an error outside its methods. A loop that still
         ``is_driven``, as when a signal handler closes the grid, must not lose its run meanwhile.
         """
-        close = getattr(grid, "close", None)
-        if close is None:
-            return
 
-        def abort_and_close() -> None:
-            try:
-                if not is_driven():
-                    self._abort(sys.exception() or GossipError(_ABANDONED))
-            finally:
-                close()
+        def abort() -> None:
+            if not is_driven():
+                self._abort(sys.exception() or GossipError(_ABANDONED))
 
-        self._stack.enter_context(patch.object(grid, "close", abort_and_close))
+        self.enter(intercepting(grid, Hooks(before_close=abort)))
 
     def _abort(self, cause: BaseException) -> None:
         was_open, self.is_open, self.has_ended = self.is_open, False, True

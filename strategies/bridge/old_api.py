@@ -29,6 +29,7 @@ from ...server_free.messages import OLD_METRICS, OLD_RESULT
 from ...server_free.needs_server import SECAGG_WORKFLOW
 from ...server_free.support.logs import log
 from ...server_free.topologies import Topology
+from ..control.grid import Hooks, intercepting
 from ..loop.training_run import Checkpointer
 from ..results import GossipResult
 from ..settings import Options
@@ -407,11 +408,11 @@ class _Run:
         self, round: int, parameters: Any, manager: Any, evaluating: bool
     ) -> tuple[list[Any], list[Sent]]:
         """Return the clients that the strategy chooses, and what it sends to each."""
-        driven, online = self.driven, self.grid.get_node_ids
+        driven = self.driven
         method = self.strategy.configure_evaluate if evaluating else self.strategy.configure_fit
         # The manager asks the grid before each of its answers.
         with (
-            patch.object(self.grid, "get_node_ids", lambda: driven.node_ids(list(online()))),
+            intercepting(self.grid, Hooks(node_ids=driven.node_ids)),
             driven.run.runtime.time.waiting_in(self.server.client_manager()),
             nullcontext() if evaluating else self._sampling(round),
         ):

@@ -1,6 +1,7 @@
-"""The ServerApp's side of leases; see :mod:`...server_free.lease_messages`.
+"""The channel to the nodes, and the ServerApp's side of leases.
 
-It lies below Flower's ``Grid``: code that sends messages does not know which way they take.
+Code that sends messages does not know which way they take. See :mod:`.machine` for the decisions,
+and :mod:`...server_free.lease_messages` for the messages of a lease.
 
 Before its first lease, a node gets one more Flower message, to which it replies with its peer's
 address. While ``start`` runs, whatever the project sends with the same ``grid`` reaches its

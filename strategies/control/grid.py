@@ -1,215 +1,214 @@
-"""Lets the messages of the user's own grid object go over leases while a run lasts.
+"""The one patch of a user's grid, which gives the project's own calls to the run's channel.
 
 A SuperNode with a lease pulls no further message, so one that took Flower's way would hang. The
 proxies of Flower's old API and the closures of users hold the grid itself, so a wrapper around it
-would not do: its methods are replaced, and restored afterwards.
+would not do: its methods are replaced, and restored afterwards. A grid is touched only if a run
+adds a layer or a hook. The run's own messages go straight to :func:`channel_of`.
 """
 
 from __future__ import annotations
 
 import math
 import threading
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from types import SimpleNamespace
+from typing import Any, NamedTuple, TypeVar
 
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from ...server_free.flower_internals import set_message_id
-from ...server_free.messages import RECORD
-from ...server_free.peers.tunnel.tickets import Token
-from ...server_free.support.platforms import machine_bytes
-from . import contact
-from .flowers_way import FlowersWay
-from .lease import PackedMessage
-from .reply_box import ATTRIBUTE, ReplyBox
-from .terms import Terms
+from ...server_free.support.patching import entered
+from .channel import Channel
 
-if TYPE_CHECKING:
-    from .leases import Leases
+C = TypeVar("C", bound=Channel)
 
-_END_S = 10.0
-"""Seconds for which the end of a run waits for the leases of idle nodes to end."""
+_METHODS = ("get_node_ids", "push_messages", "pull_messages", "send_and_receive", "close")
 
-_FAST_S, _SLOW_S = 0.02, 0.5
-"""Bounds of the interval in which Flower is asked for replies to a node without a lease."""
+_patches: dict[int, GridPatch] = {}  # by the id of the grid, while a run is at work on it
+_num_uses: Counter[int] = Counter()
+_lock = threading.RLock()  # a signal handler may close a grid
 
 
-class LiveGrid:
-    """The methods that replace those of a grid. Any thread may call them."""
+class Hooks(NamedTuple):
+    """A run's part in the project's own calls."""
 
-    def __init__(
-        self, grid: Grid, identity: tuple[bytes, bytes], tokens: Mapping[str, Token], terms: Terms
-    ) -> None:
-        # Not at the top: runs in one process need no gRPC.
-        from ...server_free.peers.orders.lines import Lines
-        from .keeper import Keeper
-        from .leases import Leases
+    messages: Callable[[Iterable[Message]], list[Message]] = list
+    """Returns the messages to send instead of these."""
+    node_ids: Callable[[list[int]], list[int]] = list
+    """Returns the nodes to offer instead of these."""
+    before_close: Callable[[], object] = tuple
 
+
+class GridPatch:
+    """The layers and hooks of one grid. All calls of ``start`` on that grid share them."""
+
+    def __init__(self, grid: Grid) -> None:
+        self.channel = Channel(grid, grid)
         self._grid = grid
-        self._contact = contact.Contact(terms.call_s)
-        self._flower = FlowersWay(grid, self._contact)
-        self._box = ReplyBox()
-        self._direct: set[str] = set()  # the unanswered messages that Flower carries
         self._is_ended = False
-        self._close: Callable[[], object] | None = getattr(grid, "close", None)
-        # A reply is copied several times, and one node must not be able to use up the memory.
-        lines = Lines(identity, tokens, terms.call_s, max_bytes=machine_bytes() // 4)
-        self.leases = Leases(lines, self._box, terms, self._contact)
-        self._keeper = Keeper(self.leases, self._flower)
-        self._replacements: dict[str, Any] = {
-            "push_messages": self.push_messages,
-            "pull_messages": self.pull_messages,
-            "send_and_receive": self.send_and_receive,
-            "get_node_ids": self.get_node_ids,
-            ATTRIBUTE: self._box,
-            contact.ATTRIBUTE: self._contact,
-        }
-        if self._close:
-            self._replacements["close"] = self.close
-        own = vars(grid)
-        self._replaced = {name: own[name] for name in self._replacements if name in own}
-        own.update(self._replacements)
+        self._below: list[Channel] = []  # the channels under the top one, lowest first
+        self._hooks: list[Hooks] = []
+        self._own = SimpleNamespace()  # the methods that the grid had before
+        self._replaced: dict[str, Any] = {}  # those of them that were set on the object itself
+
+    def layer(self, kind: type[C], *arguments: Any) -> C:
+        """Return the grid's channel of this kind; ``kind(channel, *arguments)`` makes it."""
+        with _lock:
+            self._install()
+            found = next((c for c in (*self._below, self.channel) if isinstance(c, kind)), None)
+            if found is None:
+                found = kind(self.channel, *arguments)  # type: ignore[arg-type]
+                self._below.append(self.channel)
+                self.channel = found
+            return found
+
+    @contextmanager
+    def hooked(self, hooks: Hooks) -> Iterator[None]:
+        """Apply ``hooks`` during the block."""
+        with _lock:
+            self._install()
+        with entered(self._hooks, hooks):
+            yield
+
+    def end(self) -> None:
+        """End the layers after the last run, and restore the grid unless one is still needed."""
+        try:
+            for channel in (self.channel, *self._below):
+                channel.end()
+        finally:
+            self._is_ended = True
+            self._release()
+
+    # ----- the methods that replace those of the grid; any thread may call them
 
     def get_node_ids(self) -> list[int]:
         """Return the nodes that take messages now, or will when an outage is over."""
-        return self._contact.offered(self._flower.online())
+        node_ids = self.channel.get_node_ids()
+        for hooks in list(self._hooks):
+            node_ids = hooks.node_ids(node_ids)
+        return node_ids
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        """Send messages, each over the lease of its node or else through Flower."""
-        messages = list(messages)
-        is_leased = [self.leases.accept(one.metadata.dst_node_id) for one in messages]
-        direct = [one for one, leased in zip(messages, is_leased, strict=True) if not leased]
-        accepted = list(self._flower.push_messages(direct)) if direct else []
-        self._direct.update(filter(None, accepted))
-        if not any(is_leased):
-            return accepted
-        direct_ids = iter(accepted)
-        ids: list[Any] = []
-        for message, leased in zip(messages, is_leased, strict=True):
-            # Like Flower, the list has None for a message that was refused.
-            ids.append(self._send(message) if leased else next(direct_ids, None))
-        return ids
+        """Send messages, and return their ids."""
+        return self.channel.push_messages(self._outgoing(messages))
 
-    def _send(self, message: Message) -> str:
-        message_id = self._box.new_id()
-        set_message_id(message, message_id)
-        parcel = PackedMessage.of(message)
-        self._box.add(parcel.bare, is_of_project=RECORD not in message.content)
-        self.leases.send(parcel)
-        return message_id
-
-    def pull_messages(
-        self,
-        message_ids: Iterable[str] | None = None,
-        *,
-        reply_to_message_ids: Iterable[str] | None = None,
-    ) -> Iterable[Message]:
-        """Return the replies that have arrived; the arguments differ between Flower's releases."""
-        given = reply_to_message_ids if message_ids is None else message_ids
-        leased = self._box.ids()
-        # Flower must not be asked for all replies: those to the leases' messages are among them.
-        wanted = [*leased, *self._direct.copy()] if given is None else list(given)
-        direct = [one for one in wanted if not self._box.has_issued(one)]
-        replies = list(self._flower.pull_messages(direct)) if direct else []
-        self._direct.difference_update(one.metadata.reply_to_message_id for one in replies)
-        replies += self._box.take([one for one in wanted if one in leased])
-        if self._is_ended and not self._box.ids_of_project():
-            self._restore()
+    def pull_messages(self, *args: Any, **kwargs: Any) -> Iterable[Message]:
+        """Return the replies that have arrived."""
+        replies = self.channel.pull_messages(*args, **kwargs)
+        self._release()
         return replies
 
-    def send_and_receive(
-        self, messages: Iterable[Message], *, timeout: float | None = None
-    ) -> Iterable[Message]:
+    def send_and_receive(self, messages: Iterable[Message], **kwargs: Any) -> Iterable[Message]:
         """Send messages, and return the replies that arrive within ``timeout`` seconds."""
-        wanted = set(filter(None, self.push_messages(messages)))
-        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        stopwatch = contact.Stopwatch(self._grid)
-        replies: list[Message] = []
-        pause = _FAST_S
-        while True:
-            now = stopwatch.now()
-            arrived = list(self.pull_messages(wanted))
-            replies += arrived
-            wanted -= {reply.metadata.reply_to_message_id for reply in arrived}
-            if not wanted or now >= deadline:
-                return replies
-            pause = min(_SLOW_S, pause * 1.3)
-            self._box.wait(wanted, min(pause, max(_FAST_S, deadline - time.monotonic())))
+        replies = self.channel.send_and_receive(self._outgoing(messages), **kwargs)
+        self._release()
+        return replies
 
     def close(self) -> None:
-        """End the leases at once, and close the grid, which may wait for its clients."""
-        self.leases.end(kept=())
-        self._restore()
-        if self._close:
-            self._close()
-
-    def end(self) -> None:
-        """End the leases, and restore the grid.
-
-        If the user's code has yet to pull some replies, the grid is restored after that.
-        """
-        self._is_ended = True
+        """End the layers at once, and close the grid, which may wait for its clients."""
         try:
-            self.leases.end(kept=self._box.ids_of_project())
-            self._keeper.finish(_END_S)
+            for hooks in list(self._hooks):
+                hooks.before_close()
         finally:
-            if not self._box.ids_of_project():
+            for channel in (self.channel, *self._below):
+                channel.close()
+            self._is_ended = True
+            self._release()
+            self._own.close()
+
+    def _outgoing(self, messages: Iterable[Message]) -> Iterable[Message]:
+        for hooks in list(self._hooks):
+            messages = hooks.messages(messages)
+        return messages
+
+    def _install(self) -> None:
+        if vars(self._own):
+            return
+        grid, names = self._grid, [name for name in _METHODS if hasattr(self._grid, name)]
+        self._own = SimpleNamespace(**{name: getattr(grid, name) for name in names})
+        self._replaced = {name: vars(grid)[name] for name in names if name in vars(grid)}
+        self.channel = Channel(grid, self._own)
+        vars(grid).update({name: getattr(self, name) for name in names})
+
+    def _release(self) -> None:
+        """After the last run, drop the layers that are no longer needed, and then the patch."""
+        if not self._is_ended:
+            return
+        dropped = []
+        with _lock:
+            while self._below and not self.channel.is_needed:
+                dropped.append(self.channel)
+                self.channel = self._below.pop()
+            if not self._below:
                 self._restore()
+        for channel in dropped:
+            channel.close()
 
     def _restore(self) -> None:
-        own = vars(self._grid)
-        with _lock:
-            # A later run may have put its methods on top. Ours then pass all calls on.
-            if own.get(ATTRIBUTE) is self._box:
-                for name in self._replacements:
-                    own.pop(name, None)
-                own.update(self._replaced)
-        self._keeper.stop(_END_S)
-
-
-@dataclass(slots=True)
-class _Use:
-    """The calls of ``start`` that are at work on one grid. They share its leases."""
-
-    count: int = 0
-    live: LiveGrid | None = None
-
-
-_uses: dict[int, _Use] = {}  # by the id of the grid
-_lock = threading.Lock()
+        for name in vars(self._own):
+            # Others may have put their methods on top. Ours then pass all calls on.
+            if vars(self._grid).get(name) != getattr(self, name):
+                continue
+            if name in self._replaced:
+                vars(self._grid)[name] = self._replaced[name]
+            else:
+                del vars(self._grid)[name]
 
 
 @contextmanager
-def leasing(grid: Grid) -> Iterator[None]:
-    """Allow leases on a grid, and end them with the block. Without any, the grid is not touched."""
+def using(grid: Grid) -> Iterator[GridPatch]:
+    """Yield the patch of a grid. Its layers end with the last such block."""
+    key = id(grid)
     with _lock:
-        use = _uses.setdefault(id(grid), _Use())
-        use.count += 1
+        patch = _patches.setdefault(key, GridPatch(grid))
+        _num_uses[key] += 1
     try:
-        yield
+        yield patch
     finally:
         with _lock:
-            use.count -= 1
-            live = None if use.count else _uses.pop(id(grid)).live
-        if live:
-            live.end()
+            _num_uses[key] -= 1
+            is_last = not _num_uses[key]
+            if is_last:
+                del _patches[key], _num_uses[key]
+        if is_last:
+            patch.end()
 
 
-def open_leases(
-    grid: Grid, identity: tuple[bytes, bytes], tokens: Mapping[str, Token], terms: Terms
-) -> Leases | None:
-    """Return the leases of a grid; None outside :func:`leasing`.
+@contextmanager
+def intercepting(grid: Grid, hooks: Hooks) -> Iterator[None]:
+    """Apply ``hooks`` to the project's calls of a grid during the block."""
+    with using(grid) as patch, patch.hooked(hooks):
+        yield
 
-    ``identity`` is the ServerApp's key and certificate, and ``tokens`` are those of its relays.
-    """
-    with _lock:
-        use = _uses.get(id(grid))
-        if use is None:
-            return None
-        if use.live is None:
-            use.live = LiveGrid(grid, identity, tokens, terms)
-        return use.live.leases
+
+def patch_of(grid: Grid) -> GridPatch | None:
+    """Return the patch of a grid; None outside :func:`using`."""
+    return _patches.get(id(grid))
+
+
+def channel_of(grid: Grid | Channel) -> Channel:
+    """Return the channel that the messages of a grid take now."""
+    if isinstance(grid, Channel):
+        return grid
+    patch = patch_of(grid)
+    return patch.channel if patch else Channel(grid, grid)
+
+
+class Stopwatch:
+    """The monotonic clock for one wait on a grid. It stands still in an outage."""
+
+    def __init__(self, grid: Grid | Channel) -> None:
+        self._channel = channel_of(grid)
+        self._before_s = self._channel.heard().stood_s
+
+    @property
+    def is_stopped(self) -> bool:
+        """True during an outage."""
+        return self.now() == -math.inf
+
+    def now(self) -> float:
+        """Return the time to compare with a deadline. It lags while an outage may be starting."""
+        heard = self._channel.heard()
+        return heard.until - (heard.stood_s - self._before_s)

@@ -1,71 +1,152 @@
-"""The threads that keep a run's leases: one talks to Flower, and one listens to the peers.
+"""Runs :class:`.Control` in real time: it feeds the machine, and carries out its actions.
 
-So no round waits for the SuperLink.
+One thread talks to Flower, and one listens to the peers. So no round waits for the SuperLink.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
-from typing import cast
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from random import SystemRandom
 
-from flwr.app import Error, Message
-from flwr.serverapp import Grid
+from flwr.app import ConfigRecord, Error, Message, MessageType, RecordDict
 
+from ...server_free.errors import GossipError
+from ...server_free.files import to_json
 from ...server_free.flower_internals import ErrorCode, unavailable, unpack
+from ...server_free.lease_messages import LeaseReply, LeaseRequest
+from ...server_free.messages import INITIAL_RECORD, MAX_COUNT, MAX_SECONDS, RECORD, read
+from ...server_free.peers.orders.lines import Lines
+from ...server_free.peers.orders.ways import PeerAddress
+from ...server_free.support.logs import log
+from ..nodes.joining import join_request
 from ..nodes.pending_messages import PendingMessages
-from .flowers_way import FlowersWay
-from .lease import PackedMessage
-from .leases import REFUSED, Leases
-from .roll_call import RollCall
+from .channel import Channel
+from .flowers_way import FlowersWay, is_from_node
+from .machine import actions
+from .machine import control as rules
+from .machine.control import Control
+from .machine.hearing import LineState, Look
+from .machine.terms import Terms
+from .reply_box import ReplyBox
 
 _FAST_S, _CHANGING_S, _SLOW_S = 0.005, 0.2, 0.5
 """Seconds between two requests to Flower: after a change, at most while leases change, and else."""
 
+_LOST = "its SuperNode was restarted, or Flower has lost a message"
+
 
 class Keeper:
-    """Runs until :meth:`stop`, or after :meth:`finish` until nothing is left to do."""
+    """Runs until :meth:`stop`, or after :meth:`finish` until nothing is left to do.
 
-    def __init__(self, leases: Leases, flower: FlowersWay) -> None:
-        self._leases = leases
-        self._flower = flower
-        self._roll_call = RollCall()
-        self._pending = PendingMessages(cast(Grid, flower))
-        self._forwarded: dict[str, Message] = {}  # Flower's id -> the message that was pushed here
+    Any thread may call its methods.
+
+    Attributes
+    ----------
+    stops : list
+        Each returns whether the user has asked to end a run.
+    """
+
+    def __init__(self, below: Channel, lines: Lines, terms: Terms) -> None:
+        self.box = ReplyBox()
+        self.flower = FlowersWay(below, self.step)
+        self.stops: list[Callable[[], bool]] = []
+        self._lines = lines
+        self._terms = terms
+        # Not the global generator: the project's strategy samples with it, and runs may seed alike.
+        self._control = Control(terms, SystemRandom())
+        self._stepped = threading.Condition()  # guards the machine and the next three
+        self._outages: list[actions.RecordOutage] = []
+        self._join_replies: list[Message] = []
+        self._outbox: list[tuple[actions.ForFlower, bytes]] = []  # with a lease's invitation
+        self._urgent = threading.Event()
+        self._pending = PendingMessages(self.flower)
+        self._sent: dict[str, actions.ForFlower] = {}  # by Flower's id of the message
         self._is_finishing = False
         self._is_stopped = False
-        self._stepped = threading.Condition()
         self._threads = [self._thread(self._talk_to_flower), self._thread(self._listen)]
         for thread in self._threads:
             thread.start()
 
+    @contextmanager
+    def step(self) -> Iterator[Control]:
+        """Yield the machine for one step, in which nothing may wait."""
+        with self._stepped:
+            self._control.set_time(time.monotonic())
+            try:
+                yield self._control
+            finally:
+                for action in self._control.take_actions():
+                    self._carry_out(action)
+                if self._control.is_urgent:
+                    self._urgent.set()
+                self._stepped.notify_all()
+
+    def wait_for(self, condition: Callable[[Control], object], timeout_s: float) -> bool:
+        """Wait until the machine meets a condition; return False after the timeout."""
+        with self._stepped:
+            return bool(self._stepped.wait_for(lambda: condition(self._control), timeout_s))
+
+    def take_outages(self) -> list[actions.RecordOutage]:
+        """Return the beginnings and ends of outages since the last call."""
+        with self._stepped:
+            outages, self._outages = self._outages, []
+        return outages
+
+    def take_join_replies(self) -> list[Message]:
+        """Return the answers to :class:`.AskWho`, which save a node a message for its return."""
+        with self._stepped:
+            replies, self._join_replies = self._join_replies, []
+        return replies
+
     def finish(self, timeout_s: float) -> None:
         """Wait for the end of the leases that no message holds up."""
-
-        def is_done() -> bool:
-            return self._is_stopped or not self._leases.nodes(only_idle=True)
-
         self._is_finishing = True
-        self._leases.changed.set()
-        with self._stepped:
-            self._stepped.wait_for(is_done, timeout_s)
+        self._urgent.set()
+        self.wait_for(lambda one: self._is_stopped or not one.leased(only_idle=True), timeout_s)
 
     def stop(self, timeout_s: float) -> None:
         """End the threads and the connections."""
         self._is_stopped = True
-        self._leases.changed.set()
-        self._leases.lines.wake()
-        self._leases.lines.close()
+        self._urgent.set()
+        self._lines.wake()
+        self._lines.close()
         for thread in self._threads:
             if thread is not threading.current_thread():
                 thread.join(timeout_s)
+
+    def _carry_out(self, action: actions.Action) -> None:
+        match action:
+            case actions.Send(node_id, pieces):
+                self._lines.send(node_id, *pieces)
+            case actions.Answer(message_id, reply):
+                self.box.put(message_id, reply)
+            case actions.Interim(message_id, data):
+                self.box.put_interim(message_id, data)
+            case actions.Tell(node_id, note):
+                self._lines.tell(node_id, to_json(note))
+            case actions.Dismiss(node_id):
+                self._lines.dismiss(node_id)
+            case actions.HangUp(node_id):
+                self._lines.end(node_id)
+            case actions.AskLease(node_id, _, site):
+                invitation = self._lines.invite(node_id, PeerAddress.of(site.join_reply))
+                self._outbox.append((action, invitation))
+            case actions.AskWho() | actions.Forward():
+                self._outbox.append((action, b""))
+            case actions.RecordOutage():
+                self._outages.append(action)
+            case actions.Log(level, text):
+                log(level, text)
 
     def _thread(self, work: Callable[[], None]) -> threading.Thread:
         def guarded() -> None:
             try:
                 work()
             except BaseException as error:  # Flower's grid may raise SystemExit
-                self._leases.box.fail(error)
+                self.box.fail(error)
             if not self._is_stopped:
                 self.stop(0.0)
             with self._stepped:
@@ -75,51 +156,107 @@ class Keeper:
 
     def _listen(self) -> None:
         while not self._is_stopped:
-            event = self._leases.lines.receive(_SLOW_S)
+            event = self._lines.receive(_SLOW_S)
             if event is not None:
-                self._leases.add_event(event)
+                with self.step() as control:
+                    control.add_event(event)
 
     def _talk_to_flower(self) -> None:
-        leases, pause = self._leases, _FAST_S
+        pause = _FAST_S
         while not self._is_stopped:
-            leases.changed.clear()
             self._add_replies(self._pending.pull())
-            doubtful = leases.watch(set(self._flower.online()))
-            self._pending.push(self._roll_call.questions(doubtful))
-            self._push(*leases.for_flower())
-            with self._stepped:
-                self._stepped.notify_all()
-            if self._is_finishing and not (leases.nodes() or self._forwarded):
-                return
-            most = _CHANGING_S if leases.is_changing or self._forwarded else _SLOW_S
-            pause = _FAST_S if leases.changed.wait(pause) else min(most, pause * 1.5)
+            online = set(self.flower.online())
+            with self.step() as control:
+                self._urgent.clear()
+                control.tick(self._look(control, online))
+            self._push()
+            is_forwarding = any(isinstance(one, actions.Forward) for one in self._sent.values())
+            with self.step() as control:
+                if self._is_finishing and not (control.leased() or is_forwarding):
+                    return
+                most = _CHANGING_S if control.is_changing or is_forwarding else _SLOW_S
+            pause = _FAST_S if self._urgent.wait(pause) else min(most, pause * 1.5)
 
-    def _push(self, requests: list[Message], parcels: list[PackedMessage]) -> None:
-        copies = [unpack(b"".join(parcel.pieces)) for parcel in parcels]
-        refused = self._pending.push([*copies, *requests])
-        for copy, parcel in zip(copies, parcels, strict=True):
-            if copy in refused:
-                error = Error(ErrorCode.NODE_UNAVAILABLE, REFUSED)
-                self._leases.box.put_error(parcel.bare, error)
+    def _look(self, control: Control, online: set[int]) -> Look:
+        lines = self._lines
+        states = {id: LineState(*lines.signs(id), lines.problem(id)) for id in control.with_line()}
+        # It only matters in an outage, and may read a file.
+        is_stopped = bool(control.hearing.outage) and any(one() for one in list(self.stops))
+        return Look(online, states, lines.lacks_relay, is_stopped, time.time())
+
+    def _push(self) -> None:
+        with self._stepped:
+            outbox, self._outbox = self._outbox, []
+        messages = [_message_for(action, invitation, self._terms) for action, invitation in outbox]
+        refused = self._pending.push(messages)
+        for (action, _), message in zip(outbox, messages, strict=True):
+            if message in refused:
+                self._add_reply(action, unavailable(message, rules.REFUSED))
             else:
-                self._forwarded[copy.metadata.message_id] = parcel.bare
-        for request in requests:
-            if request in refused:
-                self._leases.add_reply(unavailable(request, REFUSED))
+                self._sent[message.metadata.message_id] = action
 
     def _add_replies(self, replies: Sequence[Message]) -> None:
-        for reply in replies:
-            asked = self._forwarded.pop(reply.metadata.reply_to_message_id, None)
-            if asked is None:
-                self._leases.add_reply(reply)
-            elif reply.has_error():
-                self._leases.box.put_error(asked, reply.error)
-            else:  # its sender knows the message by another id than Flower
-                self._leases.box.put(Message(reply.content, reply_to=asked))
-        # Afterwards, since the reply of a lease may have come together with the later one.
-        for reply in replies:
-            lost = self._roll_call.conclusion(reply)
-            if lost is not None:
-                self._leases.box.put_join_reply(reply)
-                self._pending.messages.pop(lost.metadata.reply_to_message_id, None)
-                self._leases.add_reply(lost)
+        pairs = [(self._sent.pop(one.metadata.reply_to_message_id, None), one) for one in replies]
+        # The reply of a lease may have come together with that of a later question.
+        for action, reply in sorted(pairs, key=lambda pair: isinstance(pair[0], actions.AskWho)):
+            if action is not None:
+                self._add_reply(action, reply)
+
+    def _add_reply(self, action: actions.ForFlower, reply: Message) -> None:
+        with self.step() as control:
+            match action:
+                case actions.Forward(parcel):
+                    body = reply.error if reply.has_error() else reply.content
+                    control.answer([actions.Answer(parcel.id, body)])
+                case actions.AskLease(node_id, number):
+                    problem = self._lines.problem(node_id)
+                    control.add_ending(node_id, number, _ending(reply), problem)
+                case actions.AskWho(node_id, number) if is_from_node(reply):
+                    self._join_replies.append(reply)
+                    self._forget_lease(number)
+                    error = Error(ErrorCode.MESSAGE_UNAVAILABLE, _LOST)
+                    control.add_ending(node_id, number, error)
+
+    def _forget_lease(self, number: int) -> None:
+        for message_id, action in list(self._sent.items()):
+            if isinstance(action, actions.AskLease) and action.number == number:
+                del self._sent[message_id]
+                self._pending.messages.pop(message_id, None)
+
+
+def _message_for(action: actions.ForFlower, invitation: bytes, terms: Terms) -> Message:
+    if isinstance(action, actions.Forward):
+        return unpack(b"".join(action.parcel.pieces))
+    if isinstance(action, actions.AskWho):
+        # It expires, since a SuperNode whose lease goes on would have to answer all at its end.
+        return join_request(action.node_id, ttl_s=2 * rules.REPEAT_S)
+    address, certificate = action.site.peer
+    request = LeaseRequest(
+        invitation=invitation,
+        address=address,
+        certificate=certificate,
+        call_s=terms.call_s,
+        silence_s=terms.silence_s,
+        hung_up_s=terms.hung_up_s,
+        return_s=terms.peer_timeout_s,
+    )
+    content = RecordDict({RECORD: ConfigRecord(request.to_values())})
+    if action.site.initial is not None:
+        content[INITIAL_RECORD] = action.site.initial
+    message = Message(content, action.node_id, MessageType.TRAIN)
+    # It must outlive all messages of its last round.
+    message.metadata.ttl = min(message.metadata.ttl + 16 * terms.timeout_s, MAX_SECONDS)
+    return message
+
+
+def _ending(reply: Message) -> LeaseReply | Error:
+    """Return a node's last word. One that cannot be read counts as a lease that never began."""
+    if reply.has_error():
+        return reply.error
+    record = reply.content.get(RECORD)
+    values = dict(record.items()) if isinstance(record, ConfigRecord) else {}
+    try:
+        return read(LeaseReply, values, "the node")
+    except GossipError as error:
+        # It may have taken any message, and none must run twice.
+        return LeaseReply(ending="uncalled", reason=str(error), taken=MAX_COUNT)

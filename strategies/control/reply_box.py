@@ -3,32 +3,21 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from itertools import count
 from uuid import uuid4
 
-from flwr.app import Error, Message
-from flwr.serverapp import Grid
+from flwr.app import Error, Message, RecordDict
 
-from ...server_free.flower_internals import ErrorCode, set_message_id
-
-ATTRIBUTE = "_flwr_gossip_reply_box"
-"""The attribute of a grid whose messages go over leases."""
+from ...server_free.errors import WireError
+from ...server_free.flower_internals import ErrorCode, set_message_id, unpack_reply
 
 MAX_INTERIM_BYTES = 256 << 20
 """Limits the unread interim replies to one message, of which a node can send any number."""
 
 _MESSAGE_BYTES = 4096
 """The memory of a message beyond its content."""
-
-_EXPIRED = "Error: Message Unavailable - The message has expired before its reply came."
-
-
-def reply_box_of(grid: Grid) -> ReplyBox | None:
-    """Return the reply box of a grid whose messages go over leases, else None."""
-    return getattr(grid, "__dict__", {}).get(ATTRIBUTE)
 
 
 @dataclass(slots=True)
@@ -49,7 +38,6 @@ class ReplyBox:
         self._replies: dict[str, Message] = {}
         self._interim: dict[str, _Unread] = {}
         self._flooded: set[str] = set()  # all their further interim replies are dropped
-        self._join_replies: list[Message] = []
         self._failure: BaseException | None = None
         self._prefix = f"lease-{uuid4().hex}-"
         self._numbers = count(1)
@@ -79,48 +67,30 @@ class ReplyBox:
         with self._changed:
             return set(self._of_project)
 
-    def is_wanted(self, message_id: str) -> bool:
-        """Return whether somebody may still wait for the reply to a message."""
+    def put(self, message_id: str, body: bytes | RecordDict | Error) -> None:
+        """Keep a reply, which may be packed, and wake its sender."""
         with self._changed:
-            self._expire([message_id])
-            return message_id in self._open and message_id not in self._replies
-
-    def put(self, reply: Message) -> None:
-        """Keep a reply and wake its sender. One that comes too late is dropped, as in Flower."""
-        asked = reply.metadata.reply_to_message_id
-        with self._changed:
-            if self.is_wanted(asked):
-                self._replies[asked] = reply
+            if message_id in self._open and message_id not in self._replies:
+                self._replies[message_id] = _reply_to(self._open[message_id], body)
                 self._changed.notify_all()
 
-    def put_interim(self, reply: Message, num_bytes: int) -> None:
+    def put_interim(self, message_id: str, data: bytes) -> None:
         """Keep an interim reply, unless too many are unread. The final one has it all again."""
-        asked = reply.metadata.reply_to_message_id
         with self._changed:
-            if not self.is_wanted(asked) or asked in self._flooded:
+            if message_id not in self._open or message_id in self._flooded:
                 return
-            unread = self._interim.setdefault(asked, _Unread())
-            unread.num_bytes += num_bytes + _MESSAGE_BYTES
+            unread = self._interim.setdefault(message_id, _Unread())
+            unread.num_bytes += len(data) + _MESSAGE_BYTES
             if unread.num_bytes > MAX_INTERIM_BYTES:
-                self._flooded.add(asked)  # after a gap, rounds would be averaged without this node
+                # After a gap, rounds would be averaged without this node.
+                self._flooded.add(message_id)
                 return
-            unread.replies.append(reply)
-            self._changed.notify_all()
-
-    def put_error(self, asked: Message, error: Error) -> None:
-        """Keep an error as the reply to ``asked``."""
-        self.put(Message(error, reply_to=asked))
-
-    def put_join_reply(self, reply: Message) -> None:
-        """Keep a node's answer to the roll call, which saves it another message for its return."""
-        with self._changed:
-            self._join_replies.append(reply)
-
-    def take_join_replies(self) -> list[Message]:
-        """Return those of :meth:`put_join_reply` since the last call."""
-        with self._changed:
-            replies, self._join_replies = self._join_replies, []
-        return replies
+            reply = _reply_to(self._open[message_id], data)
+            if reply.has_error():
+                self.put(message_id, reply.error)
+            else:
+                unread.replies.append(reply)
+                self._changed.notify_all()
 
     def fail(self, error: BaseException) -> None:
         """Raise ``error`` in all who wait for replies, since none will come any more."""
@@ -135,7 +105,6 @@ class ReplyBox:
     def take(self, message_ids: Collection[str]) -> list[Message]:
         """Return the replies to these messages that have arrived; each only once."""
         with self._changed:
-            self._expire(message_ids)
             found = [self._replies.pop(one) for one in message_ids if one in self._replies]
             if message_ids and not found:
                 self.check()
@@ -151,7 +120,7 @@ class ReplyBox:
         return [reply for unread in found for reply in unread.replies]
 
     def forget(self, message_ids: Iterable[str]) -> None:
-        """Drop all replies to these messages, and do not send those that still wait."""
+        """Drop all replies to these messages."""
         with self._changed:
             for message_id in message_ids:
                 self._close(message_id)
@@ -176,13 +145,11 @@ class ReplyBox:
         self._of_project.discard(message_id)
         self._flooded.discard(message_id)
 
-    def _expire(self, message_ids: Iterable[str]) -> None:
-        """Answer the messages whose time to live has passed, as the SuperLink does."""
-        now = time.time()
-        for message_id in message_ids:
-            asked = self._open.get(message_id)
-            if asked is None or message_id in self._replies:
-                continue
-            if asked.metadata.created_at + asked.metadata.ttl < now:
-                error = Error(ErrorCode.MESSAGE_UNAVAILABLE, _EXPIRED)
-                self._replies[message_id] = Message(error, reply_to=asked)
+
+def _reply_to(asked: Message, body: bytes | RecordDict | Error) -> Message:
+    if not isinstance(body, bytes):
+        return Message(body, reply_to=asked)
+    try:
+        return unpack_reply(body, asked)
+    except WireError as error:
+        return Message(Error(ErrorCode.UNKNOWN, f"its reply is invalid: {error}"), reply_to=asked)

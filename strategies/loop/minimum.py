@@ -17,7 +17,7 @@ from logging import INFO, WARNING
 
 from ...server_free.runs.events import Event
 from ...server_free.support.logs import WaitLog, counted, log, node_list, rounds_text, time_text
-from ..control.contact import Stopwatch
+from ..control.grid import Stopwatch
 from ..nodes.messenger import Answers
 from ..records.chronicle import absences
 from ..values.outcome import NewEvents

@@ -19,9 +19,10 @@ from pathlib import Path
 
 from ...server_free.runs.reader import STOP
 from ...server_free.support.logs import log
+from ...server_free.support.patching import entered
+from ..control.flower_stop import FlowerStop
 from ..runtimes.runtime import Runtime
 from ..seams import supervisions
-from .flower_stop import FlowerStop
 
 
 @contextmanager
@@ -57,7 +58,7 @@ def stop_requests(runtime: Runtime, folders: Sequence[Path]) -> Iterator[Callabl
                 return is_pressed or (file is not None and file.exists()) or is_requested()
 
             if runtime.leases:  # a stop ends an outage, whatever the run is waiting for
-                stack.enter_context(runtime.leases.contact.stop_requests.following(is_stopped))
+                stack.enter_context(entered(runtime.leases.stops, is_stopped))
             yield is_stopped
     finally:
         if signal.getsignal(signal.SIGINT) is on_ctrl_c:

@@ -19,9 +19,9 @@ from ...server_free.arrays.models import Signature, signature_bytes
 from ...server_free.plans import Plan
 from ...server_free.runs.events import Event
 from ...server_free.support.logs import counted, log, size_text
-from ..nodes.arbiter import Arbiter
 from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers, Underway
+from ..nodes.pause_watch import PauseWatch
 from ..nodes.replies import ByRound
 from ..planning.codec_choice import CodecChoice
 from ..planning.cutting import GrowthWatch
@@ -281,8 +281,10 @@ class TrainingRun:
     ) -> Answers:
         """Give an order to the nodes once, and watch over it until they have answered."""
         began = time.monotonic()
-        arbiter = Arbiter(self.roster, self.runtime.leases) if self.runtime.leases else None
-        is_calm = (lambda: arbiter.is_calm) if arbiter else None
+        leases = self.runtime.leases
+        has_turns = self.state.plan.has_idle_nodes and not self.spec.orders_models
+        pauses = PauseWatch(self.roster, leases, has_turns) if leases else None
+        is_calm = (lambda: pauses.is_calm) if pauses else None
         early_end = EarlyEnd(partial(self.runtime.shorten, self.spec), is_calm)
 
         def meanwhile(underway: Underway) -> int | None:
@@ -300,12 +302,10 @@ class TrainingRun:
                 renewal.add(underway.ended, self.roster.live, self.planner.arrivals.num_waiting)
             is_due = self._is_due(underway, renewal, time.monotonic() - began)
             is_outdated = self._is_outdated(underway, is_due, not renewal or renewal.lets_in)
-            if arbiter:
-                self._add_events(arbiter.look(underway))
-                if self.state.plan.has_idle_nodes and not self.spec.orders_models:
-                    arbiter.name_unheard(underway)
+            if pauses:
+                self._add_events(pauses.look(underway))
                 # The one order to end early would be spent in vain on nodes that are cut off.
-                is_outdated = is_outdated and arbiter.is_calm
+                is_outdated = is_outdated and pauses.is_calm
             return early_end.ask(underway.requests) if is_outdated or is_stop_requested() else None
 
         briefing = Briefing(
@@ -320,7 +320,7 @@ class TrainingRun:
         )
         answers = self.carrier.carry_out(order, records, briefing, meanwhile)
         self.record_outages()
-        self._add_events(arbiter.close() if arbiter else ())
+        self._add_events(pauses.close() if pauses else ())
         return answers
 
     def metrics_by_round(self, replies: Iterable[Message], evaluating: bool = False) -> ByRound:
@@ -347,17 +347,18 @@ class TrainingRun:
         self.spec = spec
 
     def record_outages(self, is_last: bool = False) -> None:
-        """Pass on the outages; see :meth:`.OutageHistory.take_events`."""
+        """Pass on the outages; see :meth:`.Leases.take_outages`."""
         leases, round = self.runtime.leases, self.state.newest + 1
-        self._add_events(leases.contact.outages.take_events(round, is_last) if leases else ())
+        self._add_events(leases.take_outages(round, is_last) if leases else ())
 
     def follow_outage(self) -> bool:
         """Return whether there is an outage, and give up its nodes that are back under new ids."""
         leases = self.runtime.leases
-        if leases is None or not leases.contact.is_in_outage:
+        if leases is None or not leases.is_in_outage:
             return False
-        for node_id in self.planner.arrivals.restarted() & leases.contact.unheard():
-            leases.contact.dismiss(node_id, "its SuperNode has a new Flower node id")
+        restarted = self.planner.arrivals.restarted()
+        with leases.step() as control:
+            control.replace_unheard(restarted)
         return True
 
     def _add_events(self, events: Sequence[Event]) -> None:

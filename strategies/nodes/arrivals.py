@@ -63,7 +63,6 @@ from ...server_free.invited import revoked_identities
 from ...server_free.plans import Plan
 from ...server_free.runs.reader import REMOVED
 from ...server_free.support.logs import WaitLog, brief, log, node_list, warn_once
-from ..control.reply_box import reply_box_of
 from .joining import (
     Member,
     check_keys,
@@ -251,7 +250,7 @@ class Arrivals:
 
     def _replies(self, ask: bool) -> list[Member]:
         """Return the nodes that have sent a valid reply and are still there, in a fixed order."""
-        self._add_roll_call()
+        self._add_replies(self.requests.channel.take_join_replies())
         if ask and self.admits:
             send_join_requests(self.requests, self._seen | self._arrived.keys())
         new = self.requests.node_ids - self._seen
@@ -263,7 +262,7 @@ class Arrivals:
         arrived, self._arrived = self._arrived, {}
         # A reply may be as old as the segment. The others would wait in vain for a node that has
         # died since, so it is asked again when it is back.
-        online = set(self.roster.grid.get_node_ids()) if arrived else set()
+        online = set(self.requests.channel.get_node_ids()) if arrived else set()
         members = [member for node_id, member in arrived.items() if node_id in online]
         self._arrived = {one.node_id: one for one in members if ask and not self._is_ready(one)}
         self.num_waiting = 0
@@ -289,11 +288,6 @@ class Arrivals:
             except GossipError as error:
                 self._refuse(node_id, str(error))
 
-    def _add_roll_call(self) -> None:
-        """Take the replies of nodes that the leases have asked already."""
-        box = reply_box_of(self.roster.grid)
-        self._add_replies(box.take_join_replies() if box else ())
-
     def _may_return(self, node: int, member: Member) -> bool:
         """Return False if ``member`` is ``node`` already; raise ``RosterError`` if it cannot be."""
         roster, before = self.roster, self.roster.members[node]
@@ -304,7 +298,7 @@ class Arrivals:
             raise RosterError(f"node {node} is back without a gossip-peer in its node-config.")
         if node in roster.live and before.node_id == member.node_id:
             return False
-        if node in roster.live and before.node_id in roster.grid.get_node_ids():
+        if node in roster.live and before.node_id in self.requests.channel.get_node_ids():
             raise RosterError(
                 f"Flower node {member.node_id} claims {member.identity}, like node {node}, and is "
                 "ignored while that one is online. Each node needs an identity of its own."
@@ -347,7 +341,7 @@ class Arrivals:
         Flower hands out a message once. After an outage, it may go to a connection that the
         SuperNode has given up, and the node would then stay absent for the rest of the run.
         """
-        self._add_roll_call()
+        self._add_replies(self.requests.channel.take_join_replies())
         roster, now = self.roster, time.monotonic()
         settled = (roster.members[node].node_id for node in roster.live | roster.removed)
         send_join_requests(self.requests, self._ignored.union(settled, skipped, self._arrived))

@@ -22,7 +22,7 @@ from ...server_free.messages import RECORD, JoinReply, JoinRequest, read
 from ...server_free.peers.addresses import parse_host_port
 from ...server_free.peers.own_keys import name_of
 from ...server_free.support.logs import WaitLog, brief, listed, log, node_list
-from ..control.terms import LEASE_S
+from ..control.machine.terms import LEASE_S
 from .client_errors import NO_MOD, at_first_contact
 from .pending_messages import PendingMessages
 
@@ -71,7 +71,7 @@ def send_join_requests(
     ``members`` has Flower node ids. At most ``most`` nodes are asked; None stands for all.
     """
     known = pending.node_ids.union(members)
-    new = [node_id for node_id in pending.grid.get_node_ids() if node_id not in known]
+    new = [node_id for node_id in pending.channel.get_node_ids() if node_id not in known]
     pending.push([join_request(node_id) for node_id in new[:most]])
 
 

@@ -25,7 +25,7 @@ from ...server_free.reports import Report
 from ...server_free.requests import EvaluationRequest, SegmentRequest, WorkRequest
 from ...server_free.sections.early_close import Closing, StillWorking
 from ...server_free.support.logs import WaitLog, brief, log, node_list
-from ..control.contact import Stopwatch
+from ..control.grid import Stopwatch
 from .client_errors import lacks_evaluate, reason_of
 from .first_shapes import agreed_shapes, may_change_shapes
 from .interims import EndedRounds, Interims

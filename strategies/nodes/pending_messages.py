@@ -10,8 +10,8 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from ...server_free.flower_internals import announced_replies, unavailable
-from ..control.contact import Stopwatch
-from ..control.reply_box import reply_box_of
+from ..control.channel import Channel
+from ..control.grid import Stopwatch, channel_of
 
 _FAST_S, _SLOW_S = 0.02, 0.5
 """Bounds of the polling interval, in seconds. It grows while no replies arrive. A reply that
@@ -32,10 +32,15 @@ class PendingMessages:
     later releases, this class does.
     """
 
-    grid: Grid
+    grid: Grid | Channel
     messages: dict[str, Message] = field(default_factory=dict)
     _next_check: float = 0.0
     _interim: list[Message] = field(default_factory=list)
+
+    @property
+    def channel(self) -> Channel:
+        """The way that the messages take now; leases may begin at any time."""
+        return channel_of(self.grid)
 
     @property
     def node_ids(self) -> set[int]:
@@ -44,7 +49,7 @@ class PendingMessages:
 
     def push(self, messages: Sequence[Message]) -> list[Message]:
         """Send the messages and return those that Flower refused."""
-        accepted = set(self.grid.push_messages(messages)) if messages else set()
+        accepted = set(self.channel.push_messages(messages)) if messages else set()
         refused = []
         for message in messages:
             if message.metadata.message_id in accepted:
@@ -73,7 +78,7 @@ class PendingMessages:
         now = time.monotonic()
         if self.messages and now >= self._next_check:
             self._next_check = now + _ONLINE_CHECK_S
-            online = set(self.grid.get_node_ids())
+            online = set(self.channel.get_node_ids())
             offline = [i for i, m in self.messages.items() if m.metadata.dst_node_id not in online]
             # A node may have replied just before it left: that reply counts, not the error.
             replies += self._take(offline)
@@ -102,25 +107,21 @@ class PendingMessages:
             if now >= deadline():
                 return
             pause = _FAST_S if replies else min(_SLOW_S, pause * 1.3)
-            if box := reply_box_of(self.grid):
-                box.wait(self.messages.keys(), pause, interim=True)
-            else:
-                time.sleep(pause)
+            self.channel.wait(self.messages.keys(), pause)
 
     def _drop(self, message_ids: list[str]) -> None:
         for message_id in message_ids:
             self.messages.pop(message_id, None)
-        if box := reply_box_of(self.grid):
-            box.forget(message_ids)
+        self.channel.forget(message_ids)
 
     def _take(self, message_ids: Iterable[str]) -> list[Message]:
         wanted = list(message_ids)
         if not wanted:
             return []
-        with announced_replies(self.grid) as announced:
-            pulled = list(self.grid.pull_messages(wanted))
-        if box := reply_box_of(self.grid):  # after the replies, so that none is left behind
-            self._interim += box.take_interim(wanted)
+        channel = self.channel
+        with announced_replies(channel.grid) as announced:
+            pulled = channel.pull_messages(wanted)
+        self._interim += channel.take_interim(wanted)  # afterwards, so that none is left behind
         replies = []
         for reply in pulled:
             message = self.messages.pop(reply.metadata.reply_to_message_id, None)

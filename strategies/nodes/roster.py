@@ -53,6 +53,8 @@ class Roster:
     """Node -> the reasons of all its failures, also in earlier runs of this roster."""
     live: set[int] = field(init=False)
     """The nodes that take part in the next segment."""
+    numbers: dict[int, int] = field(init=False)
+    """Flower node id -> node."""
     removed: set[int] = field(default_factory=set)
     """The nodes that the operator has removed for good."""
     cut_off: set[int] = field(default_factory=set)
@@ -66,7 +68,6 @@ class Roster:
     examples: dict[int, float] = field(default_factory=dict)
     """Node -> the weight of its latest training, even if that came too late to count."""
     _first_read: int = 0  # the first round whose models are read in this exchange
-    _nodes: dict[int, int] = field(default_factory=dict)  # Flower node id -> node
     _new_failures: list[tuple[int, str]] = field(default_factory=list)
     _named: dict[str, set[int]] = field(default_factory=dict)  # failure -> nodes in the log
     _unnamed: dict[str, set[int]] = field(default_factory=dict)  # failure -> nodes not logged yet
@@ -80,11 +81,11 @@ class Roster:
     def __post_init__(self) -> None:
         self.live = set(range(len(self.members)))
         self.evaluating = {n for n in self.live if self.members[n].join_reply.evaluates}
-        self._nodes = {member.node_id: node for node, member in enumerate(self.members)}
+        self.numbers = {member.node_id: node for node, member in enumerate(self.members)}
 
     def node_of(self, node_id: int) -> int:
         """Return the number of the node with a Flower node id, or -1 if it is not in the roster."""
-        return self._nodes.get(node_id, -1)
+        return self.numbers.get(node_id, -1)
 
     @property
     def is_complete(self) -> bool:
@@ -181,11 +182,11 @@ class Roster:
     def enter(self, node: int, member: Member) -> None:
         """Make ``member`` the live node with this number; the next free number adds a node."""
         # Its previous Flower node id may be another site's by now.
-        self._nodes = {id: other for id, other in self._nodes.items() if other != node}
+        self.numbers = {id: other for id, other in self.numbers.items() if other != node}
         self.former_ids.update(one.node_id for one in self.members[node : node + 1])
         self.members[node : node + 1] = [member]
-        self._nodes[member.node_id] = node
-        self.former_ids -= self._nodes.keys()
+        self.numbers[member.node_id] = node
+        self.former_ids -= self.numbers.keys()
         self.live.add(node)
         self.cut_off.discard(node)
         if node in self._logged_absent:

@@ -16,9 +16,9 @@ from ...server_free.plans import Plan
 from ...server_free.reachability import targets
 from ...server_free.requests import Routes, SegmentRequest, WorkRequest
 from ...server_free.schedules import Chosen
-from ..control.grid import open_leases
-from ..control.lease import LeaseSite
-from ..control.terms import Terms
+from ..control.grid import patch_of
+from ..control.machine.actions import LeaseSite
+from ..control.machine.terms import Terms
 from ..nodes.connections import Pair
 from ..nodes.joining import Member
 from ..nodes.line_speeds import LineSpeeds
@@ -56,11 +56,15 @@ class Deployment(Runtime):
         """Wait for the leases, and check the relays; see :meth:`.Relays.check`."""
         roster, settings = self._roster, spec.settings
         self._relays = open_relays(settings._relays, roster)
-        if can_lease(roster):
+        patch = patch_of(roster.grid)
+        if patch and can_lease(roster):
+            # Not at the top: runs in one process need no gRPC.
+            from ..control.leases import Leases
+
             tokens = self._relays.tokens if self._relays else {}
             length = settings.rounds_per_message
             terms = Terms(spec.timeout_s, settings.peer_timeout, length, bool(tokens))
-            self.leases = open_leases(roster.grid, spec.identity, tokens, terms)
+            self.leases = patch.layer(Leases, spec.identity, tokens, terms)
             began = time.monotonic()
             self._hold_leases(spec, _sure_to_work(spec, plan, roster))
             self.lease_start_s = time.monotonic() - began
@@ -74,50 +78,65 @@ class Deployment(Runtime):
         if self.leases is None:
             return False
         node_ids = (self._roster.members[node].node_id for node in self._roster.live)
-        return all(map(self.leases.fallbacks.allows_lease, node_ids))
+        with self.leases.step() as control:
+            return all(map(control.allows_lease, node_ids))
 
     @property
     def lease_s(self) -> float:
         """Seconds until the leases are due to end, between two rounds."""
-        return self.leases.left_s if self.leases else math.inf
+        if self.leases is None:
+            return math.inf
+        with self.leases.step() as control:
+            return control.left_s
 
     def has_lease(self, node: int) -> bool:
         """Return whether a node has a lease now, which may still be starting."""
-        node_id = self._roster.members[node].node_id
-        return self.leases is not None and self.leases.has_lease(node_id)
+        if self.leases is None:
+            return False
+        with self.leases.step() as control:
+            return control.has_lease(self._roster.members[node].node_id)
 
     def start_at_once(self, nodes: Collection[int]) -> bool:
         """Return whether the ClientApps of these nodes run already, and wait for an order."""
-        leases, members = self.leases, self._roster.members
-        return leases is not None and all(leases.is_serving(members[n].node_id) for n in nodes)
+        if self.leases is None:
+            return False
+        with self.leases.step() as control:
+            return all(control.is_serving(self._roster.members[node].node_id) for node in nodes)
 
     def unreached(self) -> set[int]:
         """Return the live nodes that the ServerApp has lost; their next message will fail."""
         if self.leases is None:
             return set()
-        contact, members = self.leases.contact, self._roster.members
-        return {node for node in self._roster.live if contact.is_lost(members[node].node_id)}
+        members = self._roster.members
+        with self.leases.step() as control:
+            return {n for n in self._roster.live if control.hearing.is_lost(members[n].node_id)}
 
     def prepare(self, member: Member) -> bool:
         """Start the ClientApp of a node that wants to enter; return False until that is over."""
-        site = LeaseSite(member.identity, member.join_reply)
-        return self.leases is None or self.leases.invite(member.node_id, site)
+        if self.leases is None:
+            return True
+        with self.leases.step() as control:
+            return control.invite(member.node_id, LeaseSite(member.identity, member.join_reply))
 
     def keep_leases(self) -> None:
         """Keep the ClientApps of the live nodes running while the run waits for further ones."""
         if self.leases:
-            self.leases.keep(self._sites(), self._gone())
+            with self.leases.step() as control:
+                control.keep(self._sites(), self._gone())
 
     def take_crashed(self) -> set[int]:
         """Return the nodes whose ClientApps have died in a lease since the last call."""
-        node_ids = self.leases.fallbacks.take_crashed() if self.leases else ()
-        return set(map(self._roster.node_of, node_ids))
+        if self.leases is None:
+            return set()
+        with self.leases.step() as control:
+            return set(map(self._roster.node_of, control.take_crashed()))
 
     def start_segment(self, order: SegmentOrder) -> Outcome:
         """Renew the leases if they are due: no round is at work now."""
         if self.leases:
             began, left_s = time.monotonic(), self.lease_s
-            self.leases.begin_rounds(order.last - order.first + 1, self._sites())
+            with self.leases.step() as control:
+                control.begin_rounds(order.last - order.first + 1, self._sites())
             self.leases.wait_for_turn()
             if self.lease_s > left_s:  # these are new ones
                 self.lease_start_s = time.monotonic() - began
@@ -209,7 +228,8 @@ class Deployment(Runtime):
         for node in self._roster.live.intersection(starting):
             node_id = members[node].node_id
             sites[node_id] = sites[node_id]._replace(initial=spec.initial.shared)
-        self.leases.hold(sites, self._gone())
+        with self.leases.step() as control:
+            control.hold(sites, self._gone())
         self.leases.wait_for_turn()
 
     def _gone(self) -> set[int]:

@@ -12,8 +12,8 @@ import httpx
 import pytest
 
 from flwr_gossip.server_free.runs.life_cycle import end_row
-from flwr_gossip.strategies.loop import flower_stop
-from flwr_gossip.strategies.loop.flower_stop import surviving_flwr_stop
+from flwr_gossip.strategies.control import flower_stop
+from flwr_gossip.strategies.control.flower_stop import open_channel
 
 WAIT_S = 60.0
 
@@ -57,7 +57,7 @@ def has_happened(event: threading.Event) -> bool:
 @pytest.mark.parametrize("has_leases", [True, False])
 def test_a_refusal_is_a_request_to_stop(exited: threading.Event, has_leases: bool) -> None:
     grid: Any = Link()
-    with surviving_flwr_stop(grid):
+    with open_channel(grid):
         stop: Any = signal.getsignal(signal.SIGINT)
         with stop.armed(lambda: has_leases):
             grid.get_node_ids()
@@ -79,7 +79,7 @@ def test_a_refusal_is_a_request_to_stop(exited: threading.Event, has_leases: boo
 def test_flower_ends_the_process_otherwise(exited, monkeypatch, cause: str) -> None:
     grid: Any = Link()
     flowers = signal.getsignal(signal.SIGINT)
-    with surviving_flwr_stop(grid):
+    with open_channel(grid):
         stop: Any = signal.getsignal(signal.SIGINT)
         if cause == "the parent has died":
             grid.status = 401

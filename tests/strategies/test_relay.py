@@ -46,7 +46,7 @@ from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE, Ticket
 from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
-from flwr_gossip.strategies.control.leases import Leases
+from flwr_gossip.strategies.control.machine.control import Control
 from flwr_gossip.strategies.nodes.joining import Member, assemble
 from flwr_gossip.strategies.nodes.relays import Relays, open_relays
 from flwr_gossip.strategies.nodes.roster import Roster
@@ -135,15 +135,15 @@ def test_sites_that_are_lost_as_the_leases_are_renewed_are_not_waited_for(
     relay: TappedRelay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The others would wait two minutes for them at the relay, and two more for their clients."""
-    calls, expire_all, starting = Calls(), Leases._expire_all, {}
+    calls, expire_all, starting = Calls(), Control._expire_all, {}
 
-    def expiring(self: Leases, **options: object) -> None:
+    def expiring(self: Control, **options: object) -> None:
         if grid.nodes[2].cut_at is None:
             grid.cut(2, 3)
         expire_all(self, **options)
 
     hurry(monkeypatch)
-    monkeypatch.setattr(Leases, "_expire_all", expiring)
+    monkeypatch.setattr(Control, "_expire_all", expiring)
     before_connecting(monkeypatch, lambda one: starting.update({one.first: one.relays.starting}))
     with superlink(quadratic_app(calls), 4, own_key=True) as grid:
         strategy = Gossip("complete", relay=relay.address, rounds_per_message=2)

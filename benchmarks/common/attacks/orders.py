@@ -19,7 +19,8 @@ from flwr_gossip.server_free.peers import peer_pb2_grpc as services
 from flwr_gossip.server_free.peers.client.channels import open_channel
 from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.orders.desk import Desk
-from flwr_gossip.server_free.peers.orders.lines import AtDesk, DeskReport, Lines
+from flwr_gossip.server_free.peers.orders.events import AtDesk, DeskReport
+from flwr_gossip.server_free.peers.orders.lines import Lines
 from flwr_gossip.server_free.peers.orders.stream import Content, Parcel, Stream
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.own_keys import make_key

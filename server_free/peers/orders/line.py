@@ -7,7 +7,6 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import Any
 
 import grpc
@@ -20,6 +19,7 @@ from ..peer_pb2_grpc import OrdersStub
 from ..server.local_service import CRASHED
 from ..tunnel.connection import race
 from ..types import WIRE_VERSION
+from .events import AtDesk, DeskReport, Event, Gone, Unanswered
 from .invitation import Invitation, call_text
 from .stream import Content, Parcel, Pieces, Stream
 from .ways import RETRY_S, PeerAddress, Ways, reason_of
@@ -32,43 +32,6 @@ _SHORT_S, _MOST_BREAKS = 2.0, 20
 """If so many calls in a row break so soon after an answer and get no chunk across, their answers
 no longer count. The line may be cut at the same place each time, and would never seem silent."""
 CLOSED = "its client has closed its desk"
-
-
-@dataclass(frozen=True, slots=True)
-class AtDesk:
-    """The client is at its desk; also after each :class:`Unanswered`."""
-
-    node: int
-
-
-@dataclass(frozen=True, slots=True)
-class DeskReport:
-    """A report on the order ``number``, or on none if that is 0."""
-
-    node: int
-    number: int
-    data: bytes = field(repr=False)
-    is_final: bool
-
-
-@dataclass(frozen=True, slots=True)
-class Unanswered:
-    """There has been no line for a while. Dialling goes on, and nothing is lost."""
-
-    node: int
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class Gone:
-    """The last event of an invitation; ``crashed`` unless the client has closed its desk."""
-
-    node: int
-    reason: str
-    crashed: bool
-
-
-Event = AtDesk | DeskReport | Unanswered | Gone
 
 
 class OrderLine:

@@ -15,13 +15,9 @@ from ..event_loop import ForkSafeLoop, Tasks, suspend_during_forks
 from ..server.mailbox import DEFAULT_MAX_BYTES
 from ..tunnel.tickets import Ticket, Token
 from ..types import KEY_BYTES
+from .events import Event
 from .invitation import DESK_BYTES, Invitation
-from .line import AtDesk as AtDesk
-from .line import DeskReport as DeskReport
-from .line import Event as Event
-from .line import Gone as Gone
 from .line import OrderLine
-from .line import Unanswered as Unanswered
 from .stream import Content, Pieces, cut
 from .stripes import encode_stripes, stripe_bytes
 from .ways import NO_NODE, PeerAddress, Ways

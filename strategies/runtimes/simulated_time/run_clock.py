@@ -115,7 +115,7 @@ from ....server_free.simulation.network.secure_sum import evaluation_cost
 from ....server_free.simulation.network.server_clock import warn_of_absent_model, warn_of_waiting
 from ....server_free.simulation.network.timeline import Step
 from ....server_free.support.logs import log, warn_once
-from ...control.terms import LEASE_S
+from ...control.machine.terms import LEASE_S
 from ...nodes.messenger import Answers
 from ...planning.codec_choice import CodecChoice
 from ...planning.initial_model import is_needed_after

@@ -2,9 +2,7 @@
 
 import socket
 from contextlib import ExitStack, suppress
-from types import SimpleNamespace
 
-import msgspec
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord
@@ -26,37 +24,17 @@ from common.reference import for_devices
 from flwr_gossip import Teleportation
 from flwr_gossip.clients.exchange import fallback
 from flwr_gossip.server_free.errors import PeerUnreachable
-from flwr_gossip.server_free.lease_messages import Absences
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.strategies.control.leases import Leases
-from flwr_gossip.strategies.nodes.arbiter import Arbiter
+from flwr_gossip.strategies.control.machine.control import Control
 from flwr_gossip.strategies.nodes.arrivals import Arrivals
+from flwr_gossip.strategies.runtimes.deployment import Deployment
 from superlink import wait_until
-
-
-@pytest.mark.parametrize(("quiet", "named"), [({4}, {4}), ({2, 3, 4}, set())])
-def test_the_server_names_only_a_minority_as_unheard(quiet, named):
-    """If it hears few nodes, its own line is the likelier fault."""
-    notes = {}
-    leases = SimpleNamespace(
-        contact=SimpleNamespace(quiet=lambda seconds: quiet),
-        lines=SimpleNamespace(tell=notes.__setitem__),
-    )
-    members = [SimpleNamespace(node_id=node) for node in range(5)]
-    run = SimpleNamespace(
-        nodes=SimpleNamespace(voters=range(5)), options=SimpleNamespace(silence_s=2.0)
-    )
-    underway = SimpleNamespace(requests=[SimpleNamespace(run=run)], awaited=[0])
-
-    Arbiter(SimpleNamespace(node_of=int, members=members), leases).name_unheard(underway)
-
-    assert msgspec.json.decode(notes.get(0, b"{}"), type=Absences).unheard == named
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("patient_probes", "running_clock")
 def test_a_site_enters_again_only_once_its_client_runs(monkeypatch):
-    hold, entering, crashed = Leases.hold, [], []
+    hold, entering, crashed = Control.hold, [], []
 
     def hold_and_look(leases, sites, *more, **options):
         if leases._held:
@@ -71,7 +49,7 @@ def test_a_site_enters_again_only_once_its_client_runs(monkeypatch):
     def is_back(round, result):
         return bool(result.plan.live) and len(result.plan.live[-1][1]) == 4
 
-    monkeypatch.setattr(Leases, "hold", hold_and_look)
+    monkeypatch.setattr(Control, "hold", hold_and_look)
     strategy = Teleportation(2, evaluate_every=2)
     with peers(4) as hosts:
         app = quadratic_app(before_train=crash_once)
@@ -83,17 +61,18 @@ def test_a_site_enters_again_only_once_its_client_runs(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.usefixtures("patient_probes", "whole_segments")
 def test_a_site_returns_although_the_leases_are_renewed_in_every_round(monkeypatch):
-    hold, crashed, invited = Leases.hold, [], []
+    hold, crashed, invited = Deployment._hold_leases, [], []
 
-    def hold_later(leases, sites, *more, **options):
+    def hold_later(deployment, *arguments):
         """Let the site's client start just too late for this round."""
-        late = leases._invited.keys() - sites.keys()
-        if late and not leases._lock._is_owned():
+        with deployment.leases.step() as control:
+            late = control._invited.keys() - deployment._sites().keys()
+        if late:
             invited.append(late)
             wait_until(
-                lambda: all(v.has_begun for k, v in leases._leases.copy().items() if k in late)
+                lambda: all(v.has_begun for k, v in control._leases.copy().items() if k in late)
             )
-        hold(leases, sites, *more, **options)
+        hold(deployment, *arguments)
 
     def crash_once(node, round):
         if round == 2 and not crashed:
@@ -103,7 +82,7 @@ def test_a_site_returns_although_the_leases_are_renewed_in_every_round(monkeypat
     def is_over(round, result):
         return len(invited) > 5 or len(result.plan.live) == 3
 
-    monkeypatch.setattr(Leases, "hold", hold_later)
+    monkeypatch.setattr(Deployment, "_hold_leases", hold_later)
     monkeypatch.setattr(Arrivals, "has_changes", lambda self: False)
     strategy = Teleportation(2, rounds_per_message=1, fraction_evaluate=0.0)
     with peers(4) as hosts:

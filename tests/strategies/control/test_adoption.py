@@ -30,7 +30,7 @@ from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.runs.reader import REMOVED
 from flwr_gossip.server_free.support.logs import size_text
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.strategies.control.contact import Stopwatch
+from flwr_gossip.strategies.control.grid import Stopwatch
 from flwr_gossip.strategies.nodes import joining
 from stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal, wait_until
 

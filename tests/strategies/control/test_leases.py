@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
+from random import Random
 from typing import Any
 
 import numpy as np
@@ -35,14 +36,17 @@ from common.reference import dense
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.lease import has_lease, send_interim
 from flwr_gossip.server_free.errors import RosterError
-from flwr_gossip.server_free.flower_internals import ErrorCode
-from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD, JoinReply
+from flwr_gossip.server_free.flower_internals import ErrorCode, pack
+from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD
 from flwr_gossip.server_free.peers.orders import lines
 from flwr_gossip.server_free.peers.orders.desk import Desk
+from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.strategies.control import gate, reply_box, terms
-from flwr_gossip.strategies.control.lease import LeaseSite
+from flwr_gossip.strategies.control import leases, reply_box
+from flwr_gossip.strategies.control.keeper import Keeper
+from flwr_gossip.strategies.control.machine import gate, terms
+from flwr_gossip.strategies.control.machine.actions import RecordOutage
 from flwr_gossip.strategies.nodes.interims import Interims
 from flwr_gossip.strategies.nodes.joining import assemble
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
@@ -285,23 +289,39 @@ def test_interim_replies_come_before_the_reply_and_only_over_a_lease() -> None:
         assert ask() == [[False, False]]
 
 
-def test_unread_interim_replies_are_bounded_and_have_no_gap() -> None:
+def test_unread_interim_replies_are_bounded_and_have_no_gap(monkeypatch) -> None:
+    monkeypatch.setattr(reply_box, "MAX_INTERIM_BYTES", 400_000)
     box = reply_box.ReplyBox()
+
+    def put_interim(message: Message, size: int) -> None:
+        reply = Message(RecordDict({"c": ConfigRecord({"data": bytes(size)})}), reply_to=message)
+        box.put_interim(message.metadata.message_id, b"".join(pack(reply)))
+
     with InProcessGrid(quadratic_app(), 1) as grid:
         ours, theirs = asked = [query(*grid.get_node_ids()) for _ in range(2)]
         ids = list(grid.push_messages(asked))
         for message in asked:
             box.add(message, is_of_project=message is theirs)
-        reply = Message(RecordDict(), reply_to=ours)
         for _ in range(9):
-            box.put_interim(reply, reply_box.MAX_INTERIM_BYTES // 4)
-        assert box.take_interim(ids) == [reply] * 3
-        box.put_interim(reply, 1)
-        box.put_interim(Message(RecordDict(), reply_to=theirs), 1)
-        for message in asked:
-            box.put(Message(RecordDict(), reply_to=message))
+            put_interim(ours, 100_000)
+        assert len(box.take_interim(ids)) == 3
+        put_interim(ours, 1)
+        put_interim(theirs, 1)
+        for message_id in ids:
+            box.put(message_id, RecordDict())
     assert len(box.take(ids)) == 2
     assert box.take_interim(ids) == []
+
+
+def test_an_outage_that_lasts_until_a_run_is_complete_ends_with_it(monkeypatch, tmp_path) -> None:
+    def begin_outage() -> None:
+        news = [RecordOutage(time.monotonic(), "no node is heard")]
+        monkeypatch.setattr(Keeper, "take_outages", lambda _: [news.pop()] if news else [])
+
+    with deployment(quadratic_app()) as grid:
+        train(grid, 3, begin_outage, folder=tmp_path)
+    (event,) = (one for one in read_run(tmp_path).events if one.kind == "outage")
+    assert event.round == 2 and event.ended >= event.began
 
 
 @pytest.mark.slow
@@ -359,15 +379,6 @@ def test_flower_carries_the_orders_of_a_node_that_cannot_be_called(caplog) -> No
     (warning,) = (one.getMessage() for one in caplog.records if one.levelname == "WARNING")
     assert warning.startswith("The ServerApp cannot call the peer of node 1 (partition-id 1): at ")
     assert "start 'flwr-gossip relay'" in warning
-
-
-@pytest.mark.slow
-def test_a_node_that_could_not_be_called_is_tried_again_after_a_lease(monkeypatch) -> None:
-    monkeypatch.setattr(terms, "LEASE_S", 0.0)
-    with deployment(quadratic_app()) as grid, ExitStack() as outage:
-        outage.enter_context(unreachable_server(grid.hosts[1:]))
-        assert_exact(train(grid, meanwhile=outage.close))
-    assert grid.carried[1] == {JOIN: 1, LEASE: 2, SEGMENT: 1}
 
 
 @pytest.mark.slow
@@ -438,16 +449,7 @@ def test_leases_that_are_due_end_while_the_code_of_the_project_waits(monkeypatch
 
 @pytest.mark.parametrize("host", ["a..b", "x" * 64])
 def test_a_site_with_an_impossible_name_is_down(host: str) -> None:
-    reply = JoinReply(
-        partition=0,
-        num_partitions=1,
-        name="",
-        peer=f"{host}:1",
-        host="",
-        process=0,
-        simulated=False,
-    )
-    assert LeaseSite("node 0", reply).is_down(1.0)
+    assert leases.is_down(f"{host}:1", 1.0)
 
 
 class Mortal(Flower):
@@ -719,7 +721,7 @@ def test_a_new_run_waits_longer_for_nodes_that_are_connected_but_busy(monkeypatc
 
 
 def test_the_gate_releases_less_and_less_often_and_gives_up_in_the_end() -> None:
-    one = gate.Gate({1, 2}, longest_s=900.0, deadline=8000.0)
+    one = gate.Gate({1, 2}, longest_s=900.0, deadline=8000.0, random=Random(0))
     assert one.step(8000.0, num_begun=0, num_missing=2) is gate.GateStep.GIVE_UP
     assert one.step(5000.0, num_begun=0, num_missing=2) is gate.GateStep.WAIT
     steps = {now: one.step(6000.0 + now, 1, 1) for now in range(901)}
@@ -732,7 +734,7 @@ def test_the_gate_releases_less_and_less_often_and_gives_up_in_the_end() -> None
 
 
 def test_the_turn_of_another_run_does_not_use_up_the_patience_of_the_gate() -> None:
-    one = gate.Gate({1, 2}, longest_s=150.0, deadline=8000.0)
+    one = gate.Gate({1, 2}, longest_s=150.0, deadline=8000.0, random=Random(0))
     assert one.step(0.0, num_begun=1, num_missing=1) is gate.GateStep.WAIT
     assert one.step(40.0, num_begun=1, num_missing=1) is gate.GateStep.RELEASE
     assert one.step(40.5, num_begun=0, num_missing=2) is gate.GateStep.WAIT

@@ -1,4 +1,7 @@
-"""A run outlives the network of its coordinator, and that of a site."""
+"""A run outlives the network of its coordinator, and that of a site: on real peers.
+
+The other cases are scripts of events, in ``test_outage_scripts.py``.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +26,15 @@ from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.clients.exchange.offers import Offers
 from flwr_gossip.server_free import outages
 from flwr_gossip.server_free.errors import NoNodesLeft
-from flwr_gossip.server_free.messages import RECORD
 from flwr_gossip.server_free.peers.orders import service
 from flwr_gossip.server_free.peers.types import Kind, Missing
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.strategies import Gossip, GossipResult, serverless
-from flwr_gossip.strategies.control import contact, leases, terms
-from flwr_gossip.strategies.control import grid as live_grid
+from flwr_gossip.strategies.control import leases
+from flwr_gossip.strategies.control.grid import Stopwatch, patch_of
+from flwr_gossip.strategies.control.machine import hearing, terms
+from flwr_gossip.strategies.control.machine.control import Control
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from message_fields import fields_of
 from superlink import SuperLink, hurry, superlink, wait_until
@@ -113,25 +117,24 @@ def outage(grid: SuperLink, *conditions: Callable[[], Any], **how: Any) -> Itera
 
 
 def is_in_outage(grid: SuperLink) -> bool:
-    found = contact.contact_of(grid)
-    return found is not None and found.is_in_outage
+    return Stopwatch(grid).is_stopped
 
 
 def is_long_offline(grid: SuperLink) -> Callable[[], bool]:
     """Return a condition: the ServerApp has had time to ask Flower for the replies."""
-    return lambda: all(time.monotonic() > one.cut_at + contact.LATEST_S + 0.7 for one in grid.nodes)
+    return lambda: all(time.monotonic() > one.cut_at + hearing.LATEST_S + 0.7 for one in grid.nodes)
 
 
 def cut_at_order(monkeypatch: Any, cut: Any, is_it: Callable[[dict[str, Any]], Any]) -> None:
     """Call ``cut`` just before the first order whose fields satisfy ``is_it`` is sent."""
-    send = live_grid.LiveGrid._send
+    send = leases.Leases._send
 
     def sending(self: Any, message: Message) -> str:
         if is_it(fields_of(message.content)):
             cut()
         return send(self, message)
 
-    monkeypatch.setattr(live_grid.LiveGrid, "_send", sending)
+    monkeypatch.setattr(leases.Leases, "_send", sending)
 
 
 @pytest.mark.parametrize(
@@ -164,7 +167,7 @@ def test_an_outage_in_a_training_costs_nothing(
     assert caplog.text.count("The outage is over after ") == 1
     (event,) = (one for one in read_run(tmp_path).events if one.kind != "start")
     assert (event.kind, event.nodes) == ("outage", ())
-    assert event.ended - event.began > contact.LATEST_S
+    assert event.ended - event.began > hearing.LATEST_S
 
 
 @pytest.mark.parametrize(
@@ -195,35 +198,19 @@ def test_an_order_waits_for_the_end_of_an_outage(
     assert list(result.evaluate_metrics_serverapp) == list(range(ROUNDS + 1))
 
 
-@pytest.mark.parametrize("when", ["first lease", "lost message", "end", "lost reply", "started"])
-def test_an_outage_hits_the_change_of_leases(when: str, monkeypatch: Any, caplog: Any) -> None:
-    calls, expire_all = Calls(), leases.Leases._expire_all
+def test_flower_loses_the_reply_of_a_lease_in_an_outage(monkeypatch: Any, caplog: Any) -> None:
+    calls, expire_all = Calls(), Control._expire_all
 
-    def on_push(message: Message) -> None:
-        if message.content[RECORD]["kind"] != LEASE:
-            return
-        is_renewal = bool(calls.trained)
-        if when == "first lease" or (when == "lost message" and is_renewal):
-            cut()
-
-    def on_message(message: Message) -> None:
-        if when == "started" and calls.trained and message.content[RECORD]["kind"] == LEASE:
-            cut()
-
-    def expiring(self: leases.Leases, **options: object) -> None:
-        if when in ("end", "lost reply"):
-            cut()
+    def expiring(self: Control, **options: object) -> None:
+        cut()
         expire_all(self, **options)
 
     def lose() -> bool:
-        grid.nodes[0].swallows = int(when.startswith("lost"))
+        grid.nodes[0].swallows = 1
         return True
 
-    monkeypatch.setattr(leases.Leases, "_expire_all", expiring)
-    app = app_for(calls)
-    app.on_message = on_message
-    with superlink(app, 2) as grid, outage(grid, is_long_offline(grid), lose) as cut:
-        grid.on_push = on_push
+    monkeypatch.setattr(Control, "_expire_all", expiring)
+    with superlink(app_for(calls), 2) as grid, outage(grid, is_long_offline(grid), lose) as cut:
         result = standing(grid, rounds_per_message=2)
     assert_unbroken(result, calls, 2)
     assert all(one.carried.keys() == {JOIN, LEASE} for one in grid.nodes)
@@ -266,7 +253,7 @@ def test_leases_return_after_their_connections_were_closed(caplog: Any) -> None:
 
 def test_an_outage_without_an_end_names_the_way_to_resume(monkeypatch: Any, tmp_path: Path) -> None:
     monkeypatch.setattr(outages, "OUTAGE_S", 1.5)
-    monkeypatch.setattr(live_grid, "_END_S", 0.1)
+    monkeypatch.setattr(leases, "_END_S", 0.1)
     app = app_for(before_train=lambda node, round: round == 3 and grid.cut())
     with superlink(app, 2) as grid, pytest.raises(NoNodesLeft) as raised:
         ordered(grid, checkpoint=tmp_path)
@@ -279,8 +266,8 @@ def test_an_outage_without_an_end_names_the_way_to_resume(monkeypatch: Any, tmp_
 def test_a_stop_ends_an_outage_with_the_model_of_those_who_are_heard(
     monkeypatch: Any, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("flwr_gossip.strategies.control.outage.STOP_S", 0.0)
-    monkeypatch.setattr(live_grid, "_END_S", 0.1)
+    monkeypatch.setattr("flwr_gossip.strategies.control.machine.outage.STOP_S", 0.0)
+    monkeypatch.setattr(leases, "_END_S", 0.1)
 
     def stop() -> None:
         wait_until(lambda: is_in_outage(grid))
@@ -296,7 +283,7 @@ def test_a_stop_ends_an_outage_with_the_model_of_those_who_are_heard(
 
 @pytest.mark.parametrize("how", ["refused", "goodbye"])
 def test_nodes_that_have_ended_are_not_waited_for(how: str, monkeypatch: Any, caplog: Any) -> None:
-    monkeypatch.setattr(live_grid, "_END_S", 0.1)
+    monkeypatch.setattr(leases, "_END_S", 0.1)
 
     def end() -> None:
         for node in grid.nodes:
@@ -310,7 +297,7 @@ def test_nodes_that_have_ended_are_not_waited_for(how: str, monkeypatch: Any, ca
 
 
 def test_the_wait_for_the_minimum_stands_still_in_an_outage(monkeypatch: Any) -> None:
-    monkeypatch.setattr(live_grid, "_END_S", 0.1)
+    monkeypatch.setattr(leases, "_END_S", 0.1)
     keep, looks, wait_s = Deployment.keep_leases, [], 3.0
 
     def look(deployment: Deployment) -> None:
@@ -338,7 +325,7 @@ def test_the_wait_for_the_minimum_stands_still_in_an_outage(monkeypatch: Any) ->
 
 def test_sites_that_are_back_under_new_node_ids_end_an_outage(monkeypatch: Any) -> None:
     """Two of three sites restart together. The spare nodes of the grid are their new SuperNodes."""
-    monkeypatch.setattr(live_grid, "_END_S", 0.1)
+    monkeypatch.setattr(leases, "_END_S", 0.1)
     monkeypatch.setattr("flwr_gossip.strategies.nodes.arrivals._LOOK_S", 0.1)
 
     def restart() -> None:
@@ -368,7 +355,7 @@ def test_the_others_go_on_without_a_site_until_it_is_back(
     """Flower never misses a site that is only cut off, and is no help when it returns."""
     if not is_rebooted:
         monkeypatch.setattr("superlink.OFFLINE_S", TIMEOUT_S)
-    monkeypatch.setattr("flwr_gossip.strategies.control.roll_call.REPEAT_S", TIMEOUT_S)
+    monkeypatch.setattr("flwr_gossip.strategies.control.machine.control.REPEAT_S", TIMEOUT_S)
     monkeypatch.setattr(terms.Terms, "silence_s", 1.5 if is_rebooted else TIMEOUT_S)
     monkeypatch.setattr(service, "LINGER_S", 0.0)
     calls, back_in, switchboards = Calls(), [], []
@@ -396,7 +383,7 @@ def test_the_others_go_on_without_a_site_until_it_is_back(
         on_round(round, result)
         return any(node == 2 and t > 5 for node, t in calls.trained)
 
-    monkeypatch.setattr(live_grid, "_END_S", 0.1)
+    monkeypatch.setattr(leases, "_END_S", 0.1)
     with superlink(quadratic_app(calls, before_train=before_train), 3) as grid:
         strategy = serverless(FedAvg()) if is_ordered else Gossip("complete", evaluate_every=1)
         result = strategy.start(grid, X0, 500, TIMEOUT_S, should_stop=is_back)
@@ -409,34 +396,6 @@ def test_the_others_go_on_without_a_site_until_it_is_back(
     assert grid.nodes[2].carried == {JOIN: 1 + is_rebooted, LEASE: 1 + is_rebooted}
 
 
-def test_a_site_returns_whose_lease_is_heard_to_end_but_has_no_reply(monkeypatch: Any) -> None:
-    """The client's last words were held up on the line, and Flower has lost its reply."""
-    monkeypatch.setattr(terms.Terms, "silence_s", 1.5)
-    monkeypatch.setattr(live_grid, "_END_S", 0.1)
-    calls = Calls()
-
-    def is_back(round: int, result: GossipResult) -> bool:
-        if round == 2:
-            wait_until(lambda: not grid.nodes[2].is_busy)
-            grid.nodes[2].swallows = 1
-            grid._network.run(grid.nodes[2].line.set_mode("open"))
-            wait_until(lambda: has_gone)
-            grid.mend()
-            wait_until(lambda: grid.ids[2] in grid.get_node_ids())
-        return round > 2
-
-    def hang_up(self: leases.Leases, node_id: int, lease: Any) -> None:
-        real(self, node_id, lease)
-        has_gone.append(node_id)
-
-    has_gone, real = [], leases.Leases._hang_up
-    monkeypatch.setattr(leases.Leases, "_hang_up", hang_up)
-    app = quadratic_app(calls, before_train=lambda *now: now == (2, 1) and grid.cut(2))
-    with superlink(app, 3) as grid:
-        serverless(FedAvg()).start(grid, X0, ROUNDS, TIMEOUT_S, should_stop=is_back)
-    assert [round for node, round in calls.trained if node == 2] == [1, 3]
-
-
 @pytest.mark.parametrize("returns", [False, True])
 def test_sites_that_get_to_the_end_alone_save_the_final_model(
     returns: bool, monkeypatch: Any, tmp_path: Path
@@ -447,10 +406,10 @@ def test_sites_that_get_to_the_end_alone_save_the_final_model(
         saved_alone[:] = list_models(tmp_path).items()
         if len(saved_alone) == 3 and not returns:
             monkeypatch.setattr(outages, "OUTAGE_S", 0.0)
-            wait_until(lambda: contact.contact_of(grid) is None)
+            wait_until(lambda: patch_of(grid) is None)
         return len(saved_alone) == 3
 
-    monkeypatch.setattr(live_grid, "_END_S", 0.1)
+    monkeypatch.setattr(leases, "_END_S", 0.1)
     app = app_for(before_train=lambda node, round: round == 2 and cut())
     with (
         superlink(app, 3, save_models=str(tmp_path)) as grid,
@@ -471,6 +430,16 @@ def test_sites_that_get_to_the_end_alone_save_the_final_model(
         assert {info.digest for _, info in saved_alone} == {result.digest}
 
 
+def save_alone_only_in_outage(monkeypatch: Any, grid: Callable[[], SuperLink]) -> None:
+    save = last_model._save_mean
+
+    def save_later(*arguments: Any) -> None:
+        wait_until(lambda: is_in_outage(grid()))
+        save(*arguments)
+
+    monkeypatch.setattr(last_model, "_save_mean", save_later)
+
+
 def test_a_site_saves_nothing_alone_without_the_mean(
     monkeypatch: Any, tmp_path: Path, caplog: Any
 ) -> None:
@@ -487,7 +456,7 @@ def test_a_site_saves_nothing_alone_without_the_mean(
 
     may_have_it, real = Event(), Fetcher.fetch
     monkeypatch.setattr(Fetcher, "fetch", fetch)
-    monkeypatch.setattr(last_model, "log", lambda *_: wait_until(lambda: is_in_outage(grid)))
+    save_alone_only_in_outage(monkeypatch, lambda: grid)
     app = app_for(before_train=lambda node, round: round == 2 and cut())
     with superlink(app, 2, save_models=str(tmp_path)) as grid, outage(grid, have_given_up) as cut:
         result = standing(grid)
@@ -510,7 +479,7 @@ def test_the_mean_of_half_of_the_sites_is_not_saved_alone(
 
     real = Offers.fetch
     monkeypatch.setattr(Offers, "fetch", only_the_first)
-    monkeypatch.setattr(last_model, "log", lambda *_: wait_until(lambda: is_in_outage(grid)))
+    save_alone_only_in_outage(monkeypatch, lambda: grid)
     app = app_for(before_train=lambda node, round: round == 2 and cut())
     with superlink(app, 2, save_models=str(tmp_path)) as grid, outage(grid, have_given_up) as cut:
         result = standing(grid)

@@ -43,8 +43,9 @@ from flwr_gossip.server_free.reachability import Unreachable
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.strategies.control.terms import Terms
-from flwr_gossip.strategies.nodes import arbiter, arrivals
+from flwr_gossip.strategies.control.machine.terms import Terms
+from flwr_gossip.strategies.nodes import arrivals
+from flwr_gossip.strategies.nodes.pause_watch import PauseWatch
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from split_network import SERVER, SplitNetwork, split_network
 
@@ -526,7 +527,7 @@ def test_without_any_majority_one_side_goes_on_in_the_end(monkeypatch: Any) -> N
 def test_a_pause_ends_with_the_remedy(monkeypatch: Any) -> None:
     monkeypatch.setattr(outages, "OUTAGE_S", 1.0)
     # Else a node that gives up a moment after the others is told to go on without them.
-    monkeypatch.setattr(arbiter.Arbiter, "look", lambda *_: [])
+    monkeypatch.setattr(PauseWatch, "look", lambda *_: [])
     with (
         falling_apart(Gossip("complete", **QUICK), 3, *alone_with_server(3)) as trial,
         pytest.raises(NoNodesLeft, match=r"no majority of the nodes for .* resume="),

@@ -29,8 +29,9 @@ from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.orders import line, service, stream, stripes, ways
 from flwr_gossip.server_free.peers.orders.desk import Desk, LeaseEnded
+from flwr_gossip.server_free.peers.orders.events import AtDesk, DeskReport, Gone, Unanswered
 from flwr_gossip.server_free.peers.orders.invitation import Invitation, call_text
-from flwr_gossip.server_free.peers.orders.lines import AtDesk, DeskReport, Gone, Lines, Unanswered
+from flwr_gossip.server_free.peers.orders.lines import Lines
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.own_keys import make_key, name_of, sign
 from flwr_gossip.server_free.peers.peer_pb2_grpc import OrdersStub, PeerStub, RelayStub
@@ -479,7 +480,8 @@ def test_a_fork_is_no_crash_but_a_crash_is_noticed(stack: ExitStack) -> None:
 
 FORKING_SERVER = """
 import multiprocessing, sys
-from flwr_gossip.server_free.peers.orders.lines import AtDesk, Lines, DeskReport
+from flwr_gossip.server_free.peers.orders.events import AtDesk, DeskReport
+from flwr_gossip.server_free.peers.orders.lines import Lines
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.own_keys import make_key
 with Lines(make_key(), silence_s=100) as lines:

@@ -20,7 +20,7 @@ from ....server_free.messages import MAX_TEXT
 from ....server_free.requests import SegmentRequest, WorkRequest
 from ....server_free.sections.early_close import Closing, StillWorking
 from ....server_free.support.logs import brief
-from ....strategies.control.contact import Stopwatch
+from ....strategies.control.grid import Stopwatch
 from ....strategies.nodes.client_errors import lacks_evaluate, reason_of
 from ....strategies.nodes.pending_messages import PendingMessages
 from ....strategies.nodes.replies import Reported, read_reply

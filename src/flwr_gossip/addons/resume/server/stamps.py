@@ -1,54 +1,28 @@
 """Stamps the project's own messages, such as queries, in a run with a checkpoint.
 
 A resumed run sends those again that came after its checkpoint, so a client must go back to its
-state before them. Only the ServerApp knows which ones these are. Code of the project may hold the
-grid itself, so the methods are replaced on that object.
+state before them. Only the ServerApp knows which ones these are.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
+from contextlib import AbstractContextManager, nullcontext
 from copy import copy
-from typing import Any
+from functools import partial
 
 from flwr.app import ConfigRecord, Message, RecordDict
 
 from ....server_free.messages import RECORD, STAMP_RECORD, Stamp
+from ....strategies.control.grid import Hooks, intercepting
 from ....strategies.loop.training_run import TrainingRun
 
-_SENDING = ("push_messages", "send_and_receive")
 
-
-@contextmanager
-def stamping(run: TrainingRun) -> Iterator[None]:
+def stamping(run: TrainingRun) -> AbstractContextManager[None]:
     """Let the run's grid stamp messages in the block. Without a checkpoint, it is not touched."""
     if not run.checkpointer.is_saving:
-        yield
-        return
-    grid, is_open = run.roster.grid, True
-
-    def with_stamps(send: Callable[..., Any]) -> Callable[..., Any]:
-        def stamp_and_send(messages: Iterable[Message], *args: Any, **kwargs: Any) -> Any:
-            return send(_stamped(run, messages) if is_open else messages, *args, **kwargs)
-
-        return stamp_and_send
-
-    own = vars(grid)
-    replaced = {name: own[name] for name in _SENDING if name in own}
-    replacements = {name: with_stamps(getattr(grid, name)) for name in _SENDING}
-    own.update(replacements)
-    try:
-        yield
-    finally:
-        is_open = False  # others may have put their methods on top, and go on calling ours
-        for name, replacement in replacements.items():
-            if own.get(name) is not replacement:
-                continue
-            if name in replaced:
-                own[name] = replaced[name]
-            else:
-                del own[name]
+        return nullcontext()
+    return intercepting(run.roster.grid, Hooks(messages=partial(_stamped, run)))
 
 
 def _stamped(run: TrainingRun, messages: Iterable[Message]) -> list[Message]:

@@ -14,10 +14,9 @@ A run waits for its turn up to ``timeout`` and ten minutes, and a new one up to 
 
 from __future__ import annotations
 
-import random
-import threading
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from random import Random
 
 PATIENCE_S = 20.0
 """The first wait for the other leases is between this and twice as long; each further one doubles,
@@ -44,15 +43,13 @@ class Gate:
     """The limit for all waits together in which the run holds some of its leases."""
     deadline: float
     """The time at which the wait ends even if none has."""
+    random: Random
     transfer_s: float = 0.0
     """The time by which the initial arrays may delay a lease. It adds to the patience."""
-    opened: threading.Event = field(default_factory=threading.Event)
     _patience_s: float = field(default_factory=lambda: PATIENCE_S)
     _release_at: float | None = None
     _held_s: float = 0.0
     _held_at: float | None = None  # the time of the previous step, if a lease had begun then
-    # Not the global generator: the project's strategy samples with it, and two runs may seed alike.
-    _random: random.Random = field(default_factory=random.SystemRandom)
 
     def step(self, now: float, num_begun: int, num_missing: int) -> GateStep:
         """Return what to do, given how many of the awaited leases have begun."""
@@ -68,7 +65,7 @@ class Gate:
             self._held_s += now - self._held_at
         self._held_at = now
         if self._release_at is None:
-            patience_s = self._patience_s * self._random.uniform(1.0, 2.0)
+            patience_s = self._patience_s * self.random.uniform(1.0, 2.0)
             self._release_at = now + self.transfer_s + patience_s
         if self._held_s >= self.longest_s:
             return GateStep.GIVE_UP
@@ -80,4 +77,4 @@ class Gate:
 
     def delay_s(self) -> float:
         """Return the seconds between a release and the next attempt."""
-        return PATIENCE_S * self._random.uniform(0.1, 0.4)
+        return PATIENCE_S * self.random.uniform(0.1, 0.4)

@@ -11,7 +11,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from logging import WARNING
 from types import FrameType
 from typing import Any
@@ -21,8 +21,8 @@ from flwr.serverapp import Grid
 
 from ...server_free.flower_internals import is_flowers_handler, is_refusal
 from ...server_free.support.logs import log
-
-_METHODS = ("get_node_ids", "push_messages", "pull_messages")
+from .channel import Channel
+from .grid import using
 
 _ANSWER_S = 8.0
 """How long the SuperLink's refusal may take: Flower sleeps for six seconds in the first one."""
@@ -37,7 +37,7 @@ _AFTERWARDS_S = 120.0
 """Seconds that the app's code after ``start`` gets, for example to save the model."""
 
 
-class FlowerStop:
+class FlowerStop(Channel):
     """Stands in for Flower's handler of SIGINT, and for the grid once the SuperLink refuses it.
 
     Attributes
@@ -46,12 +46,10 @@ class FlowerStop:
         True once the SuperLink has refused a call while a run could end early.
     """
 
-    def __init__(self, grid: Grid, flowers: Callable[[int, FrameType | None], object]) -> None:
+    def __init__(self, below: Channel, flowers: Callable[[int, FrameType | None], object]) -> None:
+        super().__init__(below.grid, below)
         self.is_requested = False
         self._flowers = flowers
-        self._get_node_ids = grid.get_node_ids
-        self._push_messages = grid.push_messages
-        self._pull_messages = grid.pull_messages
         self._node_ids: list[int] = []
         self._parent = os.getppid()
         self._can_end: Callable[[], bool] | None = None
@@ -69,6 +67,18 @@ class FlowerStop:
         elif not self._is_asking:
             self._is_asking = True
             threading.Thread(target=self._find_cause, daemon=True).start()
+
+    @contextmanager
+    def handling(self) -> Iterator[None]:
+        """Take the place of Flower's handler during the block, and after a stop for a while."""
+        flowers = signal.signal(signal.SIGINT, self)
+        try:
+            yield
+        finally:
+            if self.is_requested:
+                self.give_way_after(_AFTERWARDS_S)
+            elif signal.getsignal(signal.SIGINT) is self:
+                signal.signal(signal.SIGINT, flowers)
 
     @contextmanager
     def armed(self, can_end: Callable[[], bool]) -> Iterator[None]:
@@ -95,17 +105,22 @@ class FlowerStop:
 
     def get_node_ids(self) -> list[int]:
         """Return the nodes that are online, or that were before the stop."""
-        self._node_ids = self._unless_stopped(self._get_node_ids, self._node_ids)
+        self._node_ids = self._unless_stopped(self._below.get_node_ids, self._node_ids)
         return list(self._node_ids)
 
     def push_messages(self, messages: Iterable[Message]) -> list[Any]:
         """Send messages through Flower, which accepts none after the stop."""
         given = list(messages)
-        return self._unless_stopped(lambda: self._push_messages(given), [None] * len(given))
+        return self._unless_stopped(lambda: self._below.push_messages(given), [None] * len(given))
 
     def pull_messages(self, *args: Any, **kwargs: Any) -> list[Message]:
         """Return the replies that have come through Flower."""
-        return self._unless_stopped(lambda: self._pull_messages(*args, **kwargs), [])
+        return self._unless_stopped(lambda: self._below.pull_messages(*args, **kwargs), [])
+
+    @property
+    def is_needed(self) -> bool:
+        """True after a stop: the grid stays quiet, also for the rest of Flower's old loop."""
+        return self.is_requested
 
     def _unless_stopped(self, call: Callable[[], Iterable[Any]], instead: list[Any]) -> list[Any]:
         if self.is_requested:
@@ -137,33 +152,16 @@ class FlowerStop:
 
 
 @contextmanager
-def surviving_flwr_stop(grid: Grid) -> Iterator[None]:
-    """Install a :class:`FlowerStop` if this is the process that Flower has started for the app.
+def open_channel(grid: Grid) -> Iterator[None]:
+    """Let runs add leases and hooks to a grid during the block.
 
-    It must come before the leases, which keep the methods of the grid.
+    Its lowest layer is a :class:`FlowerStop` if Flower has started this process for the app.
     """
     flowers = signal.getsignal(signal.SIGINT)
     is_main = threading.current_thread() is threading.main_thread()
     is_deployed = not hasattr(grid, "num_nodes")
-    if not (is_main and is_deployed and callable(flowers) and is_flowers_handler(flowers)):
+    with ExitStack() as stack:
+        patch = stack.enter_context(using(grid))
+        if is_main and is_deployed and callable(flowers) and is_flowers_handler(flowers):
+            stack.enter_context(patch.layer(FlowerStop, flowers).handling())
         yield
-        return
-    stop = FlowerStop(grid, flowers)
-    signal.signal(signal.SIGINT, stop)
-    own = vars(grid)
-    ours = {name: getattr(stop, name) for name in _METHODS}
-    replaced = {name: own[name] for name in _METHODS if name in own}
-    own.update(ours)
-    try:
-        yield
-    finally:
-        if stop.is_requested:  # the grid stays quiet, also for the rest of Flower's old loop
-            stop.give_way_after(_AFTERWARDS_S)
-        else:
-            if signal.getsignal(signal.SIGINT) is stop:
-                signal.signal(signal.SIGINT, flowers)
-            # Leases stay on top while the app has replies to pull. Ours then pass all calls on.
-            if all(own.get(name) is ours[name] for name in _METHODS):
-                for name in _METHODS:
-                    del own[name]
-                own.update(replaced)

@@ -1,0 +1,42 @@
+"""The events on the ServerApp's line to a client."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, slots=True)
+class AtDesk:
+    """The client is at its desk; also after each :class:`Unanswered`."""
+
+    node: int
+
+
+@dataclass(frozen=True, slots=True)
+class DeskReport:
+    """A report on the order ``number``, or on none if that is 0."""
+
+    node: int
+    number: int
+    data: bytes = field(repr=False)
+    is_final: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Unanswered:
+    """There has been no line for a while. Dialling goes on, and nothing is lost."""
+
+    node: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Gone:
+    """The last event of an invitation; ``crashed`` unless the client has closed its desk."""
+
+    node: int
+    reason: str
+    crashed: bool
+
+
+Event = AtDesk | DeskReport | Unanswered | Gone

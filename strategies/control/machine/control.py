@@ -1,0 +1,550 @@
+"""The state machine: when leases begin and end, which way each message takes, and who is lost."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
+from itertools import count
+from logging import DEBUG, INFO, WARNING
+from random import Random
+
+from flwr.app import ArrayRecord, Error
+
+from ....server_free.flower_internals import ErrorCode
+from ....server_free.lease_messages import LeaseReply
+from ....server_free.messages import MAX_COUNT, MAX_TEXT
+from ....server_free.peers.orders.events import AtDesk, Event, Gone, Unanswered
+from ....server_free.support.logs import brief, listed
+from .actions import (
+    Action,
+    Answer,
+    AskLease,
+    AskWho,
+    Dismiss,
+    Forward,
+    HangUp,
+    Interim,
+    LeaseSite,
+    Log,
+    PackedMessage,
+    Send,
+)
+from .arbiter import Arbiter, OrderState, Ruling
+from .gate import Gate, GateStep
+from .hearing import Hearing, Look
+from .lease import Calls, Lease, Phase
+from .terms import Terms
+
+REPEAT_S = 60.0
+"""Seconds between two :class:`.AskWho` for a node."""
+
+REFUSED = "Flower accepts no message for it: its SuperNode has left, or Flower's log says why"
+
+_SLOW_BYTES_PER_S = 1e6
+
+_ABANDONED = LeaseReply(ending="cut", reason="the node is absent", taken=MAX_COUNT)
+
+_EXPIRED = "Error: Message Unavailable - The message has expired before its reply came."
+
+_UNCALLED = (
+    "The ServerApp cannot call the peer of {name}: {why}. Flower's messages carry its orders "
+    "instead, which takes several seconds for each. Check that peer's --advertise. Let the "
+    "ServerApp's machine reach that port, or start 'flwr-gossip relay' and give the strategy "
+    'relay="HOST:PORT".'
+)
+
+_CRASHED = (
+    "The ClientApp of {name} has died. Flower saves Context.state only when a lease ends. With a "
+    "checkpoint, as under 'flwr-gossip run', the node gets it back from its peer. Without one, "
+    "what it has stored there in this lease is lost, private layers included; rounds_per_message "
+    "makes leases shorter."
+)
+
+
+class Control:
+    """The nodes of one grid, by Flower node id.
+
+    A step is :meth:`set_time`, calls of other methods, and then :meth:`take_actions`. Each message
+    gets one :class:`.Answer`, unless its sender withdraws it.
+
+    Attributes
+    ----------
+    is_urgent : bool
+        True if :meth:`tick` has something to send through Flower, or to expect from it.
+    """
+
+    def __init__(self, terms: Terms, random: Random) -> None:
+        self.now = 0.0
+        self.hearing = Hearing(terms.call_s)
+        self.is_urgent = False
+        self._terms = terms
+        self._random = random
+        self._actions: deque[Action] = deque()
+        self._leases: dict[int, Lease] = {}
+        self._calls: defaultdict[int, Calls] = defaultdict(Calls)
+        self._numbers = count(1)
+        self._held: set[int] = set()  # the sites of the latest call of hold
+        self._invited: dict[int, float] = {}  # with the time of that
+        self._asked_who: dict[int, float] = {}  # with the time, while its lease is in doubt
+        self._crashed: set[int] = set()
+        self._warned: set[tuple[str, str]] = set()
+        self._gate: Gate | None = None
+        self._needs_gate = True  # the next leases are new for all nodes
+        self._due_at = math.inf
+        self._used_at = 0.0  # the latest time at which the run had an order for the nodes
+        self._num_rounds = 0  # of the current leases
+        self._open: dict[str, float] = {}  # the unanswered messages, with the ends of their lives
+        self._for_flower: list[PackedMessage] = []
+        self._arbiters: defaultdict[Hashable, Arbiter] = defaultdict(Arbiter)
+
+    def set_time(self, now: float) -> None:
+        """Begin a step. The time is in seconds, and never goes back."""
+        self.now = now
+
+    def take_actions(self) -> Iterator[Action]:
+        """Yield each action that has not been taken yet."""
+        while self._actions:
+            yield self._actions.popleft()
+
+    # ----- what the run wants
+
+    def hold(self, sites: Mapping[int, LeaseSite], removed: Collection[int] = ()) -> None:
+        """Give a lease to each of the ``sites`` that can have one.
+
+        Other nodes keep a lease that has begun, unless they are ``removed`` or replaced: a site
+        that was only cut off returns over it.
+        """
+        self._held = set(sites)
+        self.hearing.expect({node_id: site.name for node_id, site in sites.items()})
+        self._invited = {id: at for id, at in self._invited.items() if id not in sites}
+        for node_id in self._leases.keys() - sites.keys() - self._entering():
+            other = self._leases[node_id]
+            if other.phase is not Phase.LIVE or (other.is_silent and node_id in removed):
+                # Flower may have lost the lease's message or its reply. The requests to join
+                # again must not wait behind that.
+                self._actions.append(HangUp(node_id))
+                self.answer(other.settle(_ABANDONED))
+                self._remove(node_id, None)
+            elif node_id in removed:
+                other.expire(None)
+        for node_id, site in sites.items():
+            self._provide(node_id, site)
+        if self._needs_gate:
+            self._needs_gate = False
+            # A node that still works on an earlier message follows when it is done.
+            busy = {node_id for node_id, lease in self._leases.items() if lease.running}
+            self._gate = self._gate_for({id: site for id, site in sites.items() if id not in busy})
+        self._used_at = self.now
+        self._advance()
+
+    def invite(self, node_id: int, site: LeaseSite) -> bool:
+        """Begin the lease of a site that wants to enter; return False while it is starting."""
+        self._invited.setdefault(node_id, self.now)
+        self.hearing.follow(node_id, site.name)
+        self._provide(node_id, site)  # each time, since an earlier lease may just have ended
+        return node_id not in self._entering() or self._leases[node_id].has_begun
+
+    def begin_rounds(self, num_rounds: int, sites: Mapping[int, LeaseSite]) -> None:
+        """Renew all leases before these rounds, if that is due; only ``sites`` get a new one."""
+        has_too_many = self._num_rounds + num_rounds > (self._terms.num_rounds or math.inf)
+        is_due = has_too_many or self.now >= self._due_at
+        if is_due and self._num_rounds:  # new leases serve at least one segment
+            self._log(DEBUG, "The leases end, and new ones are asked for.")
+            self._expire_all(new=self._entering() - sites.keys())
+            self.hold(sites)
+        self._num_rounds += num_rounds
+
+    def keep(self, sites: Mapping[int, LeaseSite], removed: Collection[int] = ()) -> None:
+        """Keep the leases of a run that has no order yet, and renew them if that is due.
+
+        After ``flwr stop``, only leases that have begun can still deliver the final model.
+        """
+        self._used_at = self.now
+        if self.now >= self._due_at:
+            self._expire_all()
+        # Not each time, or a site that is offline would be asked for a lease again and again.
+        if self._needs_gate or sites.keys() != self._held:
+            self.hold(sites, removed)
+
+    def accept(self, node_id: int) -> bool:
+        """Return whether a message for this node goes over its lease."""
+        self._calls[node_id].is_cut = False
+        return node_id in self._leases
+
+    def send(self, parcel: PackedMessage) -> None:
+        """Send a message for which :meth:`accept` was true."""
+        self._open[parcel.id] = parcel.expires_at
+        lease = self._leases.get(parcel.node_id)
+        if lease is not None:
+            lease.waiting.append(parcel)
+            self._advance_one(parcel.node_id, lease)
+        else:  # it has just ended
+            self._for_flower.append(parcel)
+            self.is_urgent = True
+
+    def withdraw(self, message_ids: Iterable[str]) -> None:
+        """Drop the replies to these messages, and do not send those that still wait."""
+        for message_id in message_ids:
+            self._open.pop(message_id, None)
+
+    def arbitrate(self, key: Hashable, order: OrderState) -> Ruling:
+        """Decide on the pauses in the order with this ``key``."""
+        ruling = self._arbiters[key].look(self.now, order, self.hearing)
+        for node, reason in ruling.dismissed.items():
+            self.hearing.dismiss(order.node_ids[node], reason)
+        self._actions += ruling.actions
+        return ruling
+
+    def end_order(self, key: Hashable) -> None:
+        """Forget the pauses in an order."""
+        self._arbiters.pop(key, None)
+
+    def replace_unheard(self, restarted: set[int]) -> None:
+        """Stop waiting for the unheard ones among the nodes that are back under new ids."""
+        for node_id in restarted & self.hearing.unheard():
+            self.hearing.dismiss(node_id, "its SuperNode has a new Flower node id")
+
+    def end(self) -> None:
+        """End all leases. Messages that were not withdrawn are still answered."""
+        self._gate = None
+        for lease in self._leases.values():
+            lease.expire(None)
+        self._advance()
+        self.is_urgent = True
+
+    # ----- what happens
+
+    def tick(self, look: Look) -> None:
+        """Act on silence and on the time that has passed. Only this sends through Flower.
+
+        ``look`` has the lines of :meth:`with_line`. Raises ``NoNodesLeft`` if an outage has lasted
+        too long.
+        """
+        self._lose_silent(look)
+        self._expire_messages(list(self._open))
+        # Overdue leases end while the project's code waits, perhaps for another run to end.
+        running = [lease.running for lease in self._leases.values() if lease.running]
+        if any(one.id in self._open and not one.is_of_project for one in running):
+            self._used_at = self.now
+        elif self.now >= max(self._due_at, self._used_at + self._terms.unused_s):
+            self._log(DEBUG, "The leases end, since the run has no order for its nodes.")
+            self._expire_all()
+        self._ask_who()
+        self._advance()
+        self._actions += [Forward(one) for one in self._for_flower if one.id in self._open]
+        self._for_flower = []
+        for node_id, lease in self._leases.items():
+            if lease.phase is Phase.DUE and self.now >= lease.not_before:
+                lease.phase = Phase.ASKED
+                lease.number = next(self._numbers)
+                lease.asked_at = lease.changed_at = self.now
+                self._actions.append(AskLease(node_id, lease.number, lease.site))
+        self.is_urgent = False
+
+    def add_event(self, event: Event) -> None:
+        """Take in what has come from a node's peer."""
+        lease = self._leases.get(event.node)
+        if lease is None or lease.phase not in (Phase.ASKED, Phase.LIVE):
+            return
+        if isinstance(event, AtDesk):
+            lease.phase = Phase.LIVE
+            lease.is_silent = False
+            self._calls[event.node].failed_at = math.inf
+            self._advance()
+        elif isinstance(event, Unanswered):  # before that, the client may not have started
+            lease.is_silent = lease.phase is Phase.LIVE
+            lease.was_silent |= lease.is_silent
+            self.is_urgent = True
+        elif isinstance(event, Gone):  # Flower's reply will say why
+            if event.crashed:  # that may take a minute, in which further orders are written
+                self._crashed.add(event.node)
+                self.hearing.add_crash(event.node)
+            self._hang_up(event.node, lease)
+        elif lease.running and event.number == lease.num_sent:
+            message_id = lease.running.id
+            if event.is_final:
+                lease.finish()
+                self.answer([Answer(message_id, event.data)])
+                self._advance_one(event.node, lease)
+            elif self._is_open(message_id):
+                self._actions.append(Interim(message_id, event.data))
+
+    def add_ending(
+        self, node_id: int, number: int, ending: LeaseReply | Error, problem: str = ""
+    ) -> None:
+        """Take in Flower's reply to :class:`.AskLease`; ``problem`` is that of the line."""
+        lease = self._leases.get(node_id)
+        if lease is None or lease.number != number:  # it was abandoned
+            return
+        self._actions.append(HangUp(node_id))
+        if isinstance(ending, Error):
+            self._remove(node_id, self._after_error(node_id, lease, ending))
+            return
+        self.answer(lease.settle(ending))
+        calls, had_outage = self._calls[node_id], self.hearing.had_outage(since=lease.asked_at)
+        # In an outage the sites need their network anyway, and Flower's way is slow.
+        if ending.ending == "silent" and had_outage:
+            self._remove(node_id, lease.next_one(self.now), self.hearing.outage is not None)
+        elif ending.ending == "told":
+            self._remove(node_id, lease.successor)
+        elif ending.ending != "uncalled":
+            why = brief(ending.reason, MAX_TEXT)
+            self._log(INFO, f"The lease of {lease.site.name} has ended early: {why}")
+            calls.is_cut |= not lease.waiting
+            self._remove(node_id, None)
+        elif calls.retries(self.now, had_outage, self._terms.lease_s):
+            self._remove(node_id, lease.next_one(self.now), is_unreached=True)
+        else:
+            calls.uncalled = lease.site.peer
+            calls.uncalled_at = self.now
+            if not lease.is_expired or lease.successor:  # else it was not needed any more
+                why = ending.reason or (problem if lease.phase is Phase.ASKED else "")
+                self._warn_once(_UNCALLED, lease.site, brief(why or "no answer", MAX_TEXT))
+            self._remove(node_id, None)
+
+    def answer(self, answers: Iterable[Answer]) -> None:
+        """Pass on the first reply to each message. A late one is dropped, as in Flower."""
+        for answer in answers:
+            if self._is_open(answer.message_id):
+                del self._open[answer.message_id]
+                self._actions.append(answer)
+
+    def begin_without(self, down: Collection[int]) -> None:
+        """Stop waiting for the leases of those of :meth:`worth_probing` whose ports are closed."""
+        if self._gate:
+            self._gate.awaited.difference_update(down)
+            self._advance()
+
+    # ----- what follows from it
+
+    @property
+    def is_starting(self) -> bool:
+        """True while the messages are held back until all leases have begun."""
+        return self._gate is not None
+
+    @property
+    def is_changing(self) -> bool:
+        """True while leases begin or end, so that a reply of Flower may come at any moment."""
+        return any(lease.phase is not Phase.LIVE for lease in self._leases.values())
+
+    @property
+    def left_s(self) -> float:
+        """Seconds until the leases are due."""
+        return min(self._terms.lease_s, max(0.0, self._due_at - self.now))
+
+    def missing(self) -> dict[int, LeaseSite]:
+        """Return the sites whose leases hold back the messages."""
+        return {id: one.site for id, one in self._awaited().items() if not one.has_begun}
+
+    def worth_probing(self) -> dict[int, LeaseSite]:
+        """Return those of :meth:`missing` for which a closed port would show that they are down.
+
+        Flower takes a minute to miss a machine that has died since its last lease. Behind a relay,
+        a closed port says nothing.
+        """
+        missing = self.missing()
+        have_others_begun = len(missing) < len(self._awaited())
+        is_telling = self._num_rounds and have_others_begun and not self._terms.has_relays
+        return missing if is_telling else {}
+
+    def leased(self, only_idle: bool = False) -> set[int]:
+        """Return the nodes whose leases are not over; these may still be starting."""
+        return {id for id, lease in self._leases.items() if not (only_idle and lease.running)}
+
+    def with_line(self) -> list[int]:
+        """Return the nodes whose clients have answered the call for their current leases."""
+        return [id for id, lease in self._leases.items() if lease.phase is Phase.LIVE]
+
+    def has_lease(self, node_id: int) -> bool:
+        """Return whether the node has a lease now, which may still be starting."""
+        return node_id in self._leases
+
+    def allows_lease(self, node_id: int) -> bool:
+        """Return whether the node has a lease, or can have one for its next message."""
+        return self._calls[node_id].allows_lease
+
+    def is_serving(self, node_id: int) -> bool:
+        """Return whether the node's ClientApp runs, and would take a message at once."""
+        lease = self._leases.get(node_id)
+        return lease is not None and lease.has_begun and not lease.running
+
+    def take_crashed(self) -> set[int]:
+        """Return the nodes that have lost their ``Context.state`` since the last call."""
+        crashed, self._crashed = self._crashed, set()
+        return crashed
+
+    # ----- silence
+
+    def _lose_silent(self, look: Look) -> None:
+        leases = {node_id: self._leases[node_id] for node_id in self.with_line()}
+        lines = {id: look.lines[id]._replace(is_silent=one.is_silent) for id, one in leases.items()}
+        busy = {node_id for node_id, lease in leases.items() if lease.is_dismissed}
+        lost, news = self.hearing.look(self.now, look._replace(lines=lines), busy)
+        self._actions += news
+        for node_id in lost.keys() & leases.keys():
+            self.answer(leases[node_id].give_up(lost[node_id]))
+            if leases[node_id].is_dismissed and node_id not in busy:
+                self._actions.append(Dismiss(node_id))
+
+    def _ask_who(self) -> None:
+        doubtful = {id: one for id, one in self._leases.items() if self._may_be_lost(id, one)}
+        self._asked_who = {id: at for id, at in self._asked_who.items() if id in doubtful}
+        for node_id, lease in doubtful.items():
+            if self.now >= self._asked_who.get(node_id, -math.inf) + REPEAT_S:
+                self._asked_who[node_id] = self.now
+                self._actions.append(AskWho(node_id, lease.number))
+
+    def _may_be_lost(self, node_id: int, lease: Lease) -> bool:
+        """Return whether a reboot or an outage may have swallowed a lease's message or reply."""
+        is_changing = lease.phase in (Phase.ASKED, Phase.ENDED)
+        has_met_outage = is_changing and self.hearing.had_outage(since=lease.changed_at)
+        # A line that returns may only deliver the last words of a client that has ended meanwhile.
+        has_met_silence = lease.is_silent or (lease.was_silent and lease.phase is Phase.ENDED)
+        return (has_met_silence or has_met_outage) and self.hearing.has_supernode(self.now, node_id)
+
+    def _after_error(self, node_id: int, lease: Lease, error: Error) -> Lease | None:
+        """Answer the messages of a lease that Flower has ended, and return the next one."""
+        if _is_only_lost(error, self.hearing.is_lost(node_id)):
+            if lease.is_silent:  # its machine may have restarted
+                self._crashed.add(node_id)
+            if lease.running:  # the node may have taken it, and none must run twice
+                self.answer([Answer(lease.running.id, error)])
+            return lease.next_one(self.now) if self.hearing.is_counted(node_id) else None
+        self._crashed.add(node_id)
+        if error.code == ErrorCode.CLIENT_APP_CRASHED and lease.has_answered:
+            self._warn_once(_CRASHED, lease.site)
+        self.answer(lease.fail(error))
+        return lease.successor
+
+    # ----- the beginning and the end of leases
+
+    def _provide(self, node_id: int, site: LeaseSite) -> None:
+        calls, lease = self._calls[node_id], self._leases.get(node_id)
+        if calls.uncalled != site.peer:  # a new peer deserves an attempt
+            calls.uncalled = None
+        if lease is None and calls.allows_lease:
+            self._leases[node_id] = Lease(site)
+            self.is_urgent = True
+        elif lease is not None and not lease.goes_on_with(site):
+            lease.expire(Lease(site))
+
+    def _entering(self) -> set[int]:
+        """Return the invited nodes whose leases are kept for them.
+
+        A lease that ended before its node is let in would have to start again, perhaps forever.
+        """
+        since = self.now - self._terms.longest_wait_s
+        return {id for id, at in self._invited.items() if at > since and id in self._leases}
+
+    def _expire_all(self, new: Collection[int] = ()) -> None:
+        """Let the leases end, so that the next :meth:`hold` asks for new ones together."""
+        for node_id, lease in self._leases.items():
+            # One that was asked for is still new, and a lost site returns over its own.
+            is_new = lease.phase is Phase.ASKED or node_id in new
+            if not is_new and not self.hearing.is_lost(node_id):
+                lease.expire(None)
+        for calls in self._calls.values():
+            if self.now - calls.uncalled_at >= self._terms.lease_s:
+                calls.uncalled = None
+        self._needs_gate = True
+        self._due_at = math.inf
+        self._num_rounds = 0
+
+    def _gate_for(self, sites: Mapping[int, LeaseSite]) -> Gate:
+        initial = next((site.initial for site in sites.values() if site.initial), ArrayRecord())
+        transfer_s = sum(len(array.data) for array in initial.values()) / _SLOW_BYTES_PER_S
+        deadline = self.now - self.hearing.stood_s(self.now) + self._terms.turn_s
+        return Gate(set(sites), self._terms.longest_wait_s, deadline, self._random, transfer_s)
+
+    def _awaited(self) -> dict[int, Lease]:
+        awaited = self._gate.awaited if self._gate else set()
+        return {node_id: self._leases[node_id] for node_id in awaited & self._leases.keys()}
+
+    def _advance(self) -> None:
+        if self._gate:
+            self._pass_gate(self._gate)
+        for node_id, lease in list(self._leases.items()):
+            self._advance_one(node_id, lease)
+
+    def _pass_gate(self, gate: Gate) -> None:
+        begun = [lease for lease in self._awaited().values() if lease.has_begun]
+        missing = [site.name for site in self.missing().values()]
+        if missing and self.hearing.outage:
+            return
+        step = gate.step(self.now - self.hearing.stood_s(self.now), len(begun), len(missing))
+        if step is GateStep.RELEASE:
+            text = (
+                f"No ClientApp has started yet on {listed(missing)}, which may work for another "
+                "run. The other nodes are released, and asked again."
+            )
+            self._log(INFO, text)
+            not_before = self.now + gate.delay_s()
+            for lease in begun:  # each attempt would send the initial arrays once more
+                lease.expire(Lease(lease.site._replace(initial=None), not_before))
+        elif step is not GateStep.WAIT:
+            if step is GateStep.GIVE_UP:
+                text = f"The run begins its next round without waiting for {listed(missing)}."
+                self._log(INFO, text)
+            self._gate = None
+            self._due_at = self.now + self._terms.lease_s
+
+    def _advance_one(self, node_id: int, lease: Lease) -> None:
+        """End a lease or send its next message, if it is time for that."""
+        if lease.is_expired and lease.phase is Phase.DUE:
+            self._remove(node_id, lease.successor)
+        elif lease.phase is not Phase.LIVE or lease.running:
+            return
+        elif lease.is_expired:
+            self._hang_up(node_id, lease)
+        elif self._gate is None:
+            while lease.waiting and not self._is_open(lease.waiting[0].id):
+                lease.waiting.popleft()
+            if lease.waiting:
+                self._actions.append(Send(node_id, lease.take_next()))
+
+    def _hang_up(self, node_id: int, lease: Lease) -> None:
+        self._actions.append(HangUp(node_id))
+        lease.phase = Phase.ENDED
+        lease.changed_at = self.now
+        self.is_urgent = True
+
+    def _remove(self, node_id: int, successor: Lease | None, is_unreached: bool = False) -> None:
+        """Pass the waiting messages of a lease that is over on to the next one, or to Flower."""
+        waiting = self._leases.pop(node_id).waiting
+        self.hearing.end_line(node_id, is_unreached and successor is not None)
+        if successor is None:
+            self._for_flower += waiting
+        else:
+            successor.waiting.extend(waiting)
+            self._leases[node_id] = successor
+        self.is_urgent = True
+
+    # ----- messages and the log
+
+    def _is_open(self, message_id: str) -> bool:
+        self._expire_messages([message_id])
+        return message_id in self._open
+
+    def _expire_messages(self, message_ids: Iterable[str]) -> None:
+        """Answer the messages whose time to live has passed, as the SuperLink does."""
+        for message_id in message_ids:
+            if self._open.get(message_id, math.inf) < self.now:
+                del self._open[message_id]
+                error = Error(ErrorCode.MESSAGE_UNAVAILABLE, _EXPIRED)
+                self._actions.append(Answer(message_id, error))
+
+    def _log(self, level: int, text: str) -> None:
+        self._actions.append(Log(level, text))
+
+    def _warn_once(self, text: str, site: LeaseSite, why: str = "") -> None:
+        if (text, site.name) not in self._warned:
+            self._warned.add((text, site.name))
+            self._log(WARNING, text.format(name=site.name, why=why))
+
+
+def _is_only_lost(error: Error, is_node_lost: bool) -> bool:
+    """Return whether Flower has given up the message of a lease, whose node has not ended."""
+    if error.code == ErrorCode.NODE_UNAVAILABLE:
+        return not is_node_lost and error.reason != REFUSED
+    return bool(error.code == ErrorCode.MESSAGE_UNAVAILABLE)

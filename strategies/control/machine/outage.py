@@ -1,0 +1,94 @@
+"""An outage, in which the ServerApp hears fewer than half of its nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from logging import INFO, WARNING
+
+from ....server_free import outages
+from ....server_free.errors import NoNodesLeft
+from ....server_free.support.logs import listed, time_text
+from .actions import Action, Log, RecordOutage
+
+RECOVERY_S = 180.0
+"""The longest wait for the other nodes once half are back. A SuperNode keeps its old connection,
+on which TCP tries again after as long as the outage has lasted, and at least every two minutes."""
+
+START_S = 30.0
+"""The time for a new lease, which adds to the wait after a shorter outage."""
+
+REMINDER_S = 60.0
+"""The log repeats what the run waits for after this time, and whenever that has doubled."""
+
+STOP_S = 30.0
+"""A run that the user stops waits only until its outage has lasted so long."""
+
+WITHOUT_LINES_S = 600.0
+"""The limit if no node has ever had a line. SuperNodes that were shut down look the same then."""
+
+
+@dataclass(slots=True)
+class Outage:
+    """It ``began`` at ``wall_time``, in seconds since 1970."""
+
+    began: float
+    wall_time: float
+    cause: str
+    has_lines: bool
+    is_over: bool = False
+    _recovery_ends: float | None = None
+    _reminded_after_s: float = 0.0
+
+    def announcement(self, unheard: Mapping[str, str]) -> list[Action]:
+        """Return its first news; ``unheard`` is the name of a node -> what is known to be wrong."""
+        name, reason = next(one for one in unheard.items() if one[1])
+        text = (
+            f"Outage: {self.cause}. Its own network or the relay may be down, so none counts as "
+            f"failed. The run waits for {listed(list(unheard))} until {self._until}. For {name}, "
+            f"{reason}."
+        )
+        return [Log(WARNING, text), RecordOutage(self.began, self.cause)]
+
+    def follow(
+        self, now: float, unheard: Sequence[str], num_heard: int, has_half: bool, is_stopped: bool
+    ) -> list[Action]:
+        """End when all nodes are back, or half are and the others have had their time.
+
+        If that takes too long, or the run ``is_stopped``, it goes on with the nodes that are heard.
+        Raises ``NoNodesLeft`` if there are none.
+        """
+        seconds = now - self.began
+        if not has_half:
+            self._recovery_ends = None
+        elif self._recovery_ends is None:
+            self._recovery_ends = now + min(RECOVERY_S, seconds + START_S)
+        names, duration = listed(unheard), time_text(seconds)
+        has_recovered = self._recovery_ends is not None and (
+            not unheard or now >= self._recovery_ends
+        )
+        is_too_long = seconds >= (STOP_S if is_stopped else self._longest_s)
+        if has_recovered or (is_too_long and num_heard):
+            self.is_over = True
+            without = f", without {names}" if unheard else ""
+            text = f"The outage is over after {duration}{without}."
+            return [Log(INFO, text), RecordOutage(now, self.cause, is_over=True)]
+        if is_too_long:
+            raise NoNodesLeft(
+                f"the ServerApp has not heard {names} for {duration}. Check its network, the "
+                "relay and these sites."
+            )
+        if seconds < max(REMINDER_S, 2 * self._reminded_after_s):
+            return []
+        self._reminded_after_s = seconds
+        text = f"Outage: still waiting for {names} after {duration}, at most until {self._until}."
+        return [Log(INFO, text)]
+
+    @property
+    def _longest_s(self) -> float:
+        return outages.OUTAGE_S if self.has_lines else min(outages.OUTAGE_S, WITHOUT_LINES_S)
+
+    @property
+    def _until(self) -> str:
+        return f"{datetime.fromtimestamp(self.wall_time + self._longest_s):%H:%M on %Y-%m-%d}"

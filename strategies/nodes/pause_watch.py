@@ -1,0 +1,85 @@
+"""Connects the pauses in an order with :class:`.Control`, the roster and the run's records."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from logging import INFO, WARNING
+from typing import TYPE_CHECKING
+
+from ...server_free.quorum import PauseState
+from ...server_free.requests import SegmentRequest, WorkRequest
+from ...server_free.runs.events import Event
+from ...server_free.support.logs import log, node_list, time_text
+from ..control.machine.arbiter import OrderState
+from .messenger import Underway
+from .roster import Roster
+
+if TYPE_CHECKING:
+    from ..control.leases import Leases
+
+
+@dataclass(slots=True, eq=False)
+class PauseWatch:
+    """Shows the machine the pauses in one order, and records them and its decisions."""
+
+    roster: Roster
+    leases: Leases
+    has_turns: bool
+    _events: dict[int, Event] = field(default_factory=dict)  # of the nodes that pause now
+    _paused_at: float = 0.0
+
+    @property
+    def is_calm(self) -> bool:
+        """True if no node pauses, and all live ones would take an order now."""
+        with self.leases.step() as control:
+            unheard = map(self.roster.node_of, control.hearing.unheard())
+        return not self._events and self.roster.live.isdisjoint(unheard)
+
+    def look(self, underway: Underway) -> list[Event]:
+        """Act on the current pauses, and return the events that have begun or ended."""
+        roster, request = self.roster, underway.requests[0]
+        order = OrderState(
+            node_ids=[member.node_id for member in roster.members],
+            nodes=roster.numbers,
+            live=frozenset(roster.live),
+            voters=frozenset(request.run.nodes.voters),
+            asked=frozenset(one.node for one in underway.requests),
+            awaited=underway.awaited,
+            pauses=underway.pauses,
+            silence_s=request.run.options.silence_s,
+            is_standing=isinstance(request, SegmentRequest) and request.last > request.first,
+            has_turns=self.has_turns,
+        )
+        with self.leases.step() as control:
+            ruling = control.arbitrate(self, order)
+            events = self._follow(ruling.pauses, request)
+            for node, reason in ruling.absent.items():  # before any node is told to go on
+                roster.mark_cut_off(node, reason)
+        return events
+
+    def close(self) -> list[Event]:
+        """Return the end of the pauses that have lasted to the end of the order."""
+        with self.leases.step() as control:
+            control.end_order(self)
+        return [event.over() for event in self._events.values()]
+
+    def _follow(self, pauses: Mapping[int, PauseState], request: WorkRequest) -> list[Event]:
+        """Log when the first pause begins and the last one ends, and return the events of all."""
+        now = time.monotonic()
+        if pauses and not self._events:
+            self._paused_at = now
+            node, pause = min(pauses.items())
+            text = "Pausing until the connections are back: node %d gets no model from %s, and %s."
+            log(WARNING, text, node, node_list(pause.awaited), pause.cause)
+        elif self._events and not pauses:
+            log(INFO, "The pause has ended after %s.", time_text(now - self._paused_at))
+        events = [self._events.pop(node).over() for node in self._events.keys() - pauses.keys()]
+        first = request.first if isinstance(request, SegmentRequest) else request.last
+        for node in sorted(pauses.keys() - self._events.keys()):
+            pause, silence_s = pauses[node], request.run.options.silence_s
+            round = min(max(first, pause.round + 1), request.last)
+            self._events[node] = Event.now("pause", round, [node], pause.cause, silence_s)
+            events.append(self._events[node])
+        return events
