@@ -114,7 +114,7 @@ class SegmentLoop:
     """Called here only if the run ends early."""
     is_stop_requested: Callable[[], bool]
     save_models: Callable[[], None] = lambda: None
-    """Called before a wait for the strategy's minimum of nodes."""
+    """Called before a real or simulated wait for the strategy's minimum of nodes."""
     attributes: Mapping[str, object] = field(default_factory=dict)
     """A live view of the attributes of a project's strategy, which ``on_round`` may change."""
 
@@ -124,6 +124,7 @@ class SegmentLoop:
         if state.plan.num_rounds and not run.spec.run_no:
             connect(run)
         self._minimum = Minimum(run)
+        run.runtime.time.before_waiting(self.save_models)
         configure = self.strategy._own_rounds
         self._steering = Steering(run, configure) if configure else None
         # Only now, since the peer of a node that was absent in a resumed run may have models.

@@ -115,9 +115,7 @@ class Serverless(ProjectStrategy):
         """Return the rounds of such a run; None if a plan says how the models are mixed."""
         if not loop.run.spec.orders_models:
             return None
-        rounds = OrderedRounds(self, loop, refusals, initial)
-        loop.run.runtime.time.before_waiting(rounds.save_models)
-        return rounds
+        return OrderedRounds(self, loop, refusals, initial)
 
     def standing_in(self, refusals: Refusals) -> AbstractContextManager[None]:
         """Return a block in which the strategy only averages, if the nodes take its steps."""
