@@ -5,7 +5,9 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from ...server_free.errors import RunError
 from ...server_free.files import FOR_ALL, write_whole
@@ -36,6 +38,9 @@ from .race import Race, race_of
 from .reading import Reading, common_metrics, is_finite, plain, sign
 from .sites import baseline, overall, sites
 from .story import MAX_LISTED, Episode, Story, story_of
+
+if TYPE_CHECKING:
+    from jinja2 import Template
 
 MAX_NODES = 50  # in the table of a run
 
@@ -84,7 +89,6 @@ def page(
     An ``answer`` replaces that of the race. Its first line is the headline, and each other line a
     paragraph of plain text, or code if it starts with four spaces.
     """
-    from jinja2 import ChainableUndefined, Environment
     from markupsafe import Markup
 
     race = race_of(readings, target)
@@ -100,15 +104,7 @@ def page(
         figure = draw(charted, metric, axis, width, race, marked)
         return Markup(as_svg(figure, f"{metric} {axis} {width}"))
 
-    # What a run does not have is undefined, and shown as a dash.
-    environment = Environment(
-        autoescape=True, trim_blocks=True, lstrip_blocks=True, undefined=ChainableUndefined
-    )
-    environment.filters |= {"size": _size, "time": _time, "number": verdicts.number}
-    environment.filters |= {"share": share_text, "unbroken": _unbroken}
-    environment.filters["received"] = lambda node, reading: reading.received(node)
-    template = environment.from_string(Path(__file__).with_name("page.html").read_text("utf-8"))
-    return template.render(
+    return _template().render(
         about=_about,
         activity_of=activity_of,
         answer=answer,
@@ -148,6 +144,21 @@ def page(
         verdicts=verdicts,
         widths=(WIDE, NARROW),
     )
+
+
+@cache
+def _template() -> Template:
+    """Return ``page.html``, whose compilation takes half a second."""
+    from jinja2 import ChainableUndefined, Environment
+
+    # What a run does not have is undefined, and shown as a dash.
+    environment = Environment(
+        autoescape=True, trim_blocks=True, lstrip_blocks=True, undefined=ChainableUndefined
+    )
+    environment.filters |= {"size": _size, "time": _time, "number": verdicts.number}
+    environment.filters |= {"share": share_text, "unbroken": _unbroken}
+    environment.filters["received"] = lambda node, reading: reading.received(node)
+    return environment.from_string(Path(__file__).with_name("page.html").read_text("utf-8"))
 
 
 def _typical(readings: Sequence[Reading], race: Race | None) -> list[Reading]:

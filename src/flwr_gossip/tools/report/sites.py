@@ -126,7 +126,7 @@ def overall(
     part of chance, and the smaller one counts. One follows from the sites' intervals, and suits a
     few large sites. The other is that of a paired t-test, and suits many small ones.
     """
-    from scipy.stats import t
+    from scipy.special import stdtrit  # the quantile of Student's t; scipy.stats takes a second
 
     known = [site for site in found if math.isfinite(site.together.value - site.alone.value)]
     if not known:
@@ -142,7 +142,7 @@ def overall(
         gain = float(weights @ gains)
         error = np.linalg.norm(weights * (gains - gain)) * math.sqrt(len(known) / (len(known) - 1))
         combined = np.linalg.norm(weights * [_margin(s.alone, s.together) for s in known])
-        margin = np.fmin(combined, t.ppf(0.975, len(known) - 1) * error)
+        margin = np.fmin(combined, stdtrit(len(known) - 1, 0.975) * error)
         verdict = _verdict(gain, margin, before, UNCLEAR)
     return SiteComparison(-1, float(sizes.sum()), Score(before), Score(after), verdict)
 
