@@ -21,12 +21,15 @@ NEW_ENOUGH := 'import sys; sys.exit(sys.version_info < (3, 11))'
 ARGS ?=
 
 # compare_choice runs the projects in benchmarks/compare_apps/.
-BENCHMARKS := codecs compare_choice deployment edge_crossover edge_scale exact_average faults \
-    fuzz_peer fuzz_relay hospitals hostile in_process late_updates own_rounds peer_throughput relay \
-    robust segment_round shared_noise site_memory slow_site soak typical_app
+BENCHMARKS := codecs compare_choice edge_crossover edge_scale exact_average faults fuzz_peer \
+    fuzz_relay hospitals hostile in_process late_updates own_rounds peer_throughput relay robust \
+    segment_round shared_noise site_memory slow_site soak typical_app
 
-# More processes than two cores, since many tests wait. tests/conftest.py groups and orders them.
-PYTEST := -m pytest -q --durations=10 -n 4 --dist loadgroup --no-loadscope-reorder
+# More processes than two cores, since many tests wait. The quick ones wait little, and each process
+# has to import everything. tests/conftest.py groups and orders them.
+WORKERS = 4
+test: WORKERS = 3
+PYTEST = -m pytest -q --durations=10 -n $(WORKERS) --dist loadgroup --no-loadscope-reorder
 
 # The tests start hundreds of processes, and each would compile the same modules again.
 unexport PYTHONDONTWRITEBYTECODE

@@ -92,6 +92,13 @@ class Times(TypedDict):
     messages: list[float]
 
 
+def read_times(file: Path) -> Times:
+    """Return the times that the app has saved."""
+    saved = json.loads(file.read_text())
+    seconds = {name: run["seconds"] for name, run in saved["runs"].items()}
+    return {"seconds": seconds, "messages": saved["messages"]}
+
+
 def line(mbits: float) -> Link:
     """Return a link with Linux's default TCP that saves up at most 50 ms while it is idle.
 
@@ -113,7 +120,7 @@ def deploy(setting: Setting) -> Times:
         file = link.home / "times.json"
         config = setting.run_config(file) | {"empty-rounds": EMPTY_ROUNDS}
         run_app(APP, link, config, timeout_s=TIMEOUT_S, on_line=print)
-        return json.loads(file.read_text())
+        return read_times(file)
 
 
 def simulate(setting: Setting, message_s: float) -> dict[str, float]:
@@ -130,7 +137,7 @@ def simulate(setting: Setting, message_s: float) -> dict[str, float]:
         config = setting.run_config(file) | {"train-seconds": 0.0}  # the clock has that time
         pairs = " ".join(f"{key}={json.dumps(value)}" for key, value in config.items())
         run_flower_app(APP, setting.nodes, [pairs], network=network)
-        return json.loads(file.read_text())["seconds"]
+        return read_times(file)["seconds"]
 
 
 def agree(real: dict[str, float], simulated: dict[str, float]) -> bool:

@@ -28,9 +28,10 @@ from harness.local_flower import SuperLink, run_app
 from harness.machines import Link, Machines, as_script, machines
 from harness.sites import deployed
 
-APP = Path(__file__).parent / "common" / "deployment_app"
+APP = Path(__file__).parent / "common" / "timed_app"
 SITES = ("site-0", "site-1", "site-2", "site-3")
 LINE, SLOW_LINE = Link("80mbit"), Link("20mbit")
+TOPOLOGIES = {"gossip": "ring", "teleportation": "one-peer-exponential"}
 PARAMETERS = 500_000
 TRAIN_S = 0.2
 LIMIT_S = 1200.0
@@ -47,7 +48,8 @@ def measure(
     """Run the app once and return what its ServerApp has saved."""
     file = link.home / "measured.json"
     config: dict[str, str | int | float | bool] = {
-        "strategy": strategy,
+        "strategies": strategy.capitalize(),
+        "topology": TOPOLOGIES[strategy],
         "rounds": rounds,
         "num-parameters": PARAMETERS,
         "evaluate": True,
@@ -61,7 +63,7 @@ def measure(
         output = run_app(APP, link, config, timeout_s=LIMIT_S)
     if rehearsal:
         print(output.text[output.text.index("The run will take") :])
-    found: dict[str, Any] = json.loads(file.read_text())
+    found: dict[str, Any] = json.loads(file.read_text())["runs"][strategy.capitalize()]
     return found
 
 
@@ -70,7 +72,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--quick", action="store_true", help="one short run with Gossip")
     parser.add_argument("--repeats", type=int, default=5)
-    parser.add_argument("--strategies", nargs="+", default=["gossip", "teleportation"])
+    parser.add_argument("--strategies", nargs="+", choices=TOPOLOGIES, default=list(TOPOLOGIES))
     options = parser.parse_args()
     strategies, repeats, rounds = options.strategies, options.repeats, 40
     if options.quick:

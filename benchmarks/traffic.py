@@ -24,10 +24,10 @@ from flwr_gossip.server_free.support.logs import size_text
 from harness.local_flower import run_app, superlink, supernodes
 from harness.local_processes import program_path
 
-APP = Path(__file__).parent / "common" / "deployment_app"
+APP = Path(__file__).parent / "common" / "timed_app"
 NUM_NODES = 4
 PARAMETERS = (19_210, 250_000)
-STRATEGIES = ("gossip", "teleportation", "serverless")
+STRATEGIES = ("Gossip", "Teleportation", "serverless")
 TOLERANCE = 0.15
 
 
@@ -40,10 +40,8 @@ def simulate(config: dict[str, str | int | bool], folder: Path) -> None:
 
 def take(file: Path) -> tuple[int, int]:
     """Return the bytes between clients and through the server that a run has saved."""
-    result = json.loads(file.read_text())
+    (result,) = json.loads(file.read_text())["runs"].values()
     file.unlink()
-    if result["missing_models"]:
-        print(f"note: {result['missing_models']} models did not arrive in this run")
     return result["between_clients"], result["through_server"]
 
 
@@ -58,7 +56,9 @@ def main() -> None:
         file = link.home / "measured.json"
         for strategy, parameters in product(STRATEGIES, PARAMETERS):
             config: dict[str, str | int | bool] = {
-                "strategy": strategy,
+                "strategies": strategy,
+                "topology": "ring" if strategy == "Gossip" else "one-peer-exponential",
+                "train-seconds": 0,
                 "rounds": rounds,
                 "num-parameters": parameters,
                 "evaluate": True,

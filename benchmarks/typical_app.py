@@ -26,7 +26,7 @@ round is without its training, and the models are those through the server in a 
 - The last two rows are from ``--variants evaluate-fn --parameters 5000000 --rounds 20``. In no run
   does a weight differ from FedAvg's by more than 0.000002.
 - A Flower message to all nodes takes seconds because a SuperNode starts a process for each.
-  ``deployment.py`` and ``edge_clock.py`` measure its cost in other setups.
+  ``edge_clock.py`` measures its cost in another setup.
 - A converted site sends its small model whole to the three others in a round. It first trains after
   16 to 19 s, and with FedAvg after 6 s.
 - With ``--round-trip-ms 200``, a round takes 1.6 s with open ports (``--sites ca``), and 2.4 to 2.9

@@ -1,58 +1,64 @@
-"""The ServerApp: runs the strategies one after another, and saves their times."""
+"""The ServerApp: runs the strategies one after another, and saves their times and traffic."""
 
 from __future__ import annotations
 
 import json
 import time
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, UserConfig
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg, Strategy
 
-from flwr_gossip.strategies import Gossip, Teleportation
-from flwr_gossip.strategies.settings import Options
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 
 app = ServerApp()
 
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
-    """Save the seconds of each strategy, and those of rounds without a model and training."""
+    """Save the figures of each strategy, and the seconds of rounds without a model and training."""
     config = context.run_config
-    seconds: dict[str, float] = {}
+    empty_rounds = int(config["empty-rounds"])
+    runs: dict[str, dict[str, Any]] = {}
     messages: list[float] = []
 
     def time_messages() -> None:
-        if rounds := int(config["empty-rounds"]):
-            messages.append(timed(grid, choose("FedAvg", config), rounds) / rounds)
+        if empty_rounds:
+            found = measure(grid, choose("FedAvg", config), empty_rounds)
+            messages.append(found["seconds"] / empty_rounds)
 
-    timed(grid, choose("FedAvg", config), 1)  # the nodes connect and install the app
+    if empty_rounds:
+        measure(grid, choose("FedAvg", config), 1)  # the nodes connect and install the app
     time_messages()
     for name in str(config["strategies"]).split(","):
         size = int(config["rounds"]), int(config["num-parameters"]), float(config["train-seconds"])
-        seconds[name] = timed(grid, choose(name, config), *size)
+        runs[name] = measure(grid, choose(name, config), *size)
         time_messages()
-    measured = {"seconds": seconds, "messages": messages}
-    Path(str(config["result-file"])).write_text(json.dumps(measured))
+    Path(str(config["result-file"])).write_text(json.dumps({"runs": runs, "messages": messages}))
 
 
 def choose(name: str, config: UserConfig) -> Strategy:
-    """Return a strategy without evaluations, which take no time in a simulation."""
-    nodes = int(config["num-nodes"])
+    """Return the strategy with this name."""
+    nodes, fraction = int(config["num-nodes"]), float(config["evaluate"])
+    fedavg = FedAvg(fraction_evaluate=fraction, min_train_nodes=nodes, min_available_nodes=nodes)
     if name == "FedAvg":
-        return FedAvg(fraction_evaluate=0.0, min_train_nodes=nodes, min_available_nodes=nodes)
-    options: Options = {"codec": str(config["codec"]), "fraction_evaluate": 0.0}
+        return fedavg
+    options: dict[str, Any] = {"codec": config["codec"], "rehearsal": config["rehearsal"]}
+    if name == "serverless":
+        return serverless(fedavg, **options)
+    options["fraction_evaluate"] = fraction
     if name == "Teleportation":
         return Teleportation(int(config["num-active"]), str(config["topology"]), **options)
     return Gossip(str(config["topology"]), **options)
 
 
-def timed(
+def measure(
     grid: Grid, strategy: Strategy, rounds: int, parameters: int = 1, train_s: float = 0.0
-) -> float:
-    """Return the seconds of a training: the simulated ones, if the grid has a network."""
+) -> dict[str, Any]:
+    """Return the figures of a training. Its seconds are simulated if the grid has a network."""
     model = np.random.default_rng(0).standard_normal(parameters, dtype=np.float32)
     began = time.monotonic()
     result = strategy.start(
@@ -61,7 +67,18 @@ def timed(
         num_rounds=rounds,
         train_config=ConfigRecord({"seconds": train_s}),
     )
-    if getattr(result, "missing_models", None):
-        raise RuntimeError(f"models were missing, so the time is void: {result.missing_models}")
     simulated = getattr(result, "simulated_seconds", None)
-    return time.monotonic() - began if simulated is None else simulated
+    found: dict[str, Any] = {
+        "seconds": time.monotonic() - began if simulated is None else simulated
+    }
+    if not isinstance(result, GossipResult):
+        return found
+    if result.missing_models:
+        raise RuntimeError(f"models were missing, so the run is void: {result.missing_models}")
+    found["between_clients"] = result.traffic.bytes_between_clients
+    found["through_server"] = result.traffic.bytes_through_server
+    if forecast := result.forecast:
+        found["forecast_seconds"] = forecast.seconds
+        found["forecast_bytes"] = sum(site.bytes_received for site in forecast.sites)
+        found["savings"] = dict(forecast.savings)
+    return found

@@ -1,1 +1,0 @@
-"""A Flower app with trivial training, for measurements."""
