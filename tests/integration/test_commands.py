@@ -10,12 +10,12 @@ from http.client import HTTPSConnection
 
 import pytest
 
-from harness.commands import ONLINE, READY, Operator, wait_for
+from harness.commands import CALL_S, ONLINE, READY, Operator, wait_for
 from harness.local_processes import free_port, private_folder, read
 from harness.local_servers import ONE_PORT
 from needs_nginx import require_nginx
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(2 * CALL_S)]
 
 
 def digest(code, log):
