@@ -47,6 +47,25 @@ FLOWER_TESTS := $(addprefix tests/integration/test_, deployment.py simulation.py
     $(addprefix tests/platforms/test_, flower_internals.py flower_releases.py no_patches.py) \
     $(addprefix tests/server_free/simulation/test_, in_process.py app_folder.py) \
     $(addprefix --ignore=, $(WITHOUT_FLOWER))
+# BRIEF=1 keeps the tests of the code that uses Flower's internals, its strategies, mods and
+# commands, and one run each on SuperNodes, with `run --local` and with Ray.
+ifdef BRIEF
+FLOWER_TESTS := tests/strategies/bridge tests/tools/deploy tests/tools/supervisor \
+    $(addprefix tests/platforms/test_, flower_internals.py flower_releases.py no_patches.py \
+    packed_messages.py) \
+    $(addprefix tests/strategies/test_, client_errors.py flower_stop.py joining.py like_fedavg.py \
+    private.py silent_nodes.py sizes.py) \
+    $(addprefix tests/clients/test_, bad_input.py records.py styles.py) \
+    $(addprefix tests/addons/, serverless/test_serverless.py serverless/test_serverless_old_api.py \
+    serverless/test_server_optimizers.py serverless/test_own_loops.py privacy/test_privacy_budget.py \
+    resume/test_serverless_resumed.py secure/test_convert_secagg.py secure/test_shared_noise.py) \
+    $(addprefix tests/tools/, cli/test_cli.py convert/test_convert_bundle.py \
+    scripts/test_script_calls.py scripts/test_scripts.py) \
+    $(addprefix tests/server_free/simulation/test_, in_process.py app_folder.py) \
+    tests/test_likely_mistakes.py tests/integration/test_commands.py \
+    tests/integration/test_examples.py::test_the_quickstart_plays_every_strategy \
+    tests/integration/test_small_deployment.py -k "not stock_supernodes"
+endif
 
 .PHONY: help demo deploy-demo test test-all test-flower bench reproduce docs lint format types release \
     install clean distclean
