@@ -12,10 +12,12 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
 from dataclasses import replace
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import pytest
+import typer.testing
 from hypothesis import settings
 
 from flwr_gossip.server_free.support.offline_ray import offline_ray_variables
@@ -33,12 +35,18 @@ LONGEST_FIRST = (
     "integration/test_faults.py",
     "integration/test_machines.py",
     "integration/test_formulas.py",
+    "integration/test_closed_sites.py",
+    "strategies/control/test_outages.py",
     "integration/test_old_projects.py",
     "integration/test_own_rules_deployed.py",
     "integration/test_sharded.py",
     "integration/test_dependencies.py",
     "benchmarks/test_hostile.py",
+    "compatibility/test_stored_data.py",
     "compatibility/test_failed_resumes.py",
+    "test_awkward_federations.py",
+    "examples/test_hospitals.py",
+    "strategies/bridge/test_kept_strategies.py",
     "test_packaging.py",
     "addons/resume/test_resume.py",
     "strategies/test_saved_models.py",
@@ -101,8 +109,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "slow_but_first: all cases but the first one are slow")
-    if config.getoption("quick"):
-        gc.set_threshold(20_000)  # with the default, collections take a twentieth of the time
+    gc.set_threshold(20_000)  # with the default, collections take a twentieth of the time
     # Ray lowers the priority of its workers, so beside other tests they would hardly run.
     os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
     # For sitecustomize.py, which lets Flower's programs start faster.
@@ -218,6 +225,14 @@ def early_parts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def no_charts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave the charts out of a report, since they take most of its time."""
+    page = import_module("flwr_gossip.tools.report.page")
+    monkeypatch.setattr(page, "draw", lambda *arguments: None)
+    monkeypatch.setattr(page, "as_svg", lambda figure, salt: "")
+
+
+@pytest.fixture
 def whole_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let members change only at a segment's planned end, so that no round depends on timing."""
     has_changes = "flwr_gossip.strategies.nodes.arrivals.Arrivals.has_changes"
@@ -271,6 +286,14 @@ def _package_zipped_once() -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(dependency, "_archive", cache(dependency._archive))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _commands_built_once() -> Iterator[None]:
+    """Let all calls of ``CliRunner`` share the parser, which takes longer than most commands."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(typer.testing, "_get_command", cache(typer.main.get_command))
         yield
 
 

@@ -38,6 +38,7 @@ def tracked_files() -> list[str]:
     return [path for path in listing.stdout.split("\0") if path and (ROOT / path).is_file()]
 
 
+@cache
 def module_name(path: str) -> str:
     """Return the dotted name of the module in ``path``, relative to the root."""
     packages = {Path(folder): package for package, folder in package_dirs().items()}
@@ -56,9 +57,17 @@ def source_files() -> list[str]:
     return sorted(found)
 
 
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield a node and all statements in it. ``ast.walk`` would also visit each expression."""
+    yield node
+    for name in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for child in getattr(node, name, ()):
+            yield from statements(child)
+
+
 def imported_names(tree: ast.AST, module: str, is_package: bool) -> Iterator[str]:
     """Yield the absolute dotted name of everything that ``module`` imports, at any depth."""
-    for node in ast.walk(tree):
+    for node in statements(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):

@@ -14,7 +14,7 @@ from itertools import accumulate
 
 import pytest
 
-from source_tree import ROOT, imported_names, module_name, package_dirs, source_files
+from source_tree import ROOT, imported_names, module_name, package_dirs, source_files, statements
 
 PUBLIC_FLOWER = re.compile(
     r"flwr\.(app|clientapp|clientapp\.mod|serverapp|serverapp\.strategy)\.\w+"
@@ -35,7 +35,7 @@ def within(name: str, package: str) -> bool:
 def absolute_imports(source: str) -> list[str]:
     """Return the imports of this package that are not relative."""
     tree = parse(source)
-    imports = [n for n in ast.walk(tree) if isinstance(n, ast.Import | ast.ImportFrom)]
+    imports = [n for n in statements(tree) if isinstance(n, ast.Import | ast.ImportFrom)]
     return [
         ast.unparse(node)
         for node in imports
@@ -47,14 +47,14 @@ def absolute_imports(source: str) -> list[str]:
 def unsafe(source: str) -> list[str]:
     """Return the asserts, the imports of unpicklers and the draws from shared random state."""
     tree = parse(source)
-    found = [ast.unparse(node) for node in ast.walk(tree) if isinstance(node, ast.Assert)]
+    found = [ast.unparse(node) for node in statements(tree) if isinstance(node, ast.Assert)]
     found += [
         name
         for name in imported_names(tree, "", False)
         if any(within(name, unpickler) for unpickler in UNPICKLERS)
     ]
     calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call) and is_random(node)]
-    at_import = set(map(id, run_at_import(tree)))
+    at_import = set(map(id, run_at_import(tree))) if calls else set()
     return found + [
         ast.unparse(call) for call in calls if id(call) in at_import or not is_seeded(call)
     ]

@@ -142,6 +142,11 @@ def installed(wheel: Path, folder: Path) -> Path:
     return python
 
 
+def only(python: Path, home: Path) -> dict[str, str]:
+    """Return the variables of a user who has nothing but ``python``."""
+    return {"PATH": str(python.parent), "HOME": str(home), "OMP_NUM_THREADS": "1"}
+
+
 def assert_an_app_trains(python: Path, example: Path, config: str, folder: Path) -> None:
     """Simulate a copy of the example in ``folder``, with the packages of ``python`` only."""
     app = folder / "my-app"
@@ -152,7 +157,7 @@ def assert_an_app_trains(python: Path, example: Path, config: str, folder: Path)
         capture_output=True,
         text=True,
         timeout=250,
-        env={"PATH": str(python.parent), "HOME": str(folder)},
+        env=only(python, folder),
     )
     assert run.returncode == 0, run.stderr
     (run_folder,) = (folder / "runs").iterdir()
@@ -210,7 +215,7 @@ def assert_a_new_app_learns(python: Path, folder: Path) -> None:
             capture_output=True,
             text=True,
             timeout=250,
-            env={"PATH": str(python.parent), "HOME": str(folder)},
+            env=only(python, folder),
         )
         assert run.returncode == 0, run.stderr
     (report,) = folder.glob("runs/*/report.html")

@@ -109,9 +109,8 @@ class Operator:
         return [*become, *(self.program or [program_path("flwr-gossip")]), *words]
 
     def _env(self) -> dict[str, str]:
-        kept = {
-            name: os.environ[name] for name in ("PATH", "OMP_NUM_THREADS") if name in os.environ
-        }
+        names = ("PATH", "OMP_NUM_THREADS", "PYTHONPATH")
+        kept = {name: os.environ[name] for name in names if name in os.environ}
         return {**kept, "HOME": str(self.folder), "FLWR_HOME": str(self.folder), **self.variables}
 
     def _give(self, path: Path) -> None:

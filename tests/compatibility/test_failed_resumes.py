@@ -123,14 +123,17 @@ def test_the_checkpoint_stays_at_its_round_while_a_part_cannot_be_written(
 
 
 INTERRUPTED = """
-import itertools, logging, os, resource, signal, sys
+import gc, itertools, logging, os, resource, signal, sys, tempfile
 from pathlib import Path
 from flwr_gossip.server_free.errors import CheckpointError
 from stored_data import SAVED, train, unpack
 
 version, fault, parent = sys.argv[1:]
 logging.disable(logging.CRITICAL)
-train("default", parent, 1)  # imports all modules, for all children
+with tempfile.TemporaryDirectory() as first:  # imports all modules, for all children
+    unpack(version, Path(first), "default")
+    train("default", first, SAVED + 2, resume=Path(first, "default/checkpoint"))
+gc.freeze()  # or each child would search them
 
 def child(folder, last):
     writes = itertools.count()

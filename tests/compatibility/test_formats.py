@@ -6,7 +6,10 @@ import re
 import zlib
 from collections import defaultdict
 from dataclasses import replace
+from functools import cache
 from itertools import pairwise
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import numpy as np
 import pytest
@@ -114,17 +117,23 @@ def test_files_have_the_fields_of_this_versions_samples(tmp_path_factory, monkey
     assert layout(new) == layout(old), WHAT_TO_DO
 
 
+@cache
+def fields_of(version):
+    """Return format -> the fields that a version has stored or declared."""
+    with TemporaryDirectory() as folder:
+        unpack(version, Path(folder))
+        found = layout(Path(folder))
+    for name, fields in recorded()[version].get("fields", {}).items():
+        found[name].update(fields.split())
+    return found
+
+
 @pytest.mark.parametrize(("earlier", "later"), list(pairwise(recorded())))
-def test_each_change_has_a_new_number_and_a_migration(earlier, later, tmp_path):
+def test_each_change_has_a_new_number_and_a_migration(earlier, later):
     old, new = recorded()[earlier], recorded()[later]
     for name, (number, fields) in old["protocols"].items():
         assert new["protocols"][name] == [number, fields] or new["protocols"][name][0] > number
-    for version in (earlier, later):
-        unpack(version, tmp_path / version)
-    before, after = layout(tmp_path / earlier), layout(tmp_path / later)
-    for found, about in ((before, old), (after, new)):
-        for name, fields in about.get("fields", {}).items():
-            found[name].update(fields.split())
+    before, after = fields_of(earlier), fields_of(later)
     for one in all_formats():
         if one.name in old["formats"]:
             number = old["formats"][one.name]

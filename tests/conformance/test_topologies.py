@@ -338,6 +338,8 @@ def test_models_reach_every_node_over_a_period(form: str, data: st.DataObject) -
     graph.add_nodes_from(range(topology.num_nodes))
     for round in rounds(topology, ROUNDS):
         graph.add_edges_from(edges(topology, round))
+        if nx.is_strongly_connected(graph):  # further edges cannot change that
+            break
     assert nx.is_strongly_connected(graph) == (FORMS[form].connects or topology.num_nodes == 1)
 
 

@@ -1,7 +1,7 @@
 """Every algorithm gives the numbers of its formula, with real peers and in Flower's runtimes.
 
 All cases run with threads and in Flower's simulation. SuperNodes start a process for each message,
-so there each algorithm runs once.
+so there each algorithm runs once. The option ``overlap`` shares these runs.
 """
 
 from __future__ import annotations
@@ -14,11 +14,19 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from common.reference import Vector, dense
+from common.reference import Vector, dense, overlap
 from harness.local_flower import SuperLink, superlink, supernodes
 from harness.local_processes import read
 from integration.app.gossip_cases.task import initial, local_update, to_vector
-from integration.cases import Case, Outcome, check_numbers, check_whole, play, play_in_threads
+from integration.cases import (
+    CLOSE,
+    Case,
+    Outcome,
+    check_numbers,
+    check_whole,
+    play,
+    play_in_threads,
+)
 
 pytestmark = pytest.mark.timeout(1500)
 
@@ -63,6 +71,18 @@ ON_SUPERNODES = [
     with_fault(make_case("push-sum", 3)),
     with_fault(make_case("exact-diffusion")),
 ]
+OVERLAP = Case(
+    "overlap",
+    "gossip",
+    {
+        "overlap": True,
+        "momentum": 0.9,
+        "rounds_per_message": ROUNDS // 2,
+        "fraction_evaluate": 0.0,
+        "peer_timeout": 60.0,
+    },
+    ROUNDS,
+)
 
 
 def num_nodes(case: Case) -> int:
@@ -90,9 +110,15 @@ def check(case: Case, outcome: Outcome) -> None:
     assert np.abs(outcome.arrays - plain[outcome.raw["served"]].mean(axis=0)).max() > 1e-3
 
 
+def check_overlap(outcome: Outcome) -> None:
+    assert not outcome.failures and not outcome.missing_models
+    z = overlap(outcome.plan, to_vector(initial(OVERLAP.size)), local_update, ROUNDS, 0.9)
+    np.testing.assert_allclose(outcome.arrays, z.mean(axis=0), **CLOSE)
+
+
 @pytest.fixture(scope="module")
 def simulated(simulation: Callable[[int], SuperLink]) -> dict[str, Outcome]:
-    several = play(simulation(NODES), [*ONE_SLOT, *FAILING], timeout_s=700)
+    several = play(simulation(NODES), [*ONE_SLOT, *FAILING, OVERLAP], timeout_s=700)
     return several.outcomes | play(simulation(1), ONE_NODE, timeout_s=700).outcomes
 
 
@@ -102,7 +128,7 @@ def on_supernodes() -> dict[str, Outcome]:
         others = re.findall(r"SuperNode ID: (\d+)", "".join(read(node.log) for node in nodes[1:]))
         options = {**ONE_NODE[0].options, "min_available_nodes": 1}
         alone = replace(ONE_NODE[0], options=options, hidden=tuple(map(int, others)))
-        return play(link, [*ON_SUPERNODES, alone], timeout_s=1200).outcomes
+        return play(link, [*ON_SUPERNODES, OVERLAP, alone], timeout_s=1200).outcomes
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
@@ -123,3 +149,15 @@ def test_in_a_simulation(case: Case, simulated: dict[str, Outcome]) -> None:
 @pytest.mark.parametrize("case", [*ON_SUPERNODES, ONE_NODE[0]], ids=lambda case: case.name)
 def test_on_supernodes(case: Case, on_supernodes: dict[str, Outcome]) -> None:
     check(case, on_supernodes[case.name])
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+def test_overlap_in_a_simulation(simulated: dict[str, Outcome]) -> None:
+    check_overlap(simulated[OVERLAP.name])
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+def test_overlap_on_supernodes(on_supernodes: dict[str, Outcome]) -> None:
+    check_overlap(on_supernodes[OVERLAP.name])

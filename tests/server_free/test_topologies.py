@@ -28,11 +28,11 @@ def both_ways(graph: nx.Graph) -> set[tuple[int, int]]:
 
 
 def effective_neighbors(topology: Topology, gamma: float) -> float:
-    """Return n_W(gamma) of z <- W (sqrt(gamma) z + noise), from 2,000 steps of its covariance."""
+    """Return n_W(gamma) of z <- W (sqrt(gamma) z + noise), from the limit of its covariance."""
     ws = [topology.matrix(round) for round in range(1, topology.period + 1)]
     noise = np.eye(topology.num_nodes)
     covariance, variances = 0 * noise, []
-    for step in range(2000):
+    for step in range(int(np.log(1e-9) / np.log(gamma))):  # until the start is forgotten
         w = ws[step % len(ws)]
         covariance = w @ (gamma * covariance + noise) @ w.T
         variances.append(np.trace(covariance) / topology.num_nodes)

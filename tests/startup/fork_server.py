@@ -1,7 +1,7 @@
 """Start ``flwr-clientapp`` by a fork, for each line of arguments that arrives on standard input.
 
-Each message still gets a new process, which imports the app and this package. Only Flower is
-imported once, which takes longer than all the rest. The server ends with its SuperExec.
+Each message still gets a new process, which imports the app and the add-ons that it uses. Flower
+and the client's core are imported once. The server ends with its SuperExec.
 """
 
 import gc
@@ -9,8 +9,14 @@ import json
 import os
 import signal
 import sys
+from importlib import import_module
 
+import httpcore  # noqa: F401  (httpx imports it for its first connection)
 from flwr.supernode.cli import flwr_clientapp
+
+if os.environ.get("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION") != "0":  # or an app may bring one
+    for name in ("clients.mod", "clients.lease.serving", "server_free.peers.client.link"):
+        import_module(f"flwr_gossip.{name}")
 
 gc.freeze()
 signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for the clients

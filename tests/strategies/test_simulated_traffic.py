@@ -88,6 +88,7 @@ def test_many_nodes_count_as_if_they_averaged_in_parts(kind, nodes, models, tmp_
 
 @pytest.mark.parametrize("rate", [None, 1e6])
 @pytest.mark.parametrize("strategy", [Gossip, fedavg])
+@pytest.mark.usefixtures("no_charts")
 def test_a_simulated_relay_stands_beside_the_server(strategy, rate, tmp_path, caplog) -> None:
     network = Network(server_bytes_per_s=1e6, relay_bytes_per_s=rate)
     with caplog.at_level(logging.INFO):

@@ -82,6 +82,23 @@ class MadeUp:
         pass
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _shared_predictors():
+    """Let tournaments share a predictor, whose play of rounds takes nearly all of their time."""
+    made = {}
+
+    def predictor(network, *others):
+        if network is not HOME:
+            return Predictor(network, *others)
+        if repr(others) not in made:
+            made[repr(others)] = Predictor(network, *others)
+        return made[repr(others)]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("flwr_gossip.tools.compare.tournament.Predictor", predictor)
+        yield
+
+
 def play(folder, runner, target=None, network=HOME):
     progress = ProgressLine(NODES, runner.width, None)
     setup = Setup(nodes=NODES, run_config=[], node_config=[], network={})
