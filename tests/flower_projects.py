@@ -132,22 +132,27 @@ class Project:
         return app
 
     def _client(self, context):
-        project, node = self, context.node_config["partition-id"]
+        return _Client(self, context.node_config["partition-id"]).to_client()
 
-        class Client(NumPyClient):
-            def get_parameters(self, config):
-                return project.initial
 
-            def fit(self, parameters, config):
-                trained = project.train(parameters, node, config.get("round", 0), config)
-                metrics = {"site": f"site {node}", "before": float(parameters[0].sum())}
-                return trained, SIZES[node % 6], metrics
+@dataclass
+class _Client(NumPyClient):
+    """One class for all calls: Flower searches all subclasses of its base for each message."""
 
-            def evaluate(self, parameters, config):
-                loss = project.loss(parameters, node, config.get("round", 0), config)
-                return loss, 3 + node, {"loss": 2 * loss, "is_good": node > 0}
+    project: Project
+    node: int
 
-        return Client().to_client()
+    def get_parameters(self, config):
+        return self.project.initial
+
+    def fit(self, parameters, config):
+        trained = self.project.train(parameters, self.node, config.get("round", 0), config)
+        metrics = {"site": f"site {self.node}", "before": float(parameters[0].sum())}
+        return trained, SIZES[self.node % 6], metrics
+
+    def evaluate(self, parameters, config):
+        loss = self.project.loss(parameters, self.node, config.get("round", 0), config)
+        return loss, 3 + self.node, {"loss": 2 * loss, "is_good": self.node > 0}
 
 
 def assert_close(found, wanted):

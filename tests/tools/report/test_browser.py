@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,8 @@ pytestmark = [
         CHROMIUM is None, reason="needs a chromium on PATH (Debian: apt-get install chromium)"
     ),
 ]
+
+Report = Callable[[str], Path]
 
 LONG = "Teleportation (32 active, bf16)"
 VISIBLE = """[...document.querySelectorAll('.chart')].filter(chart => chart.offsetHeight)
@@ -43,7 +46,8 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 
 
 @pytest.fixture(scope="module")
-def reports(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+def report_of(tmp_path_factory: pytest.TempPathFactory) -> Report:
+    """A function that writes a report when it is first needed."""
     root = tmp_path_factory.mktemp("reports")
     gossip = write_sample(root / "gossip", sample_config(nodes=40, rounds=200, active=None))
     fedavg = write_fedavg(root / "fedavg", 0.8)
@@ -59,17 +63,21 @@ def reports(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
         "eventful": [write_eventful(root / "eventful", HOSTILE)],
         "hostile": [write_hostile(root / "hostile")],
     }
-    for name, folders in runs.items():
-        write_report(read_all(folders), root / f"{name}.html")
-    return {name: root / f"{name}.html" for name in runs}
+
+    @cache
+    def report(name: str) -> Path:
+        write_report(read_all(runs[name]), root / f"{name}.html")
+        return root / f"{name}.html"
+
+    return report
 
 
 @pytest.mark.parametrize("width", [360, 1280])
 @pytest.mark.parametrize("name", ["one", "several", "hostile", "race", "many", "eventful"])
 def test_a_report_is_readable_at_this_width(
-    browser: Browser, reports: dict[str, Path], name: str, width: int
+    browser: Browser, report_of: Report, name: str, width: int
 ) -> None:
-    with browser.page(reports[name], width) as page:
+    with browser.page(report_of(name), width) as page:
         assert page.complaints() == []
         assert page.value("document.documentElement.scrollWidth") <= width
         assert len(page.value(VISIBLE)) == 1
@@ -77,8 +85,8 @@ def test_a_report_is_readable_at_this_width(
         assert page.value(SMALLEST) > 10.0
 
 
-def test_the_switches_choose_the_chart(browser: Browser, reports: dict[str, Path]) -> None:
-    with browser.page(reports["several"], 1280) as page:
+def test_the_switches_choose_the_chart(browser: Browser, report_of: Report) -> None:
+    with browser.page(report_of("several"), 1280) as page:
         assert page.value(VISIBLE)[0].startswith("accuracy against local updates.")
         page.value("document.getElementById('bytes').click()")
         assert page.value(VISIBLE)[0].startswith("accuracy against MB sent.")
@@ -92,16 +100,14 @@ def test_the_switches_choose_the_chart(browser: Browser, reports: dict[str, Path
 
 @pytest.mark.parametrize("dark", [False, True])
 def test_it_follows_the_colour_scheme_of_the_reader(
-    browser: Browser, reports: dict[str, Path], dark: bool
+    browser: Browser, report_of: Report, dark: bool
 ) -> None:
-    with browser.page(reports["one"], 1280, dark) as page:
+    with browser.page(report_of("one"), 1280, dark) as page:
         paper, ink = page.value(BRIGHTNESS)
         assert (paper < 0.15 and ink > 0.85) if dark else (paper > 0.85 and ink < 0.15)
 
 
-def test_print_is_dark_on_white_whatever_the_screen(
-    browser: Browser, reports: dict[str, Path]
-) -> None:
-    with browser.page(reports["one"], 800, dark=True, media="print") as page:
+def test_print_is_dark_on_white_whatever_the_screen(browser: Browser, report_of: Report) -> None:
+    with browser.page(report_of("one"), 800, dark=True, media="print") as page:
         paper, ink = page.value(BRIGHTNESS)
         assert paper > 0.85 and ink < 0.15
