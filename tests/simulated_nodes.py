@@ -65,6 +65,8 @@ class Site:
     side: int = 0
     swallows: int = 0
     """The number of further messages of Flower, or replies, that get lost."""
+    has_lost_message: bool = False
+    """True if one of Flower has got lost, with no error in its place."""
     client: Client | None = None
     inbox: deque = field(default_factory=deque)
     outbox: deque = field(default_factory=deque)
@@ -132,6 +134,7 @@ class Deployment:
     def lose_power(self, *nodes):
         self.cut(*nodes)
         for site in self._sites(nodes):
+            site.has_lost_message |= bool(site.client or site.outbox)
             site.client, site.pause = None, None
             site.outbox.clear()
 
@@ -167,9 +170,9 @@ class Deployment:
             self.live |= {node for node in self._online() if self._may_return(node)}
             if not self.live:
                 break
-            self.control.hold(self._leased_sites())
+            self.control.hold(self.leased_sites())
             self._wait_for_turn()
-            self.control.begin_rounds(1, self._leased_sites())
+            self.control.begin_rounds(1, self.leased_sites())
             self._wait_for_turn()
             self._carry_out()
         return self
@@ -186,7 +189,7 @@ class Deployment:
         is_free = site.client is None or site.client.order is None
         return site.cut_at is None and is_free and not self.control.hearing.is_lost(node)
 
-    def _leased_sites(self):
+    def leased_sites(self):
         return {node: _lease_site(node) for node in sorted(self.live)}
 
     def _wait_for_turn(self):
@@ -290,7 +293,7 @@ class Deployment:
     def _take_actions(self):
         for action in self.control.take_actions():
             self._act(action)
-            if not isinstance(action, actions.Log | actions.AskWho):
+            if not isinstance(action, actions.Log | actions.AskWho | actions.Hurry):
                 self._changed_at = self.now
 
     def _act(self, action, is_direct=False):
@@ -466,6 +469,7 @@ class Deployment:
 
 def _swallows(site):
     site.swallows, before = max(0, site.swallows - 1), site.swallows
+    site.has_lost_message |= before > 0
     return before > 0
 
 

@@ -11,7 +11,7 @@ from flwr.serverapp import Grid
 
 
 class Heard(NamedTuple):
-    """The effect of outages on the time."""
+    """The times from which a deadline that stands still in outages follows."""
 
     until: float
     """The time up to which it is known that there was no new one; minus infinity during one."""
@@ -20,7 +20,10 @@ class Heard(NamedTuple):
 
 
 class Channel:
-    """Passes each call on to what lies ``below``: the grid's own methods, or another channel."""
+    """Flower's way, through the methods of what lies ``below``: the grid, or a lower layer.
+
+    It has no leases, so it knows no interim replies and no outages.
+    """
 
     def __init__(self, grid: Grid, below: Any) -> None:
         self.grid = grid
@@ -38,9 +41,9 @@ class Channel:
         """Return the replies that have arrived; the arguments differ between Flower's releases."""
         return list(self._below.pull_messages(*args, **kwargs))
 
-    def send_and_receive(self, messages: Iterable[Message], **kwargs: Any) -> Iterable[Message]:
+    def send_and_receive(self, messages: Iterable[Message], *args: Any, **kwargs: Any) -> Any:
         """Send messages, and return the replies that arrive within ``timeout`` seconds."""
-        return self._below.send_and_receive(messages, **kwargs)  # type: ignore[no-any-return]
+        return self._below.send_and_receive(messages, *args, **kwargs)
 
     def wait(self, message_ids: Collection[str], timeout_s: float) -> None:
         """Wait for this time, or until there is news of one of these messages."""
@@ -58,7 +61,7 @@ class Channel:
         return []
 
     def heard(self) -> Heard:
-        """Return the effect of outages on the time. Only leases can tell an outage."""
+        """Return the times for deadlines. Only leases can tell an outage."""
         return Heard(time.monotonic())
 
     def end(self) -> None:

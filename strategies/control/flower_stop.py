@@ -162,6 +162,8 @@ def open_channel(grid: Grid) -> Iterator[None]:
     is_deployed = not hasattr(grid, "num_nodes")
     with ExitStack() as stack:
         patch = stack.enter_context(using(grid))
-        if is_main and is_deployed and callable(flowers) and is_flowers_handler(flowers):
+        # Above the leases of another thread's run, it would hide these and not protect them.
+        applies = is_main and is_deployed and not patch.has_layers
+        if applies and callable(flowers) and is_flowers_handler(flowers):
             stack.enter_context(patch.layer(FlowerStop, flowers).handling())
         yield

@@ -38,7 +38,8 @@ class Hooks(NamedTuple):
     """Returns the messages to send instead of these."""
     node_ids: Callable[[list[int]], list[int]] = list
     """Returns the nodes to offer instead of these."""
-    before_close: Callable[[], object] = tuple
+    before_close: Callable[[], object] = lambda: None
+    """Is called when the project, or Flower, closes the grid."""
 
 
 class GridPatch:
@@ -52,6 +53,11 @@ class GridPatch:
         self._hooks: list[Hooks] = []
         self._own = SimpleNamespace()  # the methods that the grid had before
         self._replaced: dict[str, Any] = {}  # those of them that were set on the object itself
+
+    @property
+    def has_layers(self) -> bool:
+        """True if a run has added a channel."""
+        return bool(self._below)
 
     def layer(self, kind: type[C], *arguments: Any) -> C:
         """Return the grid's channel of this kind; ``kind(channel, *arguments)`` makes it."""
@@ -100,9 +106,9 @@ class GridPatch:
         self._release()
         return replies
 
-    def send_and_receive(self, messages: Iterable[Message], **kwargs: Any) -> Iterable[Message]:
+    def send_and_receive(self, messages: Iterable[Message], *args: Any, **kwargs: Any) -> Any:
         """Send messages, and return the replies that arrive within ``timeout`` seconds."""
-        replies = self.channel.send_and_receive(self._outgoing(messages), **kwargs)
+        replies = self.channel.send_and_receive(self._outgoing(messages), *args, **kwargs)
         self._release()
         return replies
 
@@ -119,7 +125,7 @@ class GridPatch:
             self._own.close()
 
     def _outgoing(self, messages: Iterable[Message]) -> Iterable[Message]:
-        for hooks in list(self._hooks):
+        for hooks in self._hooks[::-1]:  # that of the innermost run first
             messages = hooks.messages(messages)
         return messages
 

@@ -72,7 +72,10 @@ class Keeper:
 
     @contextmanager
     def step(self) -> Iterator[Control]:
-        """Yield the machine for one step, in which nothing may wait."""
+        """Yield the machine, and then carry out its actions.
+
+        The block holds the lock of all leases, so nothing in it may wait.
+        """
         with self._stepped:
             self._control.set_time(time.monotonic())
             try:
@@ -80,8 +83,6 @@ class Keeper:
             finally:
                 for action in self._control.take_actions():
                     self._carry_out(action)
-                if self._control.is_urgent:
-                    self._urgent.set()
                 self._stepped.notify_all()
 
     def wait_for(self, condition: Callable[[Control], object], timeout_s: float) -> bool:
@@ -136,6 +137,8 @@ class Keeper:
                 self._outbox.append((action, invitation))
             case actions.AskWho() | actions.Forward():
                 self._outbox.append((action, b""))
+            case actions.Hurry():
+                self._urgent.set()
             case actions.RecordOutage():
                 self._outages.append(action)
             case actions.Log(level, text):
@@ -164,10 +167,10 @@ class Keeper:
     def _talk_to_flower(self) -> None:
         pause = _FAST_S
         while not self._is_stopped:
+            self._urgent.clear()
             self._add_replies(self._pending.pull())
             online = set(self.flower.online())
             with self.step() as control:
-                self._urgent.clear()
                 control.tick(self._look(control, online))
             self._push()
             is_forwarding = any(isinstance(one, actions.Forward) for one in self._sent.values())
@@ -192,6 +195,9 @@ class Keeper:
         for (action, _), message in zip(outbox, messages, strict=True):
             if message in refused:
                 self._add_reply(action, unavailable(message, rules.REFUSED))
+            elif isinstance(action, actions.Forward):  # without a second copy of its models
+                bare = action.parcel._replace(pieces=(), short=())
+                self._sent[message.metadata.message_id] = actions.Forward(bare)
             else:
                 self._sent[message.metadata.message_id] = action
 

@@ -43,8 +43,10 @@ class Leases(Channel):
 
     Attributes
     ----------
-    step, stops
-        Those of :class:`.Keeper`.
+    step : callable
+        Opens a block in which the caller may use the state machine; see :meth:`.Keeper.step`.
+    stops : list
+        The runs' functions that return whether the user has asked for a stop, which ends an outage.
     """
 
     def __init__(
@@ -107,9 +109,12 @@ class Leases(Channel):
         direct = [one for one in wanted if not self._box.has_issued(one)]
         replies = super().pull_messages(direct) if direct else []
         self._direct.difference_update(one.metadata.reply_to_message_id for one in replies)
-        return replies + self._box.take([one for one in wanted if one in leased])
+        ours = [one for one in wanted if one in leased]
+        with self.step() as control:  # the keeper's own look may hang in a call to Flower
+            control.expire_messages(ours)
+        return replies + self._box.take(ours)
 
-    def send_and_receive(  # type: ignore[override]
+    def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> list[Message]:
         """Send messages, and return the replies that arrive within ``timeout`` seconds."""
@@ -147,7 +152,7 @@ class Leases(Channel):
         return self._keeper.take_join_replies()
 
     def heard(self) -> Heard:
-        """Return the effect of outages on the time."""
+        """Return the times from which a deadline that stands still in outages follows."""
         with self.step() as control:
             hearing = control.hearing
             return Heard(hearing.heard_at(control.now), hearing.stood_s(control.now))

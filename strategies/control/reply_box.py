@@ -77,7 +77,8 @@ class ReplyBox:
     def put_interim(self, message_id: str, data: bytes) -> None:
         """Keep an interim reply, unless too many are unread. The final one has it all again."""
         with self._changed:
-            if message_id not in self._open or message_id in self._flooded:
+            is_awaited = message_id in self._open and message_id not in self._replies
+            if not is_awaited or message_id in self._flooded:
                 return
             unread = self._interim.setdefault(message_id, _Unread())
             unread.num_bytes += len(data) + _MESSAGE_BYTES

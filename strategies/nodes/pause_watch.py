@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from ..control.leases import Leases
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True)
 class PauseWatch:
     """Shows the machine the pauses in one order, and records them and its decisions."""
 
@@ -29,6 +29,7 @@ class PauseWatch:
     has_turns: bool
     _events: dict[int, Event] = field(default_factory=dict)  # of the nodes that pause now
     _paused_at: float = 0.0
+    _key: object = field(default_factory=object)
 
     @property
     def is_calm(self) -> bool:
@@ -53,7 +54,7 @@ class PauseWatch:
             has_turns=self.has_turns,
         )
         with self.leases.step() as control:
-            ruling = control.arbitrate(self, order)
+            ruling = control.arbitrate(self._key, order)
             events = self._follow(ruling.pauses, request)
             for node, reason in ruling.absent.items():  # before any node is told to go on
                 roster.mark_cut_off(node, reason)
@@ -62,7 +63,7 @@ class PauseWatch:
     def close(self) -> list[Event]:
         """Return the end of the pauses that have lasted to the end of the order."""
         with self.leases.step() as control:
-            control.end_order(self)
+            control.end_order(self._key)
         return [event.over() for event in self._events.values()]
 
     def _follow(self, pauses: Mapping[int, PauseState], request: WorkRequest) -> list[Event]:

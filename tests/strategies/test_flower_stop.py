@@ -13,7 +13,9 @@ import pytest
 
 from flwr_gossip.server_free.runs.life_cycle import end_row
 from flwr_gossip.strategies.control import flower_stop
+from flwr_gossip.strategies.control.channel import Channel
 from flwr_gossip.strategies.control.flower_stop import open_channel
+from flwr_gossip.strategies.control.grid import channel_of, using
 
 WAIT_S = 60.0
 
@@ -98,3 +100,11 @@ def test_flower_ends_the_process_otherwise(exited, monkeypatch, cause: str) -> N
 def test_the_run_folder_explains_flowers_exit() -> None:
     assert "its run is stopped or its SuperLink ends" in str(end_row(3, 1.0, SystemExit(0)).error)
     assert end_row(3, 1.0, SystemExit(2)).error == "SystemExit: 2"
+
+
+def test_it_does_not_hide_the_channel_of_a_run_in_another_thread(exited) -> None:
+    grid: Any = Link()
+    with using(grid) as patch:
+        theirs = patch.layer(type("Leases", (Channel,), {"__init__": lambda *_: None}))
+        with open_channel(grid):
+            assert channel_of(grid) is theirs

@@ -101,6 +101,10 @@ class Forward(Struct, frozen=True):
     parcel: PackedMessage
 
 
+class Hurry(Struct, frozen=True):
+    """Call ``tick`` soon: there is something to send through Flower, or to expect from it."""
+
+
 # ----- for the run
 
 
@@ -134,4 +138,4 @@ class Log(Struct, frozen=True):
 
 
 ForFlower = AskLease | AskWho | Forward
-Action = Send | Tell | Dismiss | HangUp | ForFlower | Answer | Interim | RecordOutage | Log
+Action = Send | Tell | Dismiss | HangUp | ForFlower | Hurry | Answer | Interim | RecordOutage | Log

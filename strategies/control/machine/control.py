@@ -24,6 +24,7 @@ from .actions import (
     Dismiss,
     Forward,
     HangUp,
+    Hurry,
     Interim,
     LeaseSite,
     Log,
@@ -67,17 +68,11 @@ class Control:
 
     A step is :meth:`set_time`, calls of other methods, and then :meth:`take_actions`. Each message
     gets one :class:`.Answer`, unless its sender withdraws it.
-
-    Attributes
-    ----------
-    is_urgent : bool
-        True if :meth:`tick` has something to send through Flower, or to expect from it.
     """
 
     def __init__(self, terms: Terms, random: Random) -> None:
         self.now = 0.0
         self.hearing = Hearing(terms.call_s)
-        self.is_urgent = False
         self._terms = terms
         self._random = random
         self._actions: deque[Action] = deque()
@@ -181,7 +176,7 @@ class Control:
             self._advance_one(parcel.node_id, lease)
         else:  # it has just ended
             self._for_flower.append(parcel)
-            self.is_urgent = True
+            self._actions.append(Hurry())
 
     def withdraw(self, message_ids: Iterable[str]) -> None:
         """Drop the replies to these messages, and do not send those that still wait."""
@@ -211,7 +206,7 @@ class Control:
         for lease in self._leases.values():
             lease.expire(None)
         self._advance()
-        self.is_urgent = True
+        self._actions.append(Hurry())
 
     # ----- what happens
 
@@ -222,7 +217,7 @@ class Control:
         too long.
         """
         self._lose_silent(look)
-        self._expire_messages(list(self._open))
+        self.expire_messages(list(self._open))
         # Overdue leases end while the project's code waits, perhaps for another run to end.
         running = [lease.running for lease in self._leases.values() if lease.running]
         if any(one.id in self._open and not one.is_of_project for one in running):
@@ -240,7 +235,6 @@ class Control:
                 lease.number = next(self._numbers)
                 lease.asked_at = lease.changed_at = self.now
                 self._actions.append(AskLease(node_id, lease.number, lease.site))
-        self.is_urgent = False
 
     def add_event(self, event: Event) -> None:
         """Take in what has come from a node's peer."""
@@ -255,7 +249,7 @@ class Control:
         elif isinstance(event, Unanswered):  # before that, the client may not have started
             lease.is_silent = lease.phase is Phase.LIVE
             lease.was_silent |= lease.is_silent
-            self.is_urgent = True
+            self._actions.append(Hurry())
         elif isinstance(event, Gone):  # Flower's reply will say why
             if event.crashed:  # that may take a minute, in which further orders are written
                 self._crashed.add(event.node)
@@ -309,6 +303,14 @@ class Control:
             if self._is_open(answer.message_id):
                 del self._open[answer.message_id]
                 self._actions.append(answer)
+
+    def expire_messages(self, message_ids: Iterable[str]) -> None:
+        """Answer the messages whose time to live has passed, as the SuperLink does."""
+        for message_id in message_ids:
+            if self._open.get(message_id, math.inf) < self.now:
+                del self._open[message_id]
+                error = Error(ErrorCode.MESSAGE_UNAVAILABLE, _EXPIRED)
+                self._actions.append(Answer(message_id, error))
 
     def begin_without(self, down: Collection[int]) -> None:
         """Stop waiting for the leases of those of :meth:`worth_probing` whose ports are closed."""
@@ -425,7 +427,7 @@ class Control:
             calls.uncalled = None
         if lease is None and calls.allows_lease:
             self._leases[node_id] = Lease(site)
-            self.is_urgent = True
+            self._actions.append(Hurry())
         elif lease is not None and not lease.goes_on_with(site):
             lease.expire(Lease(site))
 
@@ -507,7 +509,7 @@ class Control:
         self._actions.append(HangUp(node_id))
         lease.phase = Phase.ENDED
         lease.changed_at = self.now
-        self.is_urgent = True
+        self._actions.append(Hurry())
 
     def _remove(self, node_id: int, successor: Lease | None, is_unreached: bool = False) -> None:
         """Pass the waiting messages of a lease that is over on to the next one, or to Flower."""
@@ -518,21 +520,13 @@ class Control:
         else:
             successor.waiting.extend(waiting)
             self._leases[node_id] = successor
-        self.is_urgent = True
+        self._actions.append(Hurry())
 
     # ----- messages and the log
 
     def _is_open(self, message_id: str) -> bool:
-        self._expire_messages([message_id])
+        self.expire_messages([message_id])
         return message_id in self._open
-
-    def _expire_messages(self, message_ids: Iterable[str]) -> None:
-        """Answer the messages whose time to live has passed, as the SuperLink does."""
-        for message_id in message_ids:
-            if self._open.get(message_id, math.inf) < self.now:
-                del self._open[message_id]
-                error = Error(ErrorCode.MESSAGE_UNAVAILABLE, _EXPIRED)
-                self._actions.append(Answer(message_id, error))
 
     def _log(self, level: int, text: str) -> None:
         self._actions.append(Log(level, text))

@@ -90,7 +90,9 @@ def test_each_message_runs_at_most_once_and_ends_once(histories):
             for node in order.asked:
                 is_withdrawn = order.failed.get(node) == "timeout"
                 count = len(deployment.answers[f"{number}/{node}"])
-                assert count <= 1 if is_withdrawn else count == 1, (seed, number, node)
+                assert count == (0 if is_withdrawn else 1), (seed, number, node)
+                # Only the run's timeout can end the wait for a message that Flower has lost.
+                assert deployment.sites[node].has_lost_message or not is_withdrawn, (seed, node)
 
 
 def test_each_wait_has_a_deadline(histories):

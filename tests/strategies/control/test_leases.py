@@ -237,6 +237,34 @@ def test_messages_of_the_project_reach_its_functions_with_their_mods_and_context
     assert grid.carried[1] == {JOIN: 1, LEASE: 1, "query.count": 1}
 
 
+def test_a_message_expires_while_the_superlink_hangs() -> None:
+    app, is_over, hangs = quadratic_app(), threading.Event(), threading.Event()
+
+    class Hanging(Flower):
+        is_hanging = False
+
+        def get_node_ids(self) -> list[int]:
+            if self.is_hanging:
+                hangs.set()
+                assert is_over.wait(TIMEOUT_S)
+            return list(super().get_node_ids())
+
+    @app.query()
+    def slow(msg: Message, ctxt: Context) -> Message:
+        assert is_over.wait(TIMEOUT_S)
+        return empty_reply(msg, ctxt)
+
+    def ask() -> None:
+        grid.is_hanging = True
+        assert hangs.wait(TIMEOUT_S)
+        (reply,) = grid.send_and_receive([query(grid.ids[0], ttl=0.1)])
+        is_over.set()
+        assert reply.error.code == ErrorCode.MESSAGE_UNAVAILABLE
+
+    with deployment(app, kind=Hanging) as grid:
+        assert_exact(train(grid, meanwhile=ask))
+
+
 def test_a_reply_can_be_pulled_after_the_run() -> None:
     app, may_reply, ids = quadratic_app(), threading.Event(), []
 

@@ -43,9 +43,10 @@ def test_flower_loses_a_message_while_the_leases_change(lost, at):
     assert [site.questions > 0 for site in deployment.sites] == [True, False]
 
 
-def test_leases_return_after_their_lines_were_broken_for_long():
+@pytest.mark.parametrize("at", range(7, 18, 2))
+def test_leases_return_after_their_lines_were_broken_for_long(at):
     """As when the relay is down: Flower works all the time, and the clients end their leases."""
-    deployment = Deployment(2, [(13, "cut_lines"), (300, "mend")]).run(4)
+    deployment = Deployment(2, [(at, "cut_lines"), (300, "mend")]).run(4)
     assert_unbroken(deployment)
     assert all(site.leases > 3 for site in deployment.sites)
     assert len(deployment.outages) == 2
@@ -101,6 +102,21 @@ def test_flower_carries_the_orders_of_a_node_that_cannot_be_called_until_the_nex
     assert rounds == list(range(1, rounds[-1] + 1))
     assert LEASE_S < deployment.orders[rounds[-1]].began < LEASE_S + 60
     assert sum("cannot call the peer of node 1" in line for line in deployment.log) == 1
+
+
+def test_the_reply_to_an_order_that_was_taken_comes_with_the_end_of_its_lease():
+    deployment = Deployment(1, [(9, "cut_lines"), (300, "mend")]).run(1)
+    assert (deployment.answers, deployment.ran) == ({"1/0": [b"1/0"]}, {"1/0": 1})
+    assert deployment.orders[0].ended < 300
+
+
+def test_an_order_that_waits_for_a_lease_goes_through_flower_if_that_never_begins():
+    deployment = Deployment(1, [(0, "cut_lines")])
+    deployment.control.hold(deployment.leased_sites())
+    deployment.answers["1/0"] = []
+    deployment.control.send(PackedMessage("1/0", 0, 1000, True, [b"1/0"]))
+    deployment.wait(60)
+    assert (deployment.through_flower, len(deployment.answers["1/0"])) == (["1/0"], 1)
 
 
 def test_a_message_whose_node_works_on_ends_with_its_time_to_live():
