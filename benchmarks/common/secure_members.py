@@ -23,7 +23,7 @@ import numpy as np
 from flwr_gossip.addons.secure import keys as key_derivation
 from flwr_gossip.addons.secure import masks, protocol
 from flwr_gossip.addons.secure.masks import SECRET_BYTES, Vector
-from flwr_gossip.addons.secure.notes import PASS, Ack, Message, Release
+from flwr_gossip.addons.secure.notes import PASS, Ack, Release, SumMessage
 from flwr_gossip.addons.secure.protocol import (
     Group,
     Member,
@@ -141,7 +141,7 @@ class Members:
         self._kind, self._keys = kind, keys
         self._has_body = has_body
         self.states: list[State] = []
-        self.messages: list[Message] = []
+        self.messages: list[SumMessage] = []
         self._numbers: dict[Hashable, int] = {}
         self._number(self.messages, PASS)
         self._group: Group | None = None
@@ -247,7 +247,7 @@ class Members:
         members, hiding = frozenset(self._group.members), self._group.hiding
         return Masked(client, turn.attempt, context, members, hiding, member.terms.minimum, signs)
 
-    def _number(self, table: list[Any], value: State | Message) -> int:
+    def _number(self, table: list[Any], value: State | SumMessage) -> int:
         number = self._numbers.setdefault(_frozen(value), len(table))
         if number == len(table):
             table.append(value)

@@ -22,7 +22,7 @@ from ...server_free.topologies.live import NEAR_PHASES
 from .averaging import Mixed
 from .fetcher import Fetcher, initial_arrays, without_waiting
 from .notes import NOTHING_HEARD, Heard
-from .validator import Received, heard_in
+from .validator import ValidModel, heard_in
 
 _SLOT_REACH = 4
 """Rounds to search backwards for a slot's latest model; peers keep at least the last two."""
@@ -122,7 +122,7 @@ class Fallback:
             id = ModelId(round, other, other)
             answer = self.fetcher.fetch(id, without_waiting(self.timeouts))
             heard |= heard_in(answer)
-            if isinstance(answer, Received):
+            if isinstance(answer, ValidModel):
                 return answer.model, Replacement.trained(round, other, other), heard
             num_timeouts += answer.kind in NO_ANSWER
             if num_timeouts == _MOST_TIMEOUTS:
@@ -138,13 +138,13 @@ class Fallback:
             timeouts = self.timeouts if may_be_due else without_waiting(self.timeouts)
             answer = self.fetcher.fetch(ModelId(earlier, slot, holder), timeouts)
             heard |= heard_in(answer)
-            if isinstance(answer, Received):
+            if isinstance(answer, ValidModel):
                 return answer.model, Replacement.trained(earlier, slot, holder), heard
-        own: Received | Missing | None = self.fetcher.latest
+        own: ValidModel | Missing | None = self.fetcher.latest
         if own is None:
             own = self._own_last_model(round)
             heard |= heard_in(own) if own else NOTHING_HEARD
-        if isinstance(own, Received):
+        if isinstance(own, ValidModel):
             text = f"this node's model of round {own.id.round}"
             return own.model, Replacement(text, node, own.id.round), heard
         if node >= self.plan.num_nodes - len(self.plan.joined):
@@ -177,7 +177,7 @@ class Fallback:
                 if other not in asked and active[other] != VACANT:
                     yield other
 
-    def _own_last_model(self, round: int) -> Received | Missing | None:
+    def _own_last_model(self, round: int) -> ValidModel | Missing | None:
         """Ask the own peer for this node's last model; if that is gone, so are the older ones."""
         node = self.link.context.node
         for earlier in range(round, max(0, round - _OWN_REACH), -1):

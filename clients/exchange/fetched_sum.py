@@ -15,7 +15,7 @@ from ...server_free.plans import Source
 from ..user.records import shown
 from .fallback import NotArrived
 from .notes import Heard, Notes
-from .validator import Received, Unusable
+from .validator import Unusable, ValidModel
 
 AnyMixture = Mixture | RobustMixture | WeightedMixture
 
@@ -59,14 +59,14 @@ class Sum:
         """The notes of all answers."""
         return Heard(self._notes)
 
-    def add(self, source: Source, answer: Received | Missing) -> bool:
+    def add(self, source: Source, answer: ValidModel | Missing) -> bool:
         """Add the answer of a source, and return whether its model counts.
 
         The model itself was validated on arrival. The records that travel with it have no signature
         to compare with, so their arrays must have the shapes and dtypes of the first model added,
         which is usually that of the own slot.
         """
-        if isinstance(answer, Received | Unusable):
+        if isinstance(answer, ValidModel | Unusable):
             self._notes[answer.id] = answer.notes
         if isinstance(answer, Missing):
             self.missing.append((source, answer))

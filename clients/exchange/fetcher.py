@@ -27,7 +27,7 @@ from ..user.records import MIN_COLLECTED_BYTES, join, plain, split
 from . import ties
 from .model_parts import ModelParts, in_models
 from .notes import ROUND, Notes
-from .validator import ModelValidator, Received, Unusable
+from .validator import ModelValidator, Unusable, ValidModel
 
 
 def initial_arrays(link: PeerClient, timeouts: FetchTimeouts) -> Model:
@@ -66,7 +66,7 @@ def free_memory(link: PeerClient, signature: Signature) -> None:
 class Latest:
     """The latest publication of this node, which it need not fetch."""
 
-    half_step: Received
+    half_step: ValidModel
     """The half-step model as its readers decode it."""
     private: Model
     """The arrays that only the slot's next holder needs; see ``Kind.PRIVATE``."""
@@ -111,7 +111,7 @@ class Fetcher:
     _surplus: Counter[int] = field(default_factory=Counter)
 
     @property
-    def latest(self) -> Received | None:
+    def latest(self) -> ValidModel | None:
         """The half-step model that this node has published last, until a training begins."""
         return self._latest.half_step if self._latest else None
 
@@ -123,14 +123,14 @@ class Fetcher:
         """Return the traffic in which a model that came in parts counts once."""
         return in_models(traffic, self._surplus)
 
-    def fetch(self, id: ModelId, timeouts: FetchTimeouts | None = None) -> Received | Missing:
+    def fetch(self, id: ModelId, timeouts: FetchTimeouts | None = None) -> ValidModel | Missing:
         """Return one validated model, or why it is missing."""
         (answer,) = self.fetch_each([id], timeouts)
         return answer
 
     def fetch_each(
         self, wanted: Sequence[ModelId], timeouts: FetchTimeouts | None = None, oldest: int = 0
-    ) -> Iterator[Received | Missing]:
+    ) -> Iterator[ValidModel | Missing]:
         """Yield the validated answers in the order of ``wanted``.
 
         With ``oldest``, models of that round or any later one will do; their notes have the round.
@@ -148,12 +148,12 @@ class Fetcher:
             else:
                 yield self.accept(id, next(fetched), oldest)
 
-    def accept(self, id: ModelId, answer: Model | Missing, oldest: int = 0) -> Received | Missing:
+    def accept(self, id: ModelId, answer: Model | Missing, oldest: int = 0) -> ValidModel | Missing:
         """Validate a whole model and, with ``oldest``, the round that its holder states."""
         accepted = self._validator.accept(id, answer)
         if not oldest or isinstance(answer, Missing):
             return accepted
-        stated = accepted.notes.round if isinstance(accepted, Received | Unusable) else None
+        stated = accepted.notes.round if isinstance(accepted, ValidModel | Unusable) else None
         last = self._link.context.last
         if stated is None or oldest <= stated <= last:
             return accepted
@@ -162,7 +162,7 @@ class Fetcher:
 
     def fetch_parts(
         self, asked: Sequence[tuple[Source, int]], round: int
-    ) -> Iterator[Received | Missing]:
+    ) -> Iterator[ValidModel | Missing]:
         """Yield for each source the part that a slot names, under the id of the whole model."""
         wanted = [ModelId(round, part_slot, source.node, Kind.PART) for source, part_slot in asked]
         own = self._latest.parts if self._latest else {}
@@ -178,7 +178,7 @@ class Fetcher:
         signatures: Sequence[Signature],
         round: int,
         into: Destinations,
-    ) -> Iterator[tuple[Received | Missing, Model]]:
+    ) -> Iterator[tuple[ValidModel | Missing, Model]]:
         """Yield sums of parts of ``round``, each with the message in which it has come."""
         answers = self._link.fetch_each(wanted, self._timeouts, 0, into)
         for id, signature, answer in zip(wanted, signatures, answers, strict=True):
@@ -189,7 +189,7 @@ class Fetcher:
         """Return a message of which only the metadata matter."""
         return self._link.fetch([id], self._timeouts)[0]
 
-    def freeable(self, own: Received) -> Received:
+    def freeable(self, own: ValidModel) -> ValidModel:
         """Return this node's uncompressed model as an :class:`OwnModel`, which alone has it."""
         weak: Fetcher = weakref.proxy(self)  # a cycle would keep models after the message
         id = own.id
@@ -259,7 +259,7 @@ class Fetcher:
             return None
         return start
 
-    def untrained(self, slot: int, round: int) -> Received | None:
+    def untrained(self, slot: int, round: int) -> ValidModel | None:
         """Return the model with which a slot's failed training began, if a valid one arrives."""
         id = ModelId(round, slot, self.plan.active(round)[slot], Kind.PRIVATE)
         # It was published before the notice of the failure, so there is nothing to wait for.
@@ -277,9 +277,9 @@ class Fetcher:
             return None
         if validator.is_weighted and examples is None:
             return None
-        return Received(id, model, Notes(examples=examples, is_trained=False))
+        return ValidModel(id, model, Notes(examples=examples, is_trained=False))
 
-    def _joined(self, id: ModelId, answers: Iterator[Model | Missing]) -> Received | Missing:
+    def _joined(self, id: ModelId, answers: Iterator[Model | Missing]) -> ValidModel | Missing:
         """Return the model ``id`` from the answers for its parts, or why one of them is missing."""
         part_slots = self._parts.part_slots(id.slot, id.round)
         if id.node != self.node:
@@ -301,7 +301,7 @@ class Fetcher:
         # The values were valid under their own names, and only some arrays may have infinities.
         infinite = self._validator.roles.infinities
         ties.restore(model, {name: one for name, one in notes.tied.items() if one not in infinite})
-        return Received(id, model, notes)
+        return ValidModel(id, model, notes)
 
     def _fetch_again(self, id: ModelId) -> Model:
         """Return a model from the own peer, or an empty one if the peer has lost it."""

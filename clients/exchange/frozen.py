@@ -20,7 +20,7 @@ import numpy as np
 
 from ...server_free.arrays.models import Model, same_bits
 from ...server_free.arrays.roles import Roles
-from .validator import Received
+from .validator import ValidModel
 
 _LAST_BITS = 8
 """Averages that were added in different orders differ by up to this many times the precision."""
@@ -38,7 +38,7 @@ def frozen_arrays(trained: Model, given: Model, roles: Roles) -> Model:
     return {name: one for name, one in floats.items() if not roles.is_unchanged(name, one)}
 
 
-def frozen_in(received: Received) -> Model:
+def frozen_in(received: ValidModel) -> Model:
     """Return the arrays that the holder of a model has noted as frozen."""
     return {name: received.model[name] for name in received.notes.frozen}
 

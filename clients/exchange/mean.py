@@ -22,7 +22,7 @@ from .mean_sums import Mean, MeanSums
 from .notes import Notes
 from .offers import Offers
 from .omissions import OmittingLink
-from .validator import ModelValidator, Received
+from .validator import ModelValidator, ValidModel
 
 Compute = Callable[[int, int, Company], Mixed]
 """Mixes for a slot and a round."""
@@ -102,7 +102,7 @@ class MeanExchange:
                 id = ModelId(round, 0, node, Kind.MEAN)
                 mean = self.fetcher.fetch(id)
                 answer = mean if isinstance(mean, Missing) else layout.arranged(mean.model)
-                if not digest and isinstance(mean, Received) and mean.notes.is_minority:
+                if not digest and isinstance(mean, ValidModel) and mean.notes.is_minority:
                     answer = Missing(id, "refused", "it lacks at least half of the nodes' models")
             else:  # it is arranged already, so only its digest can validate it
                 id = final_id(node)

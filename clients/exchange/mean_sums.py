@@ -24,7 +24,7 @@ from .fetched_sum import Sum, mean_examples, new_mixture
 from .frozen import only_rounded
 from .notes import Notes
 from .offers import Offers
-from .validator import Received
+from .validator import ValidModel
 
 _LEVELS = 8
 _ORDERS = 1 << 32
@@ -60,7 +60,7 @@ class MeanSums:
             found = self._computed(cell, place)
             missing = tuple(sorted(set(self._slots(cell)) - found.slots))
             notes = replace(found.notes, missing_slots=missing)
-            self.offers.store(place, Received(self._id(cell, place), found.model, notes))
+            self.offers.store(place, ValidModel(self._id(cell, place), found.model, notes))
 
     def decline(self) -> None:
         """Leave these sums to their readers."""
@@ -79,7 +79,7 @@ class MeanSums:
         if not slots:
             return Mean({}, [])
         id = ModelId(self.offers.round, 0, self._node, Kind.MEAN)
-        parts = [Received(id, one.model, one.notes) for one in found.values()]
+        parts = [ValidModel(id, one.model, one.notes) for one in found.values()]
         found.clear()
         return Mean(self.offers.joined(parts), slots)
 
@@ -129,7 +129,7 @@ class MeanSums:
         owner = cell.owners[place]
         return owner != NOBODY and self.team.slots[owner] not in self._lost
 
-    def _valid(self, cell: Cell, answer: Received | Missing) -> _Term | None:
+    def _valid(self, cell: Cell, answer: ValidModel | Missing) -> _Term | None:
         """Return an owner's answer if it is a sum over the cell, without any of the lost models."""
         if isinstance(answer, Missing) or answer.notes.missing_slots is None:
             return None
@@ -164,7 +164,7 @@ class MeanSums:
         for slot in wanted:
             answer = next(answers)
             counts = False
-            if isinstance(answer, Received):
+            if isinstance(answer, ValidModel):
                 counts = terms.add(_Term(frozenset({slot}), answer.model, answer.notes))
             if not counts:
                 self._lost.add(slot)
@@ -196,7 +196,7 @@ class _Terms:
         if not term.slots:
             return False
         source = Source(min(term.slots), self.id.node, len(term.slots) / self.size)
-        if not self.sum.add(source, Received(self.id, term.model, term.notes)):
+        if not self.sum.add(source, ValidModel(self.id, term.model, term.notes)):
             return False
         self._added.append(term._replace(model={}))
         if not self._frozen:

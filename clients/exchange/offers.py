@@ -19,7 +19,7 @@ from . import ties
 from .fetcher import free_memory, without_waiting
 from .notes import Notes
 from .omissions import OmittingLink
-from .validator import ModelValidator, Received
+from .validator import ModelValidator, ValidModel
 
 _FIRST_PART = 1 << 20
 """More than any slot, which is the number of a whole model."""
@@ -65,7 +65,7 @@ class Offers:
         free_memory(self.link, self._signature)  # the own peer is about to hold the most models
         notes = Notes(examples=notes.examples, frozen=notes.frozen)
         if not self.num_parts:
-            self.store(0, Received(self.id(slot, 0), model, notes))
+            self.store(0, ValidModel(self.id(slot, 0), model, notes))
             return
         model = self.link.shared(model)  # unchanged arrays cannot be recognized by their slices
         tied = ties.notable(self.validator.roles.handling(model).tied, self._signature)
@@ -76,7 +76,7 @@ class Offers:
             publications.append(Publication(self.id(slot, place), message, ()))
         self.link.publish_parts(publications, [self._slices(place) for place in self.places])
 
-    def store(self, place: int, one: Received) -> None:
+    def store(self, place: int, one: ValidModel) -> None:
         """Store a part with its notes."""
         publication = Publication(one.id, one.notes.attached_to(one.model, self._signature), ())
         self.link.publish_parts([publication], [self._slices(place)])
@@ -89,7 +89,7 @@ class Offers:
 
     def fetch(
         self, wanted: Sequence[tuple[ModelId, int]], waits: bool = True
-    ) -> Iterator[Received | Missing]:
+    ) -> Iterator[ValidModel | Missing]:
         """Yield the validated answer for each id and place."""
         timeouts = self.timeouts if waits else without_waiting(self.timeouts)
         answers = iter(self.link.fetch_each([id for id, _ in wanted], timeouts) if wanted else ())
@@ -107,7 +107,7 @@ class Offers:
             found.append(answer)
         return self.joined(found)
 
-    def joined(self, found: list[Received]) -> Model:
+    def joined(self, found: list[ValidModel]) -> Model:
         """Return the model that has these parts. The list is emptied, which frees them in turn."""
         if not self.num_parts:
             return found.pop().model

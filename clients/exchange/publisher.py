@@ -23,7 +23,7 @@ from .fetcher import Latest
 from .model_parts import ModelParts
 from .notes import Notes
 from .omissions import OmittingLink
-from .validator import Received
+from .validator import ValidModel
 
 
 class Outgoing(NamedTuple):
@@ -86,7 +86,7 @@ class Publisher:
         published = Published(sizes, tuple(link.omitted(h)) if is_last else ())
         # The node has reported the missing models itself, and does not follow its own names.
         own_notes = replace(notes, missing=(), is_trained=False)
-        own = Received(ModelId(round, slot, link.context.node), outgoing.seen, own_notes)
+        own = ValidModel(ModelId(round, slot, link.context.node), outgoing.seen, own_notes)
         return SentModel(published, Latest(own, private, own_parts))
 
     def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:

@@ -25,7 +25,7 @@ from .fetched_sum import Sum, new_mixture
 from .fetcher import Fetcher
 from .notes import Heard, Notes
 from .omissions import sent_bytes
-from .validator import Received
+from .validator import ValidModel
 from .whole_models import WholeModels
 
 MIN_SLOTS = 9
@@ -135,16 +135,16 @@ class SharedMean:
         least = MIN_SLOTS if self.options.weighted_by else MOST_READERS + 1
         return self.plan.is_complete and len(self.plan.row(slot, round)) >= least
 
-    def _own(self, id: ModelId, mean: _Mean) -> Received | None:
+    def _own(self, id: ModelId, mean: _Mean) -> ValidModel | None:
         """Fetch the model of the own slot, and count those that this node is spared."""
-        own: Received | Missing | None = mean.missing.get(id.slot)
+        own: ValidModel | Missing | None = mean.missing.get(id.slot)
         if id.node != VACANT and (not isinstance(own, Missing) or own.kind == FAILED):
             # From the peer in any case, which then knows that this node is done with older rounds.
             own = self.fetcher.accept(id, self.link.fetch([id], self.timeouts)[0])
         not_spared = {self.link.context.node, id.node} & mean.sizes.keys()
         self._spared_bytes += mean.total_size - sum(mean.sizes[n] for n in not_spared)
         self._spared_fetches += len(mean.sizes) - len(not_spared)
-        return own if isinstance(own, Received) else None
+        return own if isinstance(own, ValidModel) else None
 
     def _compute(self, slot: int, round: int) -> tuple[_Mean, NotArrived, Heard]:
         """Fetch and add all models; also return what this node reports on behalf of all readers."""
@@ -160,7 +160,7 @@ class SharedMean:
                 sizes[id.node] = sent_bytes(answer)
             accepted = self.fetcher.accept(id, answer)
             terms.add(replace(source, weight=1.0 / len(sources)), accepted)
-            if isinstance(accepted, Received):
+            if isinstance(accepted, ValidModel):
                 names.add(self._names(accepted.model))
         # This node is counted like all others, in _own().
         self._spared_bytes -= self.link.traffic.bytes_fetched - before.bytes_fetched

@@ -22,7 +22,7 @@ from ...server_free.support.tracebacks import place_of
 from .averaging import Averaging, Company, Mixed, SentModel
 from .fallback import NotArrived, missing_models, report_dead_nodes
 from .notes import NOTHING_HEARD, Notes
-from .validator import ModelValidator, Received, heard_in
+from .validator import ModelValidator, ValidModel, heard_in
 from .whole_models import WholeModels
 
 
@@ -44,7 +44,7 @@ class UsersMixer(Averaging):
         whole = self.whole
         sources = in_turn(whole.plan.row(slot, round), slot)
         answers = whole.fetcher.fetch_each([ModelId(round, one.slot, one.node) for one in sources])
-        arrived: dict[Source, Received] = {}
+        arrived: dict[Source, ValidModel] = {}
         missing: NotArrived = []
         heard = NOTHING_HEARD
         for source, answer in zip(sources, answers, strict=True):
@@ -75,7 +75,7 @@ class UsersMixer(Averaging):
             error=error,
         )
 
-    def _usable(self, answer: Received | Missing) -> Received | Missing:
+    def _usable(self, answer: ValidModel | Missing) -> ValidModel | Missing:
         """Refuse a model without the shared metrics, so that the mixer can rely on them."""
         if isinstance(answer, Missing):
             return answer
@@ -86,7 +86,7 @@ class UsersMixer(Averaging):
         return answer
 
     def _call(
-        self, arrived: Mapping[Source, Received], slot: int, trains: bool
+        self, arrived: Mapping[Source, ValidModel], slot: int, trains: bool
     ) -> tuple[dict[str, np.ndarray], dict[str, float]]:
         by_slot = {source.slot: self._for_user(source, one) for source, one in arrived.items()}
         like = next(iter(by_slot.values())).arrays
@@ -106,7 +106,7 @@ class UsersMixer(Averaging):
                 return model, _numbers(metrics, whose)
         raise ModelError(f"{whose} must return two dicts: the arrays, and metrics or {{}}.")
 
-    def _for_user(self, source: Source, received: Received) -> rules.Received:
+    def _for_user(self, source: Source, received: ValidModel) -> rules.Received:
         # By the signature, since another node may have sent further arrays.
         names = [spec.name for spec in self.validator.signature]
         arrays = {name: _read_only(received.model[name]) for name in names}

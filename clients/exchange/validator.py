@@ -29,7 +29,7 @@ from .notes import NOTHING_HEARD, Heard, Notes
 
 
 @dataclass(frozen=True, slots=True)
-class Received:
+class ValidModel:
     """A valid model, or a part of one, with the notes of its holder."""
 
     id: ModelId
@@ -53,9 +53,9 @@ def not_trained(node: int, failure: str) -> str:
     return f"node {node} has not trained: {failure}"
 
 
-def heard_in(answer: Received | Missing) -> Heard:
+def heard_in(answer: ValidModel | Missing) -> Heard:
     """Return the notes of an answer, if it has any."""
-    if isinstance(answer, Received | Unusable):
+    if isinstance(answer, ValidModel | Unusable):
         return Heard({answer.id: answer.notes})
     return NOTHING_HEARD
 
@@ -89,7 +89,7 @@ class ModelValidator:
 
     def accept(
         self, id: ModelId, answer: Model | Missing, part: Signature | None = None
-    ) -> Received | Missing:
+    ) -> ValidModel | Missing:
         """Return the decoded model; ``part`` is its signature if the answer is only a part of it.
 
         An invalid model counts as missing, with the reason: a remote fault never raises here.
@@ -112,11 +112,11 @@ class ModelValidator:
         try:
             if part is None:
                 model, _ = self._decoded(id, answer, self.signature, whose)
-                return Received(id, model, notes)
+                return ValidModel(id, model, notes)
             sent = tuple(one for one in part if one.name in answer or one.name not in notes.tied)
             model, base = self._decoded(id, answer, sent, whose)
             rounded = frozenset(rounded_names(answer))
-            return Received(id, ties.with_zeros(model, part), notes, base, rounded)
+            return ValidModel(id, ties.with_zeros(model, part), notes, base, rounded)
         except ModelError as error:
             return _unusable(id, "refused", str(error), notes)
         except NoBase as error:

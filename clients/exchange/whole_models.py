@@ -39,7 +39,7 @@ from .fetcher import Fetcher, OwnModel, free_memory, is_large
 from .frozen import frozen_in, only_rounded
 from .notes import Notes
 from .publisher import Outgoing, Publisher
-from .validator import Received
+from .validator import ValidModel
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ class WholeModels(Averaging):
         )
 
     def completed(
-        self, mixed: dict[str, np.ndarray], slot: int, round: int, own: Received | None
+        self, mixed: dict[str, np.ndarray], slot: int, round: int, own: ValidModel | None
     ) -> dict[str, np.ndarray]:
         """Return a sum with what only ``slot`` has: private and frozen arrays, a codec's errors."""
         if own is None or not own.model:
@@ -138,7 +138,7 @@ class WholeModels(Averaging):
 
     def _added(
         self, mixture: AnyMixture, sources: Sequence[Source], round: int
-    ) -> tuple[Sum, Received | None, dict[int, int]]:
+    ) -> tuple[Sum, ValidModel | None, dict[int, int]]:
         """Fetch and add the models; also return the own one, and the rounds of stale ones by slot.
 
         Only models of the last round of a segment are never stale. The segment ends when all nodes
@@ -154,12 +154,12 @@ class WholeModels(Averaging):
         rounds = {}
         for source in sources:
             answer = next(answers)
-            if source.slot == mixture.own and isinstance(answer, Received):
+            if source.slot == mixture.own and isinstance(answer, ValidModel):
                 if self._can_free(answer, mixture):
                     answer = self.fetcher.freeable(answer)
                 own = answer
             counts = terms.add(source, answer)
-            if isinstance(answer, Received):
+            if isinstance(answer, ValidModel):
                 used = answer.notes.round or round
                 if counts and oldest and used != round:
                     rounds[source.slot] = used
@@ -170,7 +170,7 @@ class WholeModels(Averaging):
             del answer
         return terms, own, rounds
 
-    def _can_free(self, own: Received, mixture: AnyMixture) -> bool:
+    def _can_free(self, own: ValidModel, mixture: AnyMixture) -> bool:
         """Return whether to free the own model after its turn: only missing models need it then."""
         if mixture.needs_own or own.notes.frozen or own.id.node != self.link.context.node:
             return False

@@ -23,7 +23,7 @@ from ..fetched_sum import Sum, mean_examples, mean_late_share, new_mixture
 from ..fetcher import Fetcher
 from ..model_parts import ModelParts, Team
 from ..notes import NOTHING_HEARD, Heard, Notes
-from ..validator import Received, heard_in
+from ..validator import ValidModel, heard_in
 
 _WITNESSES = 3
 """The typical models that a sum names: several, so that a reader whose own differs is outvoted."""
@@ -62,14 +62,14 @@ class PartSums:
     """Holder -> its messages that have arrived."""
     _rest: Model | None = None  # the bool and integer tensors of the slot's own model
 
-    def over(self, cell: Cell, place: int, attempt: Attempt) -> Received:
+    def over(self, cell: Cell, place: int, attempt: Attempt) -> ValidModel:
         """Return a part's sum over a cell."""
         (found,) = self.each_over(cell, [place], attempt, {})
         return found
 
     def each_over(
-        self, cell: Cell, places: Sequence[int], attempt: Attempt, own: dict[int, Received]
-    ) -> Iterator[Received]:
+        self, cell: Cell, places: Sequence[int], attempt: Attempt, own: dict[int, ValidModel]
+    ) -> Iterator[ValidModel]:
         """Yield the sums of these parts over a cell.
 
         Their terms are asked for together, so the line is not idle while the last term of one part
@@ -88,7 +88,9 @@ class PartSums:
         for place in places:
             yield self._of_models(cell, place, attempt, answers)
 
-    def alike(self, cell: Cell, sums: dict[int, Received], attempt: Attempt) -> dict[int, Received]:
+    def alike(
+        self, cell: Cell, sums: dict[int, ValidModel], attempt: Attempt
+    ) -> dict[int, ValidModel]:
         """Return part -> its sum over a cell, without the models that any of these sums lacks."""
         while True:  # each turn but the last finds further missing models
             lacking = {place: set(one.notes.missing_slots or ()) for place, one in sums.items()}
@@ -101,7 +103,7 @@ class PartSums:
 
     def fetch(
         self, wanted: Sequence[tuple[int, int, Cell]], attempt: Attempt, into: Model | None = None
-    ) -> Iterator[tuple[Received | None, Model]]:
+    ) -> Iterator[tuple[ValidModel | None, Model]]:
         """Yield the valid sum and its message for each node, part and cell; else None.
 
         The parts may be received ``into`` their places in a whole model, whether valid or not.
@@ -113,7 +115,7 @@ class PartSums:
         views = {id: part.of(into) for id, part in zip(ids, parts, strict=True)} if into else {}
         answers = self.fetcher.fetch_sums(ids, signatures, team.round, views)
         for (node, _, cell), (answer, message) in zip(wanted, answers, strict=True):
-            if isinstance(answer, Received):
+            if isinstance(answer, ValidModel):
                 self.transfers[node] += 1
                 yield (answer if self._is_over(cell, answer.notes) else None), message
                 continue
@@ -148,10 +150,10 @@ class PartSums:
         cell: Cell,
         place: int,
         attempt: Attempt,
-        own: Received | None,
+        own: ValidModel | None,
         asked: Collection[Cell],
-        answers: Iterator[tuple[Received | None, Model]],
-    ) -> Received:
+        answers: Iterator[tuple[ValidModel | None, Model]],
+    ) -> ValidModel:
         """Add up the sums of a cell's children; the next ``answers`` are for those ``asked``."""
         team, node = self.team, self.link.context.node
         terms = self._new_terms()
@@ -175,8 +177,8 @@ class PartSums:
         return [source for source in sources if source.slot not in attempt.without]
 
     def _of_models(
-        self, cell: Cell, place: int, attempt: Attempt, answers: Iterator[Received | Missing]
-    ) -> Received:
+        self, cell: Cell, place: int, attempt: Attempt, answers: Iterator[ValidModel | Missing]
+    ) -> ValidModel:
         """Add up a part of a cell's models, which are the next ``answers``."""
         team = self.team
         part_slot, slots = team.slots[place], team.slots[cell.members.start : cell.members.stop]
@@ -203,7 +205,7 @@ class PartSums:
         mixture = new_mixture(self.options, VACANT, is_exact=True, in_parts=True)
         return _Terms(Sum(mixture), self.parts.signature, len(self.team.slots))
 
-    def _has_any(self, found: Received, cell: Cell, slots: frozenset[int]) -> bool:
+    def _has_any(self, found: ValidModel, cell: Cell, slots: frozenset[int]) -> bool:
         """Return whether a sum over a cell has the model of one of these slots."""
         unwanted = slots.difference(found.notes.missing_slots or ())
         return any(self.team.member(slot) in cell.members for slot in unwanted)
@@ -229,10 +231,10 @@ class _Terms:
     size: int
     missing: set[int] = field(default_factory=set)
     _failed: set[int] = field(default_factory=set)
-    _added: list[tuple[Received, int]] = field(default_factory=list)
+    _added: list[tuple[ValidModel, int]] = field(default_factory=list)
     """Each term without its arrays, and the number of models in it."""
 
-    def add_model(self, source: Source, answer: Received | Missing) -> None:
+    def add_model(self, source: Source, answer: ValidModel | Missing) -> None:
         if isinstance(answer, Missing):
             self.missing.add(source.slot)
             if answer.kind == FAILED:
@@ -241,14 +243,14 @@ class _Terms:
             notes = replace(answer.notes, witnesses=(source.slot,))
             self._add(source, replace(answer, notes=notes), 1)
 
-    def add_sum(self, found: Received, num_slots: int) -> None:
+    def add_sum(self, found: ValidModel, num_slots: int) -> None:
         missing = found.notes.missing_slots or ()
         self.missing.update(missing)
         self._failed.update(set(missing).intersection(found.notes.failed_slots))
         if count := num_slots - len(missing):
             self._add(Source(len(self._added), found.id.node, count / self.size), found, count)
 
-    def finish(self, id: ModelId) -> Received:
+    def finish(self, id: ModelId) -> ValidModel:
         added = [one for one, _ in self._added]
         tied = ties.common([one.notes.tied for one in added], self.signature)
         left_out = {name for one in added for name in ties.left_out(one.notes.tied, self.signature)}
@@ -263,9 +265,9 @@ class _Terms:
         )
         base = next((one.base for one in added if one.base), None)
         rounded = frozenset(name for one in added for name in one.rounded)
-        return Received(id, self.sum.finish(), notes, base, rounded)
+        return ValidModel(id, self.sum.finish(), notes, base, rounded)
 
-    def _add(self, source: Source, term: Received, count: int) -> None:
+    def _add(self, source: Source, term: ValidModel, count: int) -> None:
         # Only the arrays of the signature were validated, and a part has no others.
         names = (spec.name for spec in self.signature if spec.name in term.model)
         floats = {name: term.model[name] for name in names if term.model[name].dtype.kind in "fc"}

@@ -28,7 +28,7 @@ from ....server_free.plans import VACANT
 from .. import ties
 from ..model_parts import Team
 from ..notes import Notes
-from ..validator import Received
+from ..validator import ValidModel
 from .part_sums import Attempt, PartSums
 
 
@@ -53,7 +53,7 @@ class Walk:
         """Compute and publish the sums that this node owns; those of the top cell are averages."""
         team, signature = self.sums.team, self.sums.parts.signature
         self._path = (attempt.one_tree or team.top).path(team.member(self.sums.slot))
-        below: dict[int, Received] = {}
+        below: dict[int, ValidModel] = {}
         for cell, parent in zip(self._path, [*self._path[1:], None], strict=True):
             owned = [place for place in attempt.places if self._owns(cell, place)]
             for place, found in self._added(cell, owned, attempt, below):
@@ -111,8 +111,8 @@ class Walk:
         self.sums.link.publish(id, message, others, replaces, keep=self.sums.team.is_closing)
 
     def _added(
-        self, cell: Cell, places: Sequence[int], attempt: Attempt, below: dict[int, Received]
-    ) -> Iterable[tuple[int, Received]]:
+        self, cell: Cell, places: Sequence[int], attempt: Attempt, below: dict[int, ValidModel]
+    ) -> Iterable[tuple[int, ValidModel]]:
         """Return each part with its sum; one at a time, unless they must have the same models."""
         sums = zip(places, self.sums.each_over(cell, places, attempt, below), strict=True)
         return self.sums.alike(cell, dict(sums), attempt).items() if attempt.one_tree else sums
@@ -142,7 +142,7 @@ class Walk:
         self,
         place: int,
         attempt: Attempt,
-        average: Received,
+        average: ValidModel,
         message: Model,
         replaces: Sequence[ModelId] = (),
     ) -> None:
@@ -156,13 +156,13 @@ class Walk:
             self.publish(id, message, readers, replaces)
         self._write(place, average)
 
-    def _write(self, place: int, average: Received) -> None:
+    def _write(self, place: int, average: ValidModel) -> None:
         team = self.sums.team
         if average.notes.witnesses:  # else it has no model
             part = self.sums.parts.part(team.round, team.slots[place])
             part.write(ties.with_zeros(average.model, part.signature()), self._model)
 
-    def _encoded(self, place: int, average: Received) -> tuple[Received, Model]:
+    def _encoded(self, place: int, average: ValidModel) -> tuple[ValidModel, Model]:
         """Return an average as all nodes see it, and its message."""
         team, signature = self.sums.team, self.sums.parts.signature
         floats = _sent(average, signature)
@@ -214,6 +214,6 @@ class Walk:
         return sum(self._owns(cell, place) for cell in self._path)
 
 
-def _sent(found: Received, signature: Signature) -> Model:
+def _sent(found: ValidModel, signature: Signature) -> Model:
     left_out = ties.left_out(found.notes.tied, signature)
     return {name: one for name, one in found.model.items() if name not in left_out}

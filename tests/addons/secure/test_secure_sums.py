@@ -17,7 +17,7 @@ from flwr_gossip.addons.secure import masks, notes
 from flwr_gossip.addons.secure.keys import AttemptKeys
 from flwr_gossip.addons.secure.masks import MODULUS, Vector, added_up
 from flwr_gossip.addons.secure.metrics import MOST_NUMBERS, Reply
-from flwr_gossip.addons.secure.notes import PASS, Hello, Message, from_model, to_model
+from flwr_gossip.addons.secure.notes import PASS, Hello, SumMessage, from_model, to_model
 from flwr_gossip.addons.secure.pooling import NO_MODEL, Heads, Input
 from flwr_gossip.addons.secure.protocol import (
     ATTEMPTS,
@@ -184,7 +184,7 @@ def test_a_copy_of_another_members_key_does_not_cancel_its_mask(monkeypatch):
 def test_a_member_whose_key_hides_nothing_is_left_out(key):
     def deliver(sender, reader, step, message):
         if sender == 3 and isinstance(message.note, Hello):
-            return Message(msgspec.structs.replace(message.note, key=key))
+            return SumMessage(msgspec.structs.replace(message.note, key=key))
         return message
 
     for end in ends_of(members_for(4), deliver)[:3]:
@@ -308,7 +308,7 @@ def test_false_messages_raise_nothing_and_leave_no_member_waiting(seeds):
 def test_a_false_token_is_noticed():
     def deliver(sender, reader, step, message):
         if (sender, step) == (0, Step.ACK):
-            return Message(msgspec.structs.replace(message.note, token=bytes(32)))
+            return SumMessage(msgspec.structs.replace(message.note, token=bytes(32)))
         return message
 
     assert all("did not cancel" in end.reason for end in ends_of(members_for(3), deliver)[1:])
@@ -402,7 +402,7 @@ def test_the_largest_replies_fit_into_the_messages(reply):
     head = heads.head(own)
     hello = Hello(bytes(32), bytes(32), True, (), own.about(SECURE))
     for note in (hello, notes.Part(bytes(32), masks.head_bytes((1, *head)))):
-        assert from_model(to_model(Message(note))).note == note
+        assert from_model(to_model(SumMessage(note))).note == note
     assert heads.result(0, own, head)[0].metrics["a"] == 1.0
 
 

@@ -76,23 +76,23 @@ Note = Hello | Part | Sum | Ack | Release | Pass
 _DECODER: msgspec.msgpack.Decoder[Note] = msgspec.msgpack.Decoder(Note)
 
 
-class Message(NamedTuple):
+class SumMessage(NamedTuple):
     """A note, and the arrays that go with it."""
 
     note: Note
     body: Body = ()
 
 
-PASS = Message(Pass())
+PASS = SumMessage(Pass())
 
 
-def to_model(message: Message) -> Model:
+def to_model(message: SumMessage) -> Model:
     """Return a message in the form in which peers store it."""
     note = np.frombuffer(msgspec.msgpack.encode(message.note), np.uint8)
     return {_NOTE: note, **{str(place): array for place, array in enumerate(message.body)}}
 
 
-def from_model(model: Model) -> Message:
+def from_model(model: Model) -> SumMessage:
     """Return the message that another member has published; raises ``WireError`` if invalid."""
     names = [str(place) for place in range(len(model) - 1)]
     if list(model) != [_NOTE, *names] or len(names) > len(_RINGS):
@@ -106,4 +106,4 @@ def from_model(model: Model) -> Message:
         note = _DECODER.decode(model[_NOTE].tobytes())
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise WireError(f"its note is invalid: {brief(str(error), 200)}") from None
-    return Message(note, tuple(model[name] for name in names))
+    return SumMessage(note, tuple(model[name] for name in names))

@@ -55,7 +55,7 @@ from ...server_free.support.logs import counted, node_list
 from . import masks
 from .keys import AttemptKeys, public_key_of
 from .masks import Body, Partition, Vector
-from .notes import Ack, Hello, Message, Part, Release, Sum
+from .notes import Ack, Hello, Part, Release, Sum, SumMessage
 
 ATTEMPTS = 3
 
@@ -67,7 +67,7 @@ OTHER_CONDITIONS = -2
 
 N = TypeVar("N", Part, Sum, Ack, Release)
 
-Heard = Mapping[int, Message]
+Heard = Mapping[int, SumMessage]
 """Sender -> its message of a step. Those that have not arrived, or are invalid, are left out."""
 
 
@@ -160,8 +160,8 @@ class Turn(NamedTuple):
     attempt: int
     step: Step
     senders: frozenset[int]
-    to_all: Message | None = None
-    to_each: Mapping[int, Message] | None = None
+    to_all: SumMessage | None = None
+    to_each: Mapping[int, SumMessage] | None = None
 
 
 class Opened(NamedTuple):
@@ -276,7 +276,7 @@ class Member:
         parts = {node: self._partition.part(vector.body, node) for node in group.members}
         self._held = Vector(vector.head, tuple(array.copy() for array in parts.pop(self.node)))
         note = Part(self._keys.context, masks.head_bytes(vector.head))
-        to_each = {node: Message(note, part) for node, part in parts.items()}
+        to_each = {node: SumMessage(note, part) for node, part in parts.items()}
         return self._turn(Step.PARTS, group.members)._replace(to_each=to_each)
 
     def _after_parts(self, heard: Heard) -> Next:
@@ -398,7 +398,7 @@ class Member:
         body: Body = (),
     ) -> Turn:
         self._step = step
-        to_all = None if note is None else Message(note, body)
+        to_all = None if note is None else SumMessage(note, body)
         return Turn(self.attempt, step, frozenset(senders) - {self.node}, to_all)
 
     def _notes(self, kind: type[N], heard: Heard) -> dict[int, N]:

@@ -16,7 +16,7 @@ from ...server_free.sections.secure_sums import Secure
 from .masks import SECRET_BYTES, WORD_BYTES, Body
 from .metrics import Reply
 from .noise import NoisyBodies
-from .notes import Ack, Hello, Message, Note, Part, Release, Sum, to_model
+from .notes import Ack, Hello, Note, Part, Release, Sum, SumMessage, to_model
 from .pooling import Heads, Input, group_of
 from .protocol import Step
 from .updates import StartModel
@@ -98,4 +98,4 @@ def _steps(size: int, about: bytes, num_words: int, body_bytes: int) -> StepByte
 
 
 def _encoded(note: Note, body: Body = ()) -> int:
-    return encoded_bytes(signature(to_model(Message(note, body))))
+    return encoded_bytes(signature(to_model(SumMessage(note, body))))

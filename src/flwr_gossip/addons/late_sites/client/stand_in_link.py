@@ -35,7 +35,7 @@ from ....clients.exchange.averaging import Mixed
 from ....clients.exchange.fetcher import initial_arrays, without_waiting
 from ....clients.exchange.model_parts import ModelParts
 from ....clients.exchange.notes import Notes
-from ....clients.exchange.validator import ModelValidator, Received
+from ....clients.exchange.validator import ModelValidator, ValidModel
 from ....server_free.arrays.models import Model, metadata_of, with_metadata
 from ....server_free.arrays.roles import Array
 from ....server_free.errors import PeerError, WireError
@@ -234,7 +234,7 @@ class StandInLink:
         for holder in dict.fromkeys([*([node] if has_own else []), *start.holders]):
             id = ModelId(start.stored, start.number, holder, Kind.ORDERED)
             (answer,) = self._link.fetch([id], without_waiting(self._timeouts))
-            if isinstance(found := self._validator.accept(id, answer), Received):
+            if isinstance(found := self._validator.accept(id, answer), ValidModel):
                 return found.model
             if found.kind == "dropped":
                 advice = "This node began so late that they no longer had it."

@@ -10,7 +10,7 @@ from ....clients.exchange.fallback import Fallback, NotArrived, missing_models, 
 from ....clients.exchange.fetcher import Fetcher
 from ....clients.exchange.notes import NOTHING_HEARD, Heard, Notes
 from ....clients.exchange.publisher import Outgoing, Publisher
-from ....clients.exchange.validator import Received, heard_in
+from ....clients.exchange.validator import ValidModel, heard_in
 from ....server_free.arrays.models import Model
 from ....server_free.compression import Base
 from ....server_free.messages import MissingModel, replaced_by
@@ -44,7 +44,7 @@ class GroupMean(Averaging):
         for source in sorted(row, key=lambda one: (one.node != node, one.slot != slot)):
             answer = self.fetcher.fetch(ModelId(round, source.slot, source.node))
             heard |= heard_in(answer)
-            if isinstance(answer, Received):
+            if isinstance(answer, ValidModel):
                 missing = self._left_out(answer.notes, slot, round)
                 return Mixed(
                     dict(answer.model),

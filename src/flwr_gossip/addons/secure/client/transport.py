@@ -17,7 +17,7 @@ from ....server_free.peers.client.interface import Publication
 from ....server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
 from ....server_free.plans import Source
 from ....server_free.support.logs import RateLimitedLog, brief
-from ..notes import PASS, Message, from_model, to_model
+from ..notes import PASS, SumMessage, from_model, to_model
 from ..protocol import ATTEMPTS, Member, Opened, Skipped, Step, Turn
 
 _STEPS = len(Step)
@@ -87,10 +87,10 @@ class Transport:
     def _passes(self, places: range | list[int], planned: frozenset[int]) -> Iterator[Publication]:
         for place in places:
             attempt, step = divmod(place, _STEPS)
-            to_each: dict[int, Message] | None = {} if step == Step.PARTS else None
+            to_each: dict[int, SumMessage] | None = {} if step == Step.PARTS else None
             yield from self._sent(Turn(attempt, Step(step), frozenset(), None, to_each), planned)
 
-    def _heard(self, place: int, senders: list[int]) -> dict[int, Message]:
+    def _heard(self, place: int, senders: list[int]) -> dict[int, SumMessage]:
         node = self.link.context.node
         # Each reader begins with another sender, so that all lines are used at once.
         senders = sorted(senders, key=lambda sender: (sender < node, sender))

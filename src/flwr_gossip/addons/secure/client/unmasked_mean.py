@@ -16,7 +16,7 @@ from ....clients.exchange.fetcher import Fetcher, initial_arrays
 from ....clients.exchange.notes import Heard, Notes
 from ....clients.exchange.omissions import OmittingLink
 from ....clients.exchange.publisher import Outgoing, Publisher
-from ....clients.exchange.validator import Received, heard_in, not_trained
+from ....clients.exchange.validator import ValidModel, heard_in, not_trained
 from ....clients.user.records import split
 from ....server_free.arrays.models import Model, Signature, num_bytes
 from ....server_free.compression import Base
@@ -199,7 +199,7 @@ class UnmaskedMean:
 
     def _read(
         self, sources: Sequence[Source], round: int
-    ) -> Iterator[tuple[Source, Received | Missing, Input | None]]:
+    ) -> Iterator[tuple[Source, ValidModel | Missing, Input | None]]:
         """Yield each source with its answer, and with its input if it is a member."""
         wanted = [ModelId(round, source.slot, source.node) for source in sources]
         left_out = self._left_out(round)
