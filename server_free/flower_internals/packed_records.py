@@ -66,6 +66,8 @@ def as_builtin(value: Any) -> Any:
 def read_head(packed: memoryview, kind: type[Head]) -> tuple[Head, memoryview]:
     """Return the head, and the data behind it; raises ``MsgspecError``."""
     start = _LENGTH_BYTES + int.from_bytes(packed[:_LENGTH_BYTES], "little")
+    if start > len(packed):
+        raise msgspec.DecodeError(f"it has {len(packed)} bytes, but its head announces {start}")
     return msgspec.msgpack.decode(packed[_LENGTH_BYTES:start], type=kind), packed[start:]
 
 

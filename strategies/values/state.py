@@ -124,8 +124,8 @@ class RunState:
                     self.devices = change.devices or self.devices
                 case OrderedChange():
                     self.current = change.current or self.current
-                    self.without_final_model = (
-                        change.without_final_model or self.without_final_model
+                    self.without_final_model = _newer(
+                        change.without_final_model, self.without_final_model
                     )
                     self.updates = _newer(change.updates, self.updates)
                     result.late_updates.extend(change.late_updates)

@@ -70,3 +70,9 @@ def test_damaged_bytes_raise_only_our_error(place: int, wrong: bytes) -> None:
         unpack_reply(data[:place] + wrong + data[place + len(wrong) :], asked)
     with pytest.raises(WireError):
         unpack_reply(data[:place], asked)
+
+
+def test_a_head_that_is_longer_than_the_message_is_refused() -> None:
+    packed = b"".join(pack(Message(RecordDict(), 1, "query")))
+    with pytest.raises(WireError, match="its head announces"):
+        unpack(len(packed).to_bytes(8, "little") + packed[8:])

@@ -173,6 +173,12 @@ def test_a_report_of_the_same_runs_gives_the_same_answer(tmp_path):
     assert verdicts == {"keep-server", "drop-server", "no-clear-difference"}
 
 
+@pytest.mark.parametrize("slower", [9.0, 10.0, 11.0])
+def test_a_side_that_the_limit_has_cut_off_has_lost(slower, tmp_path):
+    found = answer(tmp_path, MadeUp(sides((1, 1, 1), (slower,) * 3)))
+    assert found.verdict == "keep-server"
+
+
 def test_the_server_is_as_fast_as_its_best_settings(tmp_path):
     def round_s(trial):
         return 1.0 if trial.entrant == OWN else 0.3 if trial.entrant.has_server else 0.5

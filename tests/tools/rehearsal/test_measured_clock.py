@@ -105,3 +105,11 @@ def test_rounds_that_are_not_played_take_as_long_as_those_of_their_kind(
     times = OrderTimes(plan, speed, every)
     found = [times.order_s(last - 9, last) for last in lasts]
     assert found == pytest.approx(orders_s(plan, speed, *lasts, every=every), rel=0.1)
+
+
+def test_the_slow_first_turns_of_idle_nodes_are_not_charged_to_all_later_rounds(monkeypatch):
+    monkeypatch.setattr(measured_clock, "_MOST_PLAYED", 8)
+    plan = Teleportation(4, "complete").plan(20, 100)
+    speed = MeasuredSpeed([5.0] * 20, [2.0] * 20, [0.0] * 20)
+    (played,) = orders_s(plan, speed, 100)
+    assert OrderTimes(plan, speed, None).order_s(1, 100) == pytest.approx(played, rel=0.02)

@@ -51,12 +51,22 @@ class FinishedTrial:
 
     def finish(self, goal: Goal) -> Finish:
         """Return the run as the judge sees it. One that has failed counts as slow."""
-        curve = self.result.curve
         values = self.values(goal.metric)
         gain = max((-value if goal.is_loss else value for value in values), default=-inf)
         if point := self.result.arrival(goal):
             return Finish(point.seconds, point.not_before or point.seconds, gain)
-        return Finish(inf, curve[-1].seconds if curve else self.trial.max_seconds or inf, gain)
+        return Finish(inf, self._tried_s(), gain)
+
+    def _tried_s(self) -> float:
+        """Return the time up to which it is known that the run had no further model."""
+        trial, result = self.trial, self.result
+        if not (result.curve and result.strategy):
+            return trial.max_seconds or inf
+        last = result.curve[-1]
+        has_rounds_left = last.round < (trial.num_rounds or result.strategy.num_rounds)
+        if trial.max_seconds and has_rounds_left and not result.was_cut:
+            return trial.max_seconds  # the next round would not have fitted
+        return last.seconds
 
 
 class Progress(Protocol):

@@ -181,36 +181,65 @@ class OrderTimes:
     """The durations of a run's orders, of which the clock plays only the first rounds.
 
     A later round takes as long as the played ones of its kind did on average: the first round of
-    an order is slower than the others, and so is one with an evaluation.
+    an order is slower than the others, and so is one with an evaluation. A node's first turn in an
+    order costs extra, and the played rounds have more of these than later ones. So a second
+    timeline plays them without that cost, which is then added to the rounds that have such a turn.
     """
 
     def __init__(self, plan: Plan, speed: MeasuredSpeed, evaluate_every: int | None) -> None:
+        self._plan = plan
         self._timeline = MeasuredTimeline(plan, speed)
+        self._warm = MeasuredTimeline(plan, replace(speed, first_s=speed.round_s))
         self._every = evaluate_every
         self._evaluation_s = max(speed.evaluation_s)
         self._num_played = plan.num_rounds
         if not speed.sequential:
-            self._num_played = min(_MOST_PLAYED, max(_FEWEST_PLAYED, affordable_rounds(plan)))
+            self._num_played = min(_MOST_PLAYED, max(_FEWEST_PLAYED, 2 * affordable_rounds(plan)))
         self._sums_s = defaultdict[_Kind, float](float)
         self._counts = Counter[_Kind]()
+        self._extra_s = 0.0
+        self._num_cold = 0  # the played rounds with a first turn
 
     def order_s(self, first: int, last: int) -> float:
         """Return the seconds of the next order, until all nodes have finished its rounds."""
-        kinds = [(t == first, _evaluates(t, self._every)) for t in range(first, last + 1)]
-        played_s: list[float] = []
-        if first <= self._num_played:
-            played_s = self._timeline.play_order(min(last, self._num_played), self._every).rounds_s
-        for place, seconds in enumerate(played_s):
-            if first + place > 1:  # round 1 has no exchange
-                self._sums_s[kinds[place]] += seconds
-                self._counts[kinds[place]] += 1
-        return sum(played_s) + sum(map(self._usual_s, kinds[len(played_s) :]))
+        end = min(last, self._num_played)
+        played_s = sum(self._timeline.play_order(end, self._every).rounds_s) if first <= end else 0
+        if self._num_played >= self._plan.num_rounds:
+            return played_s
+        cold = _with_first_turns(self._plan, first, last)
+        if first <= end:
+            warm_s = self._warm.play_order(end, self._every).rounds_s
+            self._extra_s += played_s - sum(warm_s)
+            self._num_cold += sum(round <= end for round in cold)
+            for round, seconds in enumerate(warm_s, first):
+                if round > 1:  # round 1 has no exchange
+                    self._sums_s[self._kind(round, first)] += seconds
+                    self._counts[self._kind(round, first)] += 1
+        later = range(max(first, end + 1), last + 1)
+        extra_s = self._extra_s / self._num_cold * sum(round > end for round in cold)
+        return played_s + extra_s + sum(self._usual_s(self._kind(t, first)) for t in later)
+
+    def _kind(self, round: int, first: int) -> _Kind:
+        return round == first, _evaluates(round, self._every)
 
     def _usual_s(self, kind: _Kind) -> float:
         if self._counts[kind]:
             return self._sums_s[kind] / self._counts[kind]
         _, evaluates = kind
         return sum(self._sums_s.values()) / self._counts.total() + evaluates * self._evaluation_s
+
+
+def _with_first_turns(plan: Plan, first: int, last: int) -> list[int]:
+    """Return the rounds of an order in which a node has its first turn."""
+    started: set[int] = set()
+    rounds = []
+    for round in range(first, last + 1):
+        if len(started) == plan.num_nodes:
+            break
+        if not started.issuperset(holders(plan, round)):
+            started.update(holders(plan, round))
+            rounds.append(round)
+    return rounds
 
 
 def _evaluates(round: int, every: int | None) -> bool:
