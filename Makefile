@@ -55,6 +55,7 @@ FLOWER_TESTS := tests/strategies/bridge tests/tools/deploy tests/tools/superviso
     packed_messages.py) \
     $(addprefix tests/strategies/test_, client_errors.py flower_stop.py joining.py like_fedavg.py \
     private.py silent_nodes.py sizes.py) \
+    $(addprefix tests/strategies/control/test_, grid_patch.py leases.py) \
     $(addprefix tests/clients/test_, bad_input.py records.py styles.py) \
     $(addprefix tests/addons/, serverless/test_serverless.py serverless/test_serverless_old_api.py \
     serverless/test_server_optimizers.py serverless/test_own_loops.py privacy/test_privacy_budget.py \

@@ -162,6 +162,7 @@ def test_a_removed_site_is_cut_off_within_a_stream(start: Start, tmp_path: Path,
             next(call(fetch_request(asking, FIRST, 30, challenge)))
 
 
+@pytest.mark.usefixtures("idle_clock")
 def test_a_member_relays_for_members_only(start: Start) -> None:
     holder, reader, relay = start(), start(), start()
     run = replace(run_of(holder, reader, relay), relayed=(Relayed(1, 0, 2),))
