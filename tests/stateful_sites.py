@@ -140,11 +140,13 @@ class Sites:
 
 
 @contextmanager
-def deployed_sites(num_nodes: int = 3, stores: Path | None = None, **more: Any) -> Iterator[Sites]:
+def deployed_sites(
+    num_nodes: int = 3, stores: Path | None = None, own_key: bool = False, **more: Any
+) -> Iterator[Sites]:
     """Yield sites with a peer each."""
     with ExitStack() as stack:
         folders = [stores and Store(stores / str(node)) for node in range(num_nodes)]
-        hosts = [stack.enter_context(PeerHost(store=store)) for store in folders]
+        hosts = [stack.enter_context(PeerHost(store=store, own_key=own_key)) for store in folders]
         yield Sites(num_nodes, hosts, **more)
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import grpc
 
 from ...errors import PeerError
+from ...membership import NO_MEMBERS
 from ..addresses import grpc_target
 from ..own_keys import name_of
 from ..tls import channel_credentials
@@ -93,7 +94,9 @@ def _node_options() -> tuple[tuple[str, int], ...]:
 
 def check_own_peer(info: PeerInfo, context: RunContext) -> None:
     """Raise ``PeerError`` unless this client can use the key by which the run knows its node."""
-    if info.certificate != context.members.certificate_of(context.node):
+    # Without a member list, as for a message of the project, it only uses its own peer.
+    is_member = context.members != NO_MEMBERS
+    if is_member and info.certificate != context.members.certificate_of(context.node):
         raise PeerError(
             f"the peer of node {context.node} has another key than when it joined the run, so "
             "other peers refuse it until it has joined again"

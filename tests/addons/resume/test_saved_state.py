@@ -225,6 +225,15 @@ def test_a_repeated_query_changes_the_state_once(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_probes")
+def test_the_state_of_a_first_query_is_saved_by_peers_with_their_own_keys(tmp_path, caplog) -> None:
+    with deployed_sites(2, own_key=True) as sites:
+        result = sites.start(serverless(Querying(), checkpoint=tmp_path), 2)
+    assert "not saved" not in caplog.text
+    assert (result.failures, result.missing_models) == ({}, [])
+
+
+@pytest.mark.slow
 def test_a_node_that_has_only_answered_queries_keeps_its_state(tmp_path: Path) -> None:
     class InTurn(Querying):
         def configure_train(self, server_round: int, *arguments: Any) -> Any:

@@ -70,6 +70,7 @@ class MadeUp:
             curve = [Point(t, t * seconds, {"accuracy": t * self.gain}) for t in range(11)]
             curve = [one for one in curve if one.seconds <= (trial.max_seconds or math.inf)]
             result = TrialResult(strategy=self.strategy, work=WORK, judge="a test", curve=curve)
+            result = msgspec.structs.replace(result, through_server=1000 * (len(curve) - 1))
             self.write_run(folder / "run", trial, curve)
         (folder / RESULT).write_bytes(msgspec.json.encode(result))
         return ""
@@ -177,6 +178,12 @@ def test_a_report_of_the_same_runs_gives_the_same_answer(tmp_path):
 def test_a_side_that_the_limit_has_cut_off_has_lost(slower, tmp_path):
     found = answer(tmp_path, MadeUp(sides((1, 1, 1), (slower,) * 3)))
     assert found.verdict == "keep-server"
+
+
+def test_the_traffic_of_a_row_is_that_of_its_rounds(tmp_path):
+    found = answer(tmp_path, MadeUp(sides((1, 1, 1), (2, 2, 2))), "0.3")
+    own = next(row for row in found.rows if row.settings == OWN)
+    assert (own.rounds, own.through_server) == ([3, 3, 3], 3000)
 
 
 def test_the_server_is_as_fast_as_its_best_settings(tmp_path):

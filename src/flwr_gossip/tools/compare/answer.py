@@ -16,7 +16,7 @@ from .entrants import PEER_TIMEOUT_S
 from .tournament import NUM_DRAWS, Standings
 from .trials import FinishedTrial
 from .turning import message_warning, turning_point
-from .values import OWN, Entrant, Goal, StrategyFacts
+from .values import OWN, Entrant, Goal, StrategyFacts, TrialResult
 from .wording import code_of
 
 Verdict = Literal["drop-server", "keep-server", "no-clear-difference", "incomplete"]
@@ -37,7 +37,7 @@ class EntrantRow(msgspec.Struct, frozen=True, kw_only=True):
     limit_seconds : float
         The simulated time that its last run was given.
     through_server, between_clients : int
-        The median bytes of its runs.
+        The median bytes of its runs; with a server, those up to the target.
     status : str
         "finished", "dropped" before the last draw, "skipped" since ``predicted_seconds`` left no
         hope, or "failed" with the ``error``.
@@ -159,6 +159,7 @@ def _where(winner: Entrant, strategy: StrategyFacts, was_scripts: bool) -> str:
 def _row(standings: Standings, entrant: Entrant) -> EntrantRow:
     runs, failure = standings.results[entrant], standings.failure(entrant)
     arrivals = [one.result.arrival(standings.goal) for one in runs]
+    through = [_through_server(one.result, standings.goal, entrant) for one in runs]
     status: Status = "finished" if len(runs) == NUM_DRAWS else "dropped"
     return EntrantRow(
         name=standings.name(entrant),
@@ -169,10 +170,18 @@ def _row(standings: Standings, entrant: Entrant) -> EntrantRow:
         median_seconds=standings.score(entrant),
         rounds=[point.round if point else None for point in arrivals],
         limit_seconds=_limit_s(runs[-1], standings.horizon_s),
-        through_server=int(median(one.result.through_server for one in runs)),
+        through_server=int(median(through)),
         between_clients=int(median(one.result.between_clients for one in runs)),
         error=failure.result.error if failure else "",
     )
+
+
+def _through_server(result: TrialResult, goal: Goal, entrant: Entrant) -> float:
+    """Return a run's bytes up to the goal. The project's own strategy has trained on after it."""
+    arrival = result.arrival(goal)
+    if entrant.has_server and arrival and arrival.round:  # its rounds all cost about the same
+        return result.through_server * arrival.round / result.curve[-1].round
+    return result.through_server
 
 
 def _limit_s(run: FinishedTrial, horizon_s: float) -> float:
