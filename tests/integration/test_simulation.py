@@ -173,7 +173,8 @@ def test_a_run_that_was_killed_is_resumed_after_its_last_checkpoint(played: Play
     assert not outcome.missing_models
     assert outcome.plan.to_json() == plan.to_json()
     (round,) = re.findall(r"Resuming after round (\d+) of the run in", played.run.text)
-    assert KILLED_AFTER <= int(round) < RESUMED.rounds
+    # The log has a round before the checkpoint has, and the kill may come between the two.
+    assert KILLED_AFTER - 1 <= int(round) < RESUMED.rounds
     # The app's list of trainings is restored, so it has each round once.
     expected = {(node, t) for t in range(1, 9) for node in range(NODES)}
     assert outcome.given.keys() == expected
