@@ -94,9 +94,9 @@ def _node_options() -> tuple[tuple[str, int], ...]:
 
 def check_own_peer(info: PeerInfo, context: RunContext) -> None:
     """Raise ``PeerError`` unless this client can use the key by which the run knows its node."""
-    # Without a member list, as for a message of the project, it only uses its own peer.
-    is_member = context.members != NO_MEMBERS
-    if is_member and info.certificate != context.members.certificate_of(context.node):
+    # A message of the project has no member list, and its client calls only its own peer.
+    has_members = context.members != NO_MEMBERS
+    if has_members and info.certificate != context.members.certificate_of(context.node):
         raise PeerError(
             f"the peer of node {context.node} has another key than when it joined the run, so "
             "other peers refuse it until it has joined again"

@@ -210,9 +210,7 @@ class Checkpoint:
                 with suppress(OSError):  # the end of the segment tries again, and reports it
                     self._write_members(change.members)
             case ProgressChange() if change.order:
-                with suppress(
-                    OSError
-                ):  # the segment's outcome meets the same error, and reports it
+                with suppress(OSError):  # the segment's end meets the same error, and reports it
                     self._append(SavedOrder.of(change.order))
             case ProgressChange() if change.reached:
                 with suppress(OSError):  # its time tells a resumed run how long this one has lived
