@@ -34,7 +34,6 @@ from harness.local_processes import (
     read,
     start,
     tail,
-    wait_until,
 )
 from harness.local_servers import (
     Certificates,
@@ -65,6 +64,7 @@ __all__ = [
 
 CONNECTION = "private"  # the name of the SuperLink in the config.toml of `flwr run`
 COMMAND_S = 60.0  # for a flwr command that only queries the SuperLink
+LOG_BEGINS = "Starting logstream"  # the last line of flwr's own before the ServerApp's output
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,10 +127,16 @@ def run_app(
     with start("run", command, home, environment(home)) as program:
         try:
             text = _follow(program, timeout_s, on_line)
+            info = _run_info(home, program)
+            # If the SuperLink fails to read the log, as when its database is busy, the stream ends
+            # as if the run had.
+            while not info["status"].startswith("finished"):
+                left_s = began + timeout_s - time.monotonic()
+                text = _follow_again(home, _run_id(program), text, left_s, on_line)
+                info = _run_info(home, program)
         except BaseException:
             _stop_run(home, program)
             raise
-    info = _run_info(home, program)
     traffic = info["network-traffic"]
     seconds = time.monotonic() - began
     output = RunOutput(
@@ -189,6 +195,27 @@ def _follow(program: Program, timeout_s: float, on_line: Callable[[str], None] |
             time.sleep(POLL_S)
 
 
+def _follow_again(
+    home: Path, run_id: str, text: str, timeout_s: float, on_line: Callable[[str], None] | None
+) -> str:
+    """Follow a run's log in a new stream, pass on the lines that ``text`` lacks, and return all."""
+    head, mark, known = text.partition(LOG_BEGINS)
+    num_known = known.count("\n")
+    num_read = 0
+
+    def pass_on(line: str) -> None:
+        nonlocal num_read
+        if num_read or LOG_BEGINS in line:
+            num_read += 1
+        if num_read > num_known and on_line is not None:
+            on_line(line)
+
+    command = [program_path("flwr"), "log", run_id, CONNECTION, "--stream"]
+    with start("log", command, home, environment(home)) as program:
+        _, _, again = _follow(program, timeout_s, pass_on).partition(LOG_BEGINS)
+    return head + mark + max(known, again, key=len)
+
+
 def _run_id(program: Program) -> str:
     found = re.search(r"started run (\d+)", read(program.log))
     if found is None:
@@ -197,16 +224,9 @@ def _run_id(program: Program) -> str:
 
 
 def _run_info(home: Path, program: Program) -> dict[str, Any]:
-    """Ask the SuperLink for the status of the ended run."""
-    info: dict[str, Any] = {}
-
-    def finished() -> bool:
-        text = _ask(home, "list", CONNECTION, "--run-id", _run_id(program), "--format", "json")
-        info.update(json.loads(text)["runs"][0])
-        return str(info["status"]).startswith("finished")
-
-    if not wait_until(finished, COMMAND_S):
-        raise LocalError(f"the run is {info['status']} though its output ended")
+    """Ask the SuperLink for the status of the run."""
+    text = _ask(home, "list", CONNECTION, "--run-id", _run_id(program), "--format", "json")
+    info: dict[str, Any] = json.loads(text)["runs"][0]
     return info
 
 

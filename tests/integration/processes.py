@@ -9,7 +9,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from harness.local_processes import HOME_VARIABLE, Program
+from flwr_gossip.server_free.files import Journal
+from harness.local_processes import HOME_VARIABLE, Program, wait_until
 
 
 def kill_all(program: Program) -> None:
@@ -22,8 +23,8 @@ def kill_all(program: Program) -> None:
     program.process.wait(100.0)
 
 
-def server_app_killer(text: str) -> Callable[[str], None]:
-    """Return an ``on_line`` function that kills the ServerApp's process once it prints ``text``."""
+def server_app_killer(text: str, once: Callable[[], bool] = lambda: True) -> Callable[[str], None]:
+    """Return an ``on_line`` function that kills the ServerApp after ``text``, ``once`` it may."""
     process = 0
 
     def on_line(line: str) -> None:
@@ -31,6 +32,17 @@ def server_app_killer(text: str) -> Callable[[str], None]:
         if found := re.search(r"ServerApp process (\d+)", line):
             process = int(found[1])
         if text in line:
+            assert wait_until(once, 100.0)
             os.kill(process, signal.SIGKILL)
 
     return on_line
+
+
+def killer_after(round: int, checkpoint: str) -> Callable[[str], None]:
+    """Return a :func:`server_app_killer` that waits for the checkpoint of a round."""
+
+    def is_saved() -> bool:  # the log shows a round before the checkpoint has it
+        records = Journal(Path(checkpoint, "run.jsonl")).records
+        return any(one.get("type") == "segment" and one["last"] >= round for one in records)
+
+    return server_app_killer(f"[ROUND {round}/", is_saved)

@@ -30,7 +30,7 @@ from harness.local_servers import ONE_PORT
 from harness.services import NGINX, Services, issue
 from integration.app.gossip_cases.task import initial, local_update, to_vector
 from integration.cases import APP, CLOSE, Case, Outcome, Played, check_numbers, play
-from integration.processes import kill_all, server_app_killer
+from integration.processes import kill_all, killer_after
 from needs_nginx import require_nginx
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -137,7 +137,7 @@ def runs(services: Services) -> Iterator[Runs]:
         first = replace(resumed, options={**RESUMED.options, "checkpoint": checkpoint})
         second_run = replace(resumed, options={**RESUMED.options, "resume": checkpoint})
         second_run = replace(second_run, plain=(ids[3], LARGE))
-        killer = server_app_killer(f"[ROUND {SEGMENT}/{ROUNDS}]")
+        killer = killer_after(SEGMENT, checkpoint)
         killed = play(link, [first], timeout_s=300.0, on_line=killer, check=False)
         cases = [second_run, *(replace(one, hidden=(ids[LOST],)) for one in (REHEARSED, REFUSED))]
         second = play(link, cases, timeout_s=500.0, on_line=watch, check=False)

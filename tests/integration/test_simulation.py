@@ -26,7 +26,7 @@ from integration.cases import (
     check_whole,
     play,
 )
-from integration.processes import server_app_killer
+from integration.processes import killer_after
 
 pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.timeout(600)]
 
@@ -83,7 +83,7 @@ def played(
     folder = str(tmp_path_factory.mktemp("resumed") / "run")
     first = replace(RESUMED, options={**RESUMED.options, "checkpoint": folder})
     again = replace(RESUMED, options={**RESUMED.options, "resume": folder})
-    killer = server_app_killer(f"[ROUND {KILLED_AFTER}/{RESUMED.rounds}]")
+    killer = killer_after(KILLED_AFTER, folder)
     link = simulation(NODES)
     killed = play(link, [first], timeout_s=200, on_line=killer, check=False)
     assert not killed.run.completed
@@ -173,8 +173,7 @@ def test_a_run_that_was_killed_is_resumed_after_its_last_checkpoint(played: Play
     assert not outcome.missing_models
     assert outcome.plan.to_json() == plan.to_json()
     (round,) = re.findall(r"Resuming after round (\d+) of the run in", played.run.text)
-    # The log has a round before the checkpoint has, and the kill may come between the two.
-    assert KILLED_AFTER - 1 <= int(round) < RESUMED.rounds
+    assert KILLED_AFTER <= int(round) < RESUMED.rounds
     # The app's list of trainings is restored, so it has each round once.
     expected = {(node, t) for t in range(1, 9) for node in range(NODES)}
     assert outcome.given.keys() == expected
