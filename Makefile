@@ -23,7 +23,7 @@ ARGS ?=
 # compare_choice runs the projects in benchmarks/compare_apps/.
 BENCHMARKS := codecs compare_choice edge_crossover edge_scale exact_average faults fuzz_peer \
     fuzz_relay hospitals hostile in_process late_updates own_rounds peer_throughput relay robust \
-    segment_round shared_noise site_memory slow_site soak typical_app
+    shared_noise site_memory slow_site soak speed typical_app
 
 # More processes than two cores, since many tests wait. The quick ones wait little, and each process
 # has to import everything. tests/conftest.py groups and orders them.

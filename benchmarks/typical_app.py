@@ -60,7 +60,7 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
-from common.workers import anonymous_bytes, cpu_s, shared_bytes
+from common.workers import anonymous_bytes, family, processes, shared_bytes
 from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE
 from harness.local_flower import SuperLink, Value, run_app, superlink, supernodes
 from harness.local_processes import private_folder, program_path
@@ -154,23 +154,6 @@ def fedavg_model(case: Case, variant: str) -> np.ndarray:
         return saved_model(folder)
 
 
-def parents() -> dict[int, int]:
-    """Return process -> its parent."""
-    found = {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError, IndexError):  # the process has ended
-            found[int(stat.parent.name)] = int(stat.read_text().rpartition(")")[2].split()[1])
-    return found
-
-
-def family(pid: int, parent_of: dict[int, int]) -> list[int]:
-    """Return a process and all that descend from it."""
-    found = [pid]
-    for parent in found:  # it grows meanwhile
-        found += [child for child, its in parent_of.items() if its == parent]
-    return found
-
-
 @dataclass(slots=True)
 class Usage:
     """The CPU seconds of the processes that this one has started, and the peak of the ``sites``."""
@@ -181,13 +164,12 @@ class Usage:
 
     def sample(self) -> float:
         """Look at all processes, and return their CPU seconds so far."""
-        parent_of = parents()
-        for pid in family(os.getpid(), parent_of)[1:]:
-            with suppress(OSError):
-                self.seconds[pid] = cpu_s(pid)
+        table = processes()
+        for process in family([os.getpid()], table)[1:]:
+            self.seconds[process.pid] = process.cpu_s
         for site in self.sites:
             with suppress(OSError):
-                pids = family(site, parent_of)
+                pids = [process.pid for process in family([site], table)]
                 held = sum(anonymous_bytes(pid) + shared_bytes(pid) for pid in pids)
                 self.peak_bytes = max(self.peak_bytes, held)
         return sum(self.seconds.values())

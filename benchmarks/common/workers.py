@@ -6,7 +6,7 @@ import multiprocessing
 import os
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,12 +14,15 @@ from types import TracebackType
 from typing import Any, Self
 
 __all__ = [
+    "Process",
     "Took",
     "Worker",
     "anonymous_bytes",
     "cpu_s",
+    "family",
     "file_bytes",
     "peak_bytes",
+    "processes",
     "reset_peak",
     "rss_bytes",
     "shared_bytes",
@@ -122,10 +125,51 @@ def _took(call: Callable[..., Any], args: tuple[Any, ...]) -> Took:
     return Took(wall, cpu, max(0, peak_bytes(pid) - before), result)
 
 
+@dataclass(frozen=True, slots=True)
+class Process:
+    """A process, or a zombie. Once it is reaped, its CPU time is in its parent's children's."""
+
+    pid: int
+    name: str  # the first 15 characters
+    parent: int
+    is_alive: bool
+    cpu_s: float
+    children_cpu_s: float
+
+
+def processes() -> dict[int, Process]:
+    """Return all processes of the machine, by their ids."""
+    found = {}
+    for entry in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError, IndexError):  # it has been reaped
+            found[int(entry)] = _process(int(entry))
+    return found
+
+
+def family(roots: Sequence[int], table: Mapping[int, Process]) -> list[Process]:
+    """Return these processes and all that descend from them, each once."""
+    found = [table[pid] for pid in roots if pid in table]
+    for parent in found:  # it grows meanwhile
+        found += [one for one in table.values() if one.parent == parent.pid and one not in found]
+    return found
+
+
+def _process(pid: int) -> Process:
+    head, _, rest = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")
+    fields = rest.split()
+    return Process(
+        pid,
+        name=head.partition("(")[2],
+        parent=int(fields[1]),
+        is_alive=fields[0] != "Z",
+        cpu_s=(int(fields[11]) + int(fields[12])) / TICKS,
+        children_cpu_s=(int(fields[13]) + int(fields[14])) / TICKS,
+    )
+
+
 def cpu_s(pid: int) -> float:
     """Return the CPU seconds that process ``pid`` has used."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS
+    return _process(pid).cpu_s
 
 
 def rss_bytes(pid: int) -> int:

@@ -1,0 +1,1 @@
+"""The programs that ``speed.py`` compares. Each imports only what its users would."""

@@ -1,0 +1,34 @@
+"""The app of ``fedavg.py`` with the mod and the strategies of flwr-gossip."""
+
+from __future__ import annotations
+
+from flwr.app import Context
+from flwr.clientapp import ClientApp
+from flwr.serverapp import Grid, ServerApp
+
+import flwr_gossip
+
+from . import fedavg, task
+
+client_app = ClientApp(mods=[flwr_gossip.gossip_mod])
+client_app.train()(fedavg.train)
+client_app.evaluate()(fedavg.evaluate)
+server_app = ServerApp()
+
+
+@server_app.main()
+def main(grid: Grid, context: Context) -> None:
+    """Run the strategy that the trial names."""
+    trial = fedavg.trial_of(context)
+    options = {
+        "evaluate_every": 1,
+        "fraction_evaluate": float(trial.evaluates),
+        "min_available_nodes": task.SITES,
+    }
+    if trial.system == "gossip":
+        strategy = flwr_gossip.Gossip(**options)
+    elif trial.system == "teleportation":
+        strategy = flwr_gossip.Teleportation(task.SITES, **options)
+    else:
+        strategy = flwr_gossip.serverless(fedavg.strategy_of(trial))
+    fedavg.run(strategy, grid, trial)

@@ -1,0 +1,192 @@
+"""Compare a deployed round with what a user could run instead. Linux only.
+
+Four sites on loopback, without TLS, "train" by sleeping for 0.2 s. The systems are:
+
+- gossip, teleportation (all four active), serverless: this package, on real SuperNodes;
+- fedavg: plain FedAvg on the same SuperNodes, for two rounds, since each takes many seconds;
+- start_server: FedAvg with Flower's deprecated ``start_server``, whose clients keep running;
+- floor-pairs, floor-mean: one process for each site and lasting gRPC streams, with no server and no
+  fault handling. They average in pairs, as Gossip does, or exactly, as ``serverless`` does.
+
+With "+eval" after a name, the sites and the server also evaluate in each round; the floors cannot.
+The systems take turns, and each figure is the median of the repeats. A run in which the sites do
+not average their models is an error.
+
+- The CPU time of a round is that of all the system's processes, without the training. The first
+  five rounds and the last two do not count. A SuperNode and the SuperLink include their SuperExec.
+- The gap is the median time from the end of a site's training to the start of its next. It means
+  little on a busy machine.
+- The first round has begun when all sites train. That time counts from ``flwr run``, with the
+  SuperNodes already running, or from the start of the other systems' processes.
+- Memory is the anonymous and shared memory of the largest site during a training.
+
+The SuperNodes and their peers run throughout. So their memory includes what they keep of earlier
+runs, and their polling takes a little of the machine from the other systems.
+
+The default takes about ten minutes on two idle cores. It fails if a ratio misses its aim, except
+with ``--quick``. The results are in docs/deployment-measured.md.
+
+    python benchmarks/speed.py [--quick] [--systems gossip+eval,...] [--repeats 3] [--rounds 30]
+    python benchmarks/speed.py --parameters 5000000 --systems gossip,start_server,floor-pairs
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from itertools import product
+from statistics import median
+from unittest.mock import patch
+
+from rich.console import Console
+from rich.table import Table
+
+from common.speed_app.speed_app.task import NUM_ARRAYS
+from common.speed_trials import FLOORS, ON_SUPERNODES, PROGRAMS, Figures, deployment, measure
+from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE
+from harness.local_processes import private_folder
+from harness.machines import as_script
+
+SYSTEMS = (*map("".join, product((*ON_SUPERNODES, "start_server"), ("", "+eval"))), *FLOORS)
+DEFAULT = (
+    "gossip,start_server,teleportation,floor-pairs,serverless,floor-mean,"
+    "serverless+eval,start_server+eval,fedavg"
+)
+QUICK = "gossip,start_server,floor-pairs"
+SMALL, LARGE = 60_000, 5_000_000
+MIN_ROUNDS, MAX_ROUNDS = 10, 30
+PARAMETERS_PER_RUN = 80_000_000
+COLUMNS = {
+    "cpu_ms": "CPU of a round, ms",
+    "gap_ms": "gap, ms",
+    "first_round_s": "first round, s",
+    "start_cpu_s": "CPU until then, s",
+    "site_mb": "a site, MB",
+    "load": "load",
+}
+
+Results = dict[str, list[Figures]]
+
+
+@dataclass(frozen=True, slots=True)
+class Aim:
+    """The most that a figure of ``system`` should be, in that of ``rival``, at one model size."""
+
+    figure: str
+    system: str
+    rival: str
+    parameters: int
+    ratio: float
+
+
+AIMS = (
+    Aim("cpu_ms", "gossip", "start_server", SMALL, 1.5),
+    Aim("cpu_ms", "teleportation", "start_server", SMALL, 1.5),
+    Aim("gap_ms", "gossip", "start_server", SMALL, 1.0),
+    Aim("gap_ms", "teleportation", "start_server", SMALL, 1.0),
+    Aim("cpu_ms", "serverless+eval", "start_server+eval", SMALL, 2.0),
+    Aim("cpu_ms", "gossip", "floor-pairs", LARGE, 1.7),
+    Aim("first_round_s", "gossip", "fedavg", SMALL, 1.2),
+)
+
+
+def measure_all(systems: Sequence[str], parameters: int, rounds: int, repeats: int) -> Results:
+    """Let the systems take turns, since the speed of a shared machine drifts."""
+    results: Results = {name: [] for name in systems}
+    with ExitStack() as stack:
+        runs = stack.enter_context(private_folder())
+        variables = {RUNS_VARIABLE: str(runs), "OMP_NUM_THREADS": "1"}
+        stack.enter_context(patch.dict(os.environ, variables))
+        deployed = None
+        if any(name.startswith(ON_SUPERNODES) for name in systems):
+            deployed = stack.enter_context(deployment())
+        for repeat, name in product(range(1, repeats + 1), results):
+            figures = measure(name, parameters, rounds, deployed)
+            results[name].append(figures)
+            cells = "; ".join(f"{COLUMNS[one]}: {getattr(figures, one):.1f}" for one in COLUMNS)
+            print(f"{name}, {repeat} of {repeats}: {cells}", file=sys.stderr)
+    return results
+
+
+def values(runs: Sequence[Figures], figure: str) -> list[float]:
+    """Return one figure of each repeat."""
+    return [getattr(run, figure) for run in runs]
+
+
+def figures_table(results: Results, title: str) -> Table:
+    """Return the medians of each system."""
+    table = Table("system", *COLUMNS.values(), title=title)
+    for name, runs in results.items():
+        table.add_row(name, *(f"{median(values(runs, figure)):,.1f}" for figure in COLUMNS))
+    return table
+
+
+def programs_table(results: Results) -> Table:
+    """Return the medians of each program, over all sites together."""
+    table = Table("system", *PROGRAMS, title="CPU of a round by program, ms")
+    for name, runs in results.items():
+        medians = [median(run.by_program[program] for run in runs) for program in PROGRAMS]
+        table.add_row(name, *(f"{one:,.1f}" if one else "" for one in medians))
+    return table
+
+
+def ratios_table(results: Results, parameters: int) -> tuple[Table, int]:
+    """Return the ratios of the medians, and how many miss an aim for this size."""
+    table = Table("figure", "system", "against", "ratio", "in single repeats", "aim")
+    num_missed = 0
+    for aim in AIMS:
+        if aim.system not in results or aim.rival not in results:
+            continue
+        ours = values(results[aim.system], aim.figure)
+        theirs = values(results[aim.rival], aim.figure)
+        ratio = median(ours) / median(theirs)
+        singles = [one / other for one, other in zip(ours, theirs, strict=True)]
+        verdict = ""
+        if aim.parameters == parameters:
+            is_missed = ratio > aim.ratio
+            num_missed += is_missed
+            verdict = f"{aim.ratio:g}, {'missed' if is_missed else 'met'}"
+        figure = COLUMNS[aim.figure].partition(",")[0]
+        spread = f"{min(singles):.2f} to {max(singles):.2f}"
+        table.add_row(figure, aim.system, aim.rival, f"{ratio:.2f}", spread, verdict)
+    return table, num_missed
+
+
+def main() -> None:
+    """Measure, and print the tables."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
+    parser.add_argument("--quick", action="store_true", help=f"one short run of {QUICK}")
+    parser.add_argument("--systems", default=DEFAULT, help=f"some of {', '.join(SYSTEMS)}")
+    parser.add_argument("--parameters", type=int, default=SMALL)
+    parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--rounds", type=int, help=f"{MAX_ROUNDS}; large models get fewer")
+    if parser.parse_args().quick:
+        parser.set_defaults(systems=QUICK, repeats=1, rounds=MIN_ROUNDS)
+    options = parser.parse_args()
+    systems = options.systems.split(",")
+    if not set(systems) <= set(SYSTEMS):
+        parser.error(f"--systems is {options.systems!r}, allowed are {', '.join(SYSTEMS)}")
+    for name, least in (("parameters", NUM_ARRAYS), ("repeats", 1), ("rounds", MIN_ROUNDS)):
+        value = getattr(options, name)
+        if value is not None and value < least:
+            parser.error(f"--{name} is {value}, but must be at least {least}")
+    affordable = PARAMETERS_PER_RUN // options.parameters
+    rounds = options.rounds or max(MIN_ROUNDS, min(MAX_ROUNDS, affordable))
+    results = measure_all(systems, options.parameters, rounds, options.repeats)
+    console = Console(width=None if sys.stdout.isatty() else 120)
+    title = f"{options.parameters:,} parameters, {rounds} rounds, medians of {options.repeats}"
+    console.print(figures_table(results, title), programs_table(results))
+    ratios, num_missed = ratios_table(results, options.parameters)
+    if ratios.row_count:
+        console.print(ratios)
+    if num_missed and not options.quick:
+        sys.exit(f"Aims missed: {num_missed}")
+
+
+if __name__ == "__main__":
+    with as_script():
+        main()
