@@ -31,6 +31,7 @@ def run_round(
     """
     session = node.session
     check_wanted(node.code.metadata)
+    began = time.monotonic()
     own = own_start(session, slot, round, before)
     if own is None:
         mixed = _mix(session, slot, round)
@@ -55,6 +56,7 @@ def run_round(
     )
     with still_reporting(step, mixed.next_round, before):
         saver.before_publishing(outcome, slot)
+        session.begin_after(mixed.next_round, time.monotonic() - began)
         published = _publish(session, slot, h, mixed, after)
     seconds = time.monotonic() - ready_at
     del h, own  # a postponed evaluation needs the memory

@@ -31,6 +31,9 @@ from .user.user_errors import mixer_fault
 PADDING_BYTES = 1 << 20
 """Allowance for what a serialized model has between its arrays, which are aligned to 8 bytes."""
 
+QUICK_ROUND_S = 1.0
+"""After a round of less than this, the next one is announced without a call of its own."""
+
 
 class MixedModel(NamedTuple):
     """The model that is evaluated or collected after a mixing, with the notes to offer it with."""
@@ -77,6 +80,17 @@ class Session:
         if round > last:
             raise SegmentEnded
         return min(wanted, last)
+
+    def begin_after(self, round: int, seconds: float) -> None:
+        """Let the publication of a round that has taken ``seconds`` announce the next one.
+
+        A stop may then come a round later, so rounds must be quick. The first one of a segment does
+        not show that, since it has waited for no other node.
+        """
+        context = self.link.context
+        is_quick = seconds < QUICK_ROUND_S and context.first < round < context.last
+        if is_quick and self.plan.slot(context.node, round + 1) is not None:
+            self.link.begin_soon(round + 1)
 
     def take_state(self, mixed: Mixed) -> tuple[State, dict[str, Model]]:
         """Return the state of a slot and the records that travel, and empty ``mixed.model``.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Sequence
@@ -19,8 +20,10 @@ from .serving import has_lease, send_interim
 if TYPE_CHECKING:
     from ..exchange import Exchange
 
-INTERVAL_S = 0.1
-"""Least time between two reports. Quicker rounds are reported together."""
+INTERVAL_S, LONGEST_INTERVAL_S = 0.1, 1.0
+"""Bounds of the least time between two reports, which is a tenth of the segment's time so far.
+Quicker rounds are reported together, since a report costs as much as the exchange of a small model.
+"""
 
 _MAX_SINGLE = 1_000
 """If more rounds are replayed, they were quick ones, and as many reports would delay the run."""
@@ -43,13 +46,15 @@ class InterimReporter:
         self._metadata = metadata
         self._exchange = exchange
         self._saved = saved
-        self._lock = threading.Lock()  # guards the rest against the timer
+        self._began_at = time.monotonic()
+        self._changed = threading.Condition()  # guards the rest against the thread
         self._unsent: list[RoundOutcome] = []
         self._usage = Usage()
         self._num_missing = 0  # those that were sent
         self._owes_names = request.first == 1
-        self._sent_at = -INTERVAL_S
-        self._timer: threading.Timer | None = None
+        self._due_at = -math.inf
+        self._thread: threading.Thread | None = None
+        self._is_closed = False
 
     def add(self, outcome: RoundOutcome) -> None:
         """Report a round now, or with the next ones; the last is left to the reply."""
@@ -57,35 +62,44 @@ class InterimReporter:
             return
         usage = Usage(self._exchange.traffic, self._exchange.missing)
         usage = self._saved.added_to(usage, outcome.round)
-        with self._lock:
+        with self._changed:
             self._unsent.append(outcome)
             self._usage = usage
-            wait_s = self._sent_at + INTERVAL_S - time.monotonic()
-            if wait_s <= 0:
+            if time.monotonic() >= self._due_at:
                 self._send()
-            elif self._timer is None:  # the next round may take long, or be another node's
-                self._timer = threading.Timer(wait_s, self.flush)
-                self._timer.start()
+            elif self._thread is None:  # the next round may take long, or be another node's
+                self._thread = threading.Thread(target=self._send_when_due, daemon=True)
+                self._thread.start()
+            elif len(self._unsent) == 1:
+                self._changed.notify()
 
     def replay(self, outcomes: Sequence[RoundOutcome]) -> None:
         """Report the rounds of an earlier run one by one, so that each keeps its own traffic."""
         for outcome in outcomes:
             self.add(outcome)
             if len(outcomes) <= _MAX_SINGLE:
-                self.flush()
+                with self._changed:
+                    self._send()
 
-    def flush(self) -> None:
-        """Report the rounds that are waiting."""
-        with self._lock:
+    def close(self) -> None:
+        """Report the rounds that are waiting, and end the thread."""
+        with self._changed:
             self._send()
+            self._is_closed = True
+            self._changed.notify()
+
+    def _send_when_due(self) -> None:
+        with self._changed:
+            while not self._is_closed:
+                if time.monotonic() >= self._due_at:
+                    self._send()
+                self._changed.wait(self._due_at - time.monotonic() if self._unsent else None)
 
     def _send(self) -> None:
-        if self._timer:
-            self._timer.cancel()
-        self._timer = None
         if not self._unsent:
             return
-        self._sent_at = time.monotonic()
+        now = time.monotonic()
+        self._due_at = now + max(INTERVAL_S, min(LONGEST_INTERVAL_S, (now - self._began_at) / 10))
         usage = replace(self._usage, missing=self._usage.missing[self._num_missing :])
         content = interim_report(self._unsent, usage, self._owes_names)
         # If it fails, the rounds stay: after a gap, the ServerApp would average without this node.

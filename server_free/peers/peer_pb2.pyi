@@ -347,25 +347,6 @@ class Relayed(_message.Message):
     relay: int
     def __init__(self, reader: _Optional[int] = ..., holder: _Optional[int] = ..., relay: _Optional[int] = ...) -> None: ...
 
-class OpenReply(_message.Message):
-    __slots__ = ("peer", "max_bytes", "known_missing", "gateway")
-    class KnownMissingEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: int
-        value: str
-        def __init__(self, key: _Optional[int] = ..., value: _Optional[str] = ...) -> None: ...
-    PEER_FIELD_NUMBER: _ClassVar[int]
-    MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
-    KNOWN_MISSING_FIELD_NUMBER: _ClassVar[int]
-    GATEWAY_FIELD_NUMBER: _ClassVar[int]
-    peer: DescribeReply
-    max_bytes: int
-    known_missing: _containers.ScalarMap[int, str]
-    gateway: str
-    def __init__(self, peer: _Optional[_Union[DescribeReply, _Mapping]] = ..., max_bytes: _Optional[int] = ..., known_missing: _Optional[_Mapping[int, str]] = ..., gateway: _Optional[str] = ...) -> None: ...
-
 class DiagnoseRequest(_message.Message):
     __slots__ = ("training", "node", "within_s", "tickets")
     TRAINING_FIELD_NUMBER: _ClassVar[int]
@@ -385,40 +366,41 @@ class DiagnoseReply(_message.Message):
     def __init__(self, reason: _Optional[str] = ...) -> None: ...
 
 class AttachRequest(_message.Message):
-    __slots__ = ("training", "node", "segment", "last", "first", "run", "readers")
-    TRAINING_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("failure", "open", "node", "first", "last", "readers")
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    OPEN_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
-    SEGMENT_FIELD_NUMBER: _ClassVar[int]
-    LAST_FIELD_NUMBER: _ClassVar[int]
     FIRST_FIELD_NUMBER: _ClassVar[int]
-    RUN_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
     READERS_FIELD_NUMBER: _ClassVar[int]
-    training: str
+    failure: str
+    open: OpenRequest
     node: int
-    segment: str
-    last: int
     first: int
-    run: bytes
+    last: int
     readers: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, training: _Optional[str] = ..., node: _Optional[int] = ..., segment: _Optional[str] = ..., last: _Optional[int] = ..., first: _Optional[int] = ..., run: _Optional[bytes] = ..., readers: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, failure: _Optional[str] = ..., open: _Optional[_Union[OpenRequest, _Mapping]] = ..., node: _Optional[int] = ..., first: _Optional[int] = ..., last: _Optional[int] = ..., readers: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Attached(_message.Message):
-    __slots__ = ("attachment",)
+    __slots__ = ("attachment", "peer", "max_bytes", "known_missing", "gateway")
+    class KnownMissingEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: str
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[str] = ...) -> None: ...
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
+    PEER_FIELD_NUMBER: _ClassVar[int]
+    MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_MISSING_FIELD_NUMBER: _ClassVar[int]
+    GATEWAY_FIELD_NUMBER: _ClassVar[int]
     attachment: int
-    def __init__(self, attachment: _Optional[int] = ...) -> None: ...
-
-class DetachRequest(_message.Message):
-    __slots__ = ("attachment", "failure")
-    ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
-    FAILURE_FIELD_NUMBER: _ClassVar[int]
-    attachment: int
-    failure: str
-    def __init__(self, attachment: _Optional[int] = ..., failure: _Optional[str] = ...) -> None: ...
-
-class DetachReply(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    peer: DescribeReply
+    max_bytes: int
+    known_missing: _containers.ScalarMap[int, str]
+    gateway: str
+    def __init__(self, attachment: _Optional[int] = ..., peer: _Optional[_Union[DescribeReply, _Mapping]] = ..., max_bytes: _Optional[int] = ..., known_missing: _Optional[_Mapping[int, str]] = ..., gateway: _Optional[str] = ...) -> None: ...
 
 class WaitRequest(_message.Message):
     __slots__ = ("attachment", "waiting", "paused")

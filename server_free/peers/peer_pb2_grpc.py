@@ -39,7 +39,7 @@ class PeerStub(object):
                 request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.FetchRequest.SerializeToString,
                 response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.FetchFrame.FromString,
                 _registered_method=True)
-        self.Ask = channel.unary_unary(
+        self.Ask = channel.stream_stream(
                 '/flwr_gossip.peers.Peer/Ask',
                 request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.FetchRequest.SerializeToString,
                 response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.FetchFrame.FromString,
@@ -67,7 +67,7 @@ class PeerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Ask(self, request, context):
+    def Ask(self, request_iterator, context):
         """Like Fetch, but answers within a fraction of a second, with a single message: a model of one
         chunk, or else the first frame of a Fetch.
         """
@@ -97,7 +97,7 @@ def add_PeerServicer_to_server(servicer, server):
                     request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.FetchRequest.FromString,
                     response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.FetchFrame.SerializeToString,
             ),
-            'Ask': grpc.unary_unary_rpc_method_handler(
+            'Ask': grpc.stream_stream_rpc_method_handler(
                     servicer.Ask,
                     request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.FetchRequest.FromString,
                     response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.FetchFrame.SerializeToString,
@@ -151,7 +151,7 @@ class Peer(object):
             _registered_method=True)
 
     @staticmethod
-    def Ask(request,
+    def Ask(request_iterator,
             target,
             options=(),
             channel_credentials=None,
@@ -161,8 +161,8 @@ class Peer(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
+        return grpc.experimental.stream_stream(
+            request_iterator,
             target,
             '/flwr_gossip.peers.Peer/Ask',
             flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.FetchRequest.SerializeToString,
@@ -514,20 +514,10 @@ class LocalPeerStub(object):
                 request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DescribeRequest.SerializeToString,
                 response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DescribeReply.FromString,
                 _registered_method=True)
-        self.Open = channel.unary_unary(
-                '/flwr_gossip.peers.LocalPeer/Open',
-                request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.OpenRequest.SerializeToString,
-                response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.OpenReply.FromString,
-                _registered_method=True)
-        self.Attach = channel.unary_stream(
+        self.Attach = channel.stream_stream(
                 '/flwr_gossip.peers.LocalPeer/Attach',
                 request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.AttachRequest.SerializeToString,
                 response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Attached.FromString,
-                _registered_method=True)
-        self.Detach = channel.unary_unary(
-                '/flwr_gossip.peers.LocalPeer/Detach',
-                request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DetachRequest.SerializeToString,
-                response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DetachReply.FromString,
                 _registered_method=True)
         self.Wait = channel.unary_unary(
                 '/flwr_gossip.peers.LocalPeer/Wait',
@@ -544,7 +534,7 @@ class LocalPeerStub(object):
                 request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishFrame.SerializeToString,
                 response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishReply.FromString,
                 _registered_method=True)
-        self.PublishWhole = channel.unary_unary(
+        self.PublishWhole = channel.stream_stream(
                 '/flwr_gossip.peers.LocalPeer/PublishWhole',
                 request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Publications.SerializeToString,
                 response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishReply.FromString,
@@ -575,23 +565,10 @@ class LocalPeerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Open(self, request, context):
-        """Registers a training and the key of its run.
+    def Attach(self, request_iterator, context):
+        """The client keeps this stream open while it works, and from one order of a lease to the next.
+        If the stream ends during an attachment, the client has crashed.
         """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Attach(self, request, context):
-        """The client keeps this stream open while it works. If the stream ends without a Detach, the
-        client has crashed.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Detach(self, request, context):
-        """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -617,7 +594,7 @@ class LocalPeerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def PublishWhole(self, request, context):
+    def PublishWhole(self, request_iterator, context):
         """Like Publish, for one or more small models in a single message.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -654,20 +631,10 @@ def add_LocalPeerServicer_to_server(servicer, server):
                     request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DescribeRequest.FromString,
                     response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DescribeReply.SerializeToString,
             ),
-            'Open': grpc.unary_unary_rpc_method_handler(
-                    servicer.Open,
-                    request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.OpenRequest.FromString,
-                    response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.OpenReply.SerializeToString,
-            ),
-            'Attach': grpc.unary_stream_rpc_method_handler(
+            'Attach': grpc.stream_stream_rpc_method_handler(
                     servicer.Attach,
                     request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.AttachRequest.FromString,
                     response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Attached.SerializeToString,
-            ),
-            'Detach': grpc.unary_unary_rpc_method_handler(
-                    servicer.Detach,
-                    request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DetachRequest.FromString,
-                    response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DetachReply.SerializeToString,
             ),
             'Wait': grpc.unary_unary_rpc_method_handler(
                     servicer.Wait,
@@ -684,7 +651,7 @@ def add_LocalPeerServicer_to_server(servicer, server):
                     request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishFrame.FromString,
                     response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishReply.SerializeToString,
             ),
-            'PublishWhole': grpc.unary_unary_rpc_method_handler(
+            'PublishWhole': grpc.stream_stream_rpc_method_handler(
                     servicer.PublishWhole,
                     request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Publications.FromString,
                     response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishReply.SerializeToString,
@@ -743,7 +710,7 @@ class LocalPeer(object):
             _registered_method=True)
 
     @staticmethod
-    def Open(request,
+    def Attach(request_iterator,
             target,
             options=(),
             channel_credentials=None,
@@ -753,66 +720,12 @@ class LocalPeer(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/flwr_gossip.peers.LocalPeer/Open',
-            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.OpenRequest.SerializeToString,
-            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.OpenReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Attach(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
+        return grpc.experimental.stream_stream(
+            request_iterator,
             target,
             '/flwr_gossip.peers.LocalPeer/Attach',
             flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.AttachRequest.SerializeToString,
             flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Attached.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Detach(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/flwr_gossip.peers.LocalPeer/Detach',
-            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DetachRequest.SerializeToString,
-            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DetachReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -905,7 +818,7 @@ class LocalPeer(object):
             _registered_method=True)
 
     @staticmethod
-    def PublishWhole(request,
+    def PublishWhole(request_iterator,
             target,
             options=(),
             channel_credentials=None,
@@ -915,8 +828,8 @@ class LocalPeer(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
+        return grpc.experimental.stream_stream(
+            request_iterator,
             target,
             '/flwr_gossip.peers.LocalPeer/PublishWhole',
             flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Publications.SerializeToString,

@@ -24,6 +24,7 @@ from ..errors import WireError
 from ..support.logs import brief
 from . import peer_pb2 as pb
 from .auth import NONCE_BYTES, fingerprint, make_nonce, make_token
+from .lasting import answering_each
 from .peer_pb2_grpc import (
     LocalPeerServicer,
     PeerServicer,
@@ -400,9 +401,9 @@ def raw_fetch(channel: Any, service: str = PEER) -> Callable[..., Any]:
 
 
 def raw_ask(channel: Any) -> Callable[..., Any]:
-    """Return the method Ask of a peer, which returns the result of :func:`pack`."""
+    """Return the method Ask of a peer, which yields results of :func:`pack`."""
     to_bytes = pb.FetchRequest.SerializeToString
-    method: Callable[..., Any] = channel.unary_unary(f"/{PEER}/Ask", request_serializer=to_bytes)
+    method: Callable[..., Any] = channel.stream_stream(f"/{PEER}/Ask", request_serializer=to_bytes)
     return method
 
 
@@ -417,8 +418,8 @@ def raw_publish(channel: Any) -> Callable[..., Any]:
 
 
 def raw_publish_whole(channel: Any) -> Callable[..., Any]:
-    """Return the method PublishWhole, which accepts the result of :func:`pack`."""
-    method: Callable[..., Any] = channel.unary_unary(
+    """Return the method PublishWhole, which accepts results of :func:`pack`."""
+    method: Callable[..., Any] = channel.stream_stream(
         f"/{LOCAL_PEER}/PublishWhole", response_deserializer=pb.PublishReply.FromString
     )
     return method
@@ -442,8 +443,12 @@ class _OverridingServer:
 
 
 def serve_peer(service: PeerServicer, server: Any) -> None:
-    """Register ``service``; its Fetch writes messages and plain bytes, its Ask returns bytes."""
-    ask = grpc.unary_unary_rpc_method_handler(service.Ask, pb.FetchRequest.FromString)
+    """Register ``service``; its Fetch writes messages and plain bytes, its Ask returns bytes.
+
+    Ask is called for each request of its stream.
+    """
+    each = answering_each(service.Ask)
+    ask = grpc.stream_stream_rpc_method_handler(each, pb.FetchRequest.FromString)
     overrides = {"Fetch": _fetch_handler(service), "Ask": ask}
     add_PeerServicer_to_server(service, _OverridingServer(server, overrides))
 
@@ -461,11 +466,15 @@ def _fetch_handler(service: PeerServicer | RelayServicer) -> Any:
 
 
 def serve_local_peer(service: LocalPeerServicer, server: Any) -> None:
-    """Register ``service``; its Publish and PublishWhole receive plain bytes."""
+    """Register ``service``; its Publish and PublishWhole receive plain bytes.
+
+    PublishWhole is called for each request of its stream.
+    """
     to_bytes = pb.PublishReply.SerializeToString
+    each = answering_each(service.PublishWhole)
     overrides = {
         "Publish": grpc.stream_unary_rpc_method_handler(service.Publish, None, to_bytes),
-        "PublishWhole": grpc.unary_unary_rpc_method_handler(service.PublishWhole, None, to_bytes),
+        "PublishWhole": grpc.stream_stream_rpc_method_handler(each, None, to_bytes),
     }
     add_LocalPeerServicer_to_server(service, _OverridingServer(server, overrides))
 

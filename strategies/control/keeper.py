@@ -5,6 +5,7 @@ One thread talks to Flower, and one listens to the peers. So no round waits for 
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -34,6 +35,9 @@ from .reply_box import ReplyBox
 
 _FAST_S, _CHANGING_S, _SLOW_S = 0.005, 0.2, 0.5
 """Seconds between two requests to Flower: after a change, at most while leases change, and else."""
+
+_STEADY_S = 2.0
+"""Seconds between two requests while nothing is expected, since each costs the SuperLink time."""
 
 _LOST = "its SuperNode was restarted, or Flower has lost a message"
 
@@ -166,9 +170,12 @@ class Keeper:
 
     def _talk_to_flower(self) -> None:
         pause = _FAST_S
+        pulled_at, is_steady = -math.inf, False
         while not self._is_stopped:
             self._urgent.clear()
-            self._add_replies(self._pending.pull())
+            if not is_steady or pause < _SLOW_S or time.monotonic() >= pulled_at + _STEADY_S:
+                pulled_at = time.monotonic()
+                self._add_replies(self._pending.pull())
             online = set(self.flower.online())
             with self.step() as control:
                 control.tick(self._look(control, online))
@@ -177,6 +184,7 @@ class Keeper:
             with self.step() as control:
                 if self._is_finishing and not (control.leased() or is_forwarding):
                     return
+                is_steady = control.is_steady
                 most = _CHANGING_S if control.is_changing or is_forwarding else _SLOW_S
             pause = _FAST_S if self._urgent.wait(pause) else min(most, pause * 1.5)
 

@@ -301,9 +301,9 @@ class Fetch:
         shared, deadline, wanted = self.shared, self.deadline, self.wanted
         timeouts, address = deadline.timeouts, deadline.address
         self._line = line
-        # Ask is a single request and reply. With small models that saves a quarter of the processor
-        # time of a round. If it does not settle the matter, for example because the model is not
-        # ready, Fetch follows.
+        # Ask is one request and its answer on a lasting stream, which costs far less than a call.
+        # If it does not settle the matter, for example because the model is not ready, Fetch
+        # follows.
         ask = None if self._requests or address not in shared.small else line.ask
         if self._is_relayed or timeouts.ceiling_s < MIN_ASK_CEILING_S:
             ask = None
@@ -315,12 +315,12 @@ class Fetch:
         )
         self._asked_at = time.monotonic()
         fetch = line.fetch_relayed if self._is_relayed else line.fetch
-        call = (ask or fetch)(request)
+        call: Any = None if ask else fetch(request)
         try:
             while True:
                 data: memoryview | None = None
                 if ask is not None:
-                    frame, data = unpack(pb.FetchFrame, await call)
+                    frame, data = unpack(pb.FetchFrame, await ask(request))
                 elif (message := await call.read()) is not grpc.aio.EOF:
                     frame = parse(pb.FetchFrame, message)
                 else:
@@ -360,7 +360,8 @@ class Fetch:
                 raise
             return None  # Fetch follows, and finds out what is wrong
         finally:
-            call.cancel()  # otherwise the peer would go on sending
+            if call is not None:
+                call.cancel()  # otherwise the peer would go on sending
 
     async def _awaits_members(self, error: grpc.aio.AioRpcError) -> bool:
         """Return whether the peer that was called is alive, but does not know this node yet."""

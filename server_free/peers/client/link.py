@@ -41,9 +41,8 @@ from .interface import NO_DESTINATIONS, Destinations, Pausing, PeerClient, Publi
 from .local_peer import CLOSE_S, LocalPeerClient
 from .missing import MissingNodes
 from .node_peers import NodeConnections, NodePeers
-from .own_peer import OwnPeer, Registration
+from .own_peer import OwnConnection, OwnPeer, Registration
 from .receive import ReceiveWindow
-from .redial import RedialingChannel
 from .spares import Spares
 
 T = TypeVar("T")
@@ -70,16 +69,16 @@ class _IdleConnections:
 
     def __init__(self, local: str) -> None:
         self.local = local
-        self._own: RedialingChannel | None = None
+        self._own: OwnConnection | None = None
         self._nodes: NodeConnections | None = None
         self.loop = ForkSafeLoop(self._disconnect, lambda: None, CLOSE_S)
 
-    def keep(self, own: RedialingChannel | None, nodes: NodeConnections) -> None:
+    def keep(self, own: OwnConnection | None, nodes: NodeConnections) -> None:
         """Take over connections, in the loop."""
         self._own = own
         self._nodes = nodes
 
-    def hand_over(self) -> tuple[RedialingChannel | None, NodeConnections | None]:
+    def hand_over(self) -> tuple[OwnConnection | None, NodeConnections | None]:
         """Give up the connections, in the loop."""
         kept = self._own, self._nodes
         self._own = self._nodes = None

@@ -1,17 +1,20 @@
 """Calls to the own peer over gRPC: register a training, attach, publish, report missing nodes.
 
 A client *attaches* to its peer with a stream that stays open while it works. When the process dies,
-the operating system closes the connection, and the peer learns of it at once.
+the operating system closes the connection, and the peer learns of it at once. The stream also
+serves the further orders of a lease.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import time
-from collections.abc import Awaitable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import grpc
@@ -22,6 +25,7 @@ from ...errors import MailboxFull, PeerError, PeerUnreachable
 from .. import peer_pb2 as pb
 from .. import wire as frames
 from ..auth import fingerprint
+from ..lasting import LastingCalls, take_turn
 from ..peer_pb2_grpc import LocalPeerStub
 from ..shared_memory import FileWriter
 from ..types import MAX_HOLD_S, PeerInfo, RunContext, Unregistered
@@ -77,65 +81,45 @@ class LocalPeerClient:
 
     def __init__(self, channel: Any, local: str, timeout_s: float) -> None:
         self._stub = LocalPeerStub(channel)
-        self._publish, self._publish_whole = raw_publish(channel), raw_publish_whole(channel)
+        self._publish = raw_publish(channel)
+        self._publish_whole = LastingCalls(raw_publish_whole(channel))
         self._local, self._timeout_s = local, timeout_s
         self._stream: Any = None
         self._attachment: int | None = None
         self._takes_files = local.startswith("unix:")
         self._files = FileWriter()
-        self.ended = asyncio.Event()
+        self.ended = asyncio.Event()  # set when the stream ends, as after a restart of the peer
 
     async def describe(self) -> PeerInfo:
         """Return the peer's description of itself."""
-        reply = await self._first_answer(self._stub.Describe, pb.DescribeRequest())
+        reply = await self._first_answer(partial(self._stub.Describe, pb.DescribeRequest()))
         return frames.from_description(reply)
 
-    async def open(self, context: RunContext, within_s: float | None = None) -> pb.OpenReply:
-        """Register the training and its key, within ``within_s`` if the peer is still starting."""
-        request = pb.OpenRequest(
-            training=context.training,
-            key=context.key,
-            addresses=context.addresses,
-            segment=context.segment,
-            final=context.final,
-            resumed=context.resumed,
-            adopted=context.adopted,
-            run_no=context.run_no,
-            checkpoint=context.checkpoint,
-            num_slots=context.num_slots,
-            members=pb.Membership(**asdict(context.members)),
-            relayed=[pb.Relayed(**asdict(pair)) for pair in context.relayed],
-            tickets=context.relays.tickets if context.relays else (),
-        )
-        # A resumed run registers before its first segment, and the peer may then read its store.
-        load_s = LOAD_S if (context.resumed or context.adopted) and not context.segment else 0.0
-        reply: pb.OpenReply = await self._first_answer(self._stub.Open, request, within_s, load_s)
-        return reply
-
-    async def attach(self, context: RunContext) -> asyncio.Event:
-        """Open the stream whose end tells the peer that this process has ended.
-
-        Returns an event that is set when the stream ends, for example because the peer was
-        restarted.
-        """
+    async def attach(self, context: RunContext, within_s: float | None = None) -> pb.Attached:
+        """Register the training and begin to work, within ``within_s`` if the peer is starting."""
         request = pb.AttachRequest(
-            training=context.training,
+            open=_open_request(context),
             node=context.node,
-            segment=context.segment,
             first=context.first,
             last=context.last,
             readers=context.readers - context.unread_by,
-            run=fingerprint(context.key),
         )
-        self._stream = self._stub.Attach(request)
-        try:
-            first = await asyncio.wait_for(self._answer(self._stream.read()), self._timeout_s)
-        except TimeoutError:
-            raise own_peer_error(self._local, f"no answer for {self._timeout_s:g} s") from None
-        self._attachment = first.attachment
-        ended = self.ended
-        self._stream.add_done_callback(lambda call: ended.set())
-        return ended
+
+        async def attach() -> pb.Attached:
+            if self._stream is None or self._stream.done():
+                self._stream = self._stub.Attach()
+                ended = self.ended = asyncio.Event()
+                self._stream.add_done_callback(lambda call: ended.set())
+            reply: pb.Attached = await take_turn(self._stream, request)
+            if reply is grpc.aio.EOF:
+                raise own_peer_error(self._local, "it has ended the call")
+            return reply
+
+        # A resumed run registers before its first segment, and the peer may then read its store.
+        load_s = LOAD_S if (context.resumed or context.adopted) and not context.segment else 0.0
+        reply = await self._first_answer(attach, within_s, load_s)
+        self._attachment = reply.attachment
+        return reply
 
     async def publish(
         self, context: RunContext, publications: Sequence[Publication], keep: bool, begins: int = 0
@@ -152,8 +136,7 @@ class LocalPeerClient:
         for batch in _batches(outgoing):
             timeout_s = self._timeout_s + sum(one.nbytes for one in batch) / MIN_BYTES_PER_S
             if batch[0].is_small:
-                call = self._publish_whole(_packed(batch, begin), timeout=timeout_s)
-                reply = await self._answer(call)
+                reply = await self._answer(self._publish_whole(_packed(batch, begin)), timeout_s)
                 continue
             if self._takes_files:
                 reply = await self._answer(self._hand_over(batch, begin, timeout_s))
@@ -221,7 +204,8 @@ class LocalPeerClient:
     async def try_relays(self, tickets: Collection[bytes], within_s: float) -> str:
         """Return why no relay admits the peer with its ticket, or "" if one does."""
         request = pb.DiagnoseRequest(tickets=tickets, within_s=within_s)
-        return str((await self._first_answer(self._stub.Diagnose, request, work_s=within_s)).reason)
+        reply = await self._first_answer(partial(self._stub.Diagnose, request), work_s=within_s)
+        return str(reply.reason)
 
     async def report_missing(
         self, context: RunContext, missing: Mapping[int, str], found: Collection[int] = ()
@@ -237,43 +221,67 @@ class LocalPeerClient:
         await self._answer(self._stub.ReportMissing(request, timeout=self._timeout_s))
 
     async def detach(self, failure: str | None) -> None:
-        """End the attachment; ignores a peer that is gone."""
+        """End the attachment, but keep the streams for the next one; ignores a peer that is gone.
+
+        Nothing waits for the peer, which reads this before the next request of the stream.
+        """
+        self._files = FileWriter()
         if self._attachment is not None:
-            request = pb.DetachRequest(attachment=self._attachment, failure=failure)
-            with suppress(grpc.aio.AioRpcError):
-                await self._stub.Detach(request, timeout=CLOSE_S)
-        if self._stream is not None:
-            self._stream.cancel()
+            self._attachment = None
+            with suppress(PeerError, asyncio.InvalidStateError):
+                await self._answer(self._stream.write(pb.AttachRequest(failure=failure)), CLOSE_S)
+
+    async def close(self) -> None:
+        """End the streams once the peer has read all, or it would take this client for crashed."""
+        if self._stream is not None and not self._stream.done():
+            with suppress(PeerError):
+                await self._answer(self._stream.done_writing(), CLOSE_S)
+                await self._answer(self._stream.read(), CLOSE_S)
+        self.abandon()
 
     def abandon(self) -> None:
-        """Close the stream after a new connection has replaced this one."""
+        """End the streams at once, as when a new connection has replaced this one."""
         self._files = FileWriter()  # a peer that was killed has not emptied its files
+        self._publish_whole.close()
         if self._stream is not None:
             self._stream.cancel()
 
     async def _first_answer(
-        self, method: Any, request: Any, within_s: float | None = None, work_s: float = 0.0
-    ) -> Any:
+        self, call: Callable[[], Awaitable[T]], within_s: float | None = None, work_s: float = 0.0
+    ) -> T:
         """Call a peer that may still be starting: retry until it accepts connections.
 
         It then has ``work_s`` more seconds for its answer.
         """
-        ends = time.monotonic() + (self._timeout_s if within_s is None else within_s)
+        within_s = self._timeout_s if within_s is None else within_s
+        ends = time.monotonic() + within_s
         while True:
             try:
-                return await method(request, timeout=max(0.01, ends - time.monotonic()) + work_s)
+                async with asyncio.timeout(max(0.01, ends - time.monotonic()) + work_s):
+                    return await call()
+            except TimeoutError:
+                raise self._silence(within_s + work_s) from None
             except grpc.aio.AioRpcError as error:
                 starting = error.code() == grpc.StatusCode.UNAVAILABLE
                 if not starting or time.monotonic() + RETRY_S >= ends:
                     raise own_peer_error(self._local, error) from None
             await asyncio.sleep(RETRY_S)
 
-    async def _answer(self, call: Awaitable[T]) -> T:
-        """Return the answer; raises the peer's refusals as our errors."""
+    async def _answer(self, call: Awaitable[T], timeout_s: float = math.inf) -> T:
+        """Return the answer; raises the peer's refusals as our errors.
+
+        ``timeout_s`` is for a lasting stream, which has no deadline of its own.
+        """
         try:
-            return await call
+            async with asyncio.timeout(timeout_s if timeout_s < math.inf else None):
+                return await call
+        except TimeoutError:
+            raise self._silence(timeout_s) from None
         except grpc.aio.AioRpcError as error:
             raise own_peer_error(self._local, error) from None
+
+    def _silence(self, seconds: float) -> PeerError:
+        return own_peer_error(self._local, f"no answer for {seconds:.3g} s")
 
 
 def own_peer_error(local: str, cause: grpc.aio.AioRpcError | str) -> PeerError:
@@ -292,6 +300,24 @@ def own_peer_error(local: str, cause: grpc.aio.AioRpcError | str) -> PeerError:
         "node-config field gossip-peer; a peer is started with: flwr-gossip peer --listen "
         "HOST:PORT --insecure (or with certificates), or together with the SuperNode by: "
         "flwr-gossip supernode. A peer of another user needs --group"
+    )
+
+
+def _open_request(context: RunContext) -> pb.OpenRequest:
+    return pb.OpenRequest(
+        training=context.training,
+        key=context.key,
+        addresses=context.addresses,
+        segment=context.segment,
+        final=context.final,
+        resumed=context.resumed,
+        adopted=context.adopted,
+        run_no=context.run_no,
+        checkpoint=context.checkpoint,
+        num_slots=context.num_slots,
+        members=pb.Membership(**asdict(context.members)),
+        relayed=[pb.Relayed(**asdict(pair)) for pair in context.relayed],
+        tickets=context.relays.tickets if context.relays else (),
     )
 
 

@@ -15,6 +15,7 @@ from functools import partial
 from typing import TypeVar
 
 from ...errors import PeerError, PeerUnreachable, one_line
+from .. import peer_pb2 as pb
 from .. import wire as frames
 from ..event_loop import Tasks
 from ..types import PeerInfo, RunContext, Unregistered
@@ -34,6 +35,20 @@ class Registration:
     max_bytes: int  # of a model that the client accepts
     known_missing: Mapping[int, str]
     gateway: str = field(repr=False)  # the URL at which the peer opens tunnels, with a password
+
+
+@dataclass(frozen=True, slots=True)
+class OwnConnection:
+    """The channel to the own peer and the streams on it, without an attachment."""
+
+    channel: RedialingChannel
+    peer: LocalPeerClient | None
+
+    async def close(self) -> None:
+        """End both."""
+        if self.peer is not None:
+            await self.peer.close()
+        await self.channel.close()
 
 
 class OwnPeer:
@@ -69,6 +84,7 @@ class OwnPeer:
         self._on_registered = on_registered
         self._channel: RedialingChannel | None = None
         self._peer: LocalPeerClient | None = None  # None until connected
+        self._adopted: LocalPeerClient | None = None  # until then
         self._connecting = asyncio.Lock()
         self._unreachable_since: float | None = None
         self._long_waits = 0
@@ -168,9 +184,10 @@ class OwnPeer:
             self._channel = RedialingChannel(partial(open_channel, self.address), redials=False)
         return self._channel
 
-    def adopt(self, channel: RedialingChannel) -> None:
-        """Use the channel of an earlier client of the same peer; call this before all else."""
-        self._channel = channel
+    def adopt(self, earlier: OwnConnection) -> None:
+        """Use the connection of an earlier client of the same peer; call this before all else."""
+        self._channel = earlier.channel
+        self._adopted = earlier.peer
 
     async def connect(self, failed: LocalPeerClient | None = None) -> LocalPeerClient:
         """Return a connection on which the client is attached; ``failed`` is one that has broken.
@@ -189,13 +206,16 @@ class OwnPeer:
                 now = time.monotonic()
                 self._unreachable_since = self._unreachable_since or now
                 within_s = max(0.0, self._unreachable_since + self._return_s - now)
-            peer = LocalPeerClient(self.channel.line.channel, self.address, self._timeout_s)
-            await self._register(peer, within_s)
+            peer = self._adopted or LocalPeerClient(
+                self.channel.line.channel, self.address, self._timeout_s
+            )
+            self._adopted = None
             try:
-                await peer.attach(self.context)
-            except (PeerUnreachable, Unregistered):  # it was restarted since the registration
-                await self._register(peer, self._return_s)
-                await peer.attach(self.context)
+                self._register(await peer.attach(self.context, within_s))
+            except BaseException:
+                await peer.detach(None)
+                await peer.close()
+                raise
             self._watchers.start(self._reattach_after(peer.ended))
             self._peer = peer
             self._unreachable_since = None
@@ -203,8 +223,7 @@ class OwnPeer:
                 failed.abandon()
             return peer
 
-    async def _register(self, peer: LocalPeerClient, within_s: float | None) -> None:
-        reply = await peer.open(self.context, within_s)
+    def _register(self, reply: pb.Attached) -> None:
         info = frames.from_description(reply.peer)
         check_own_peer(info, self.context)
         max_bytes = self.context.max_bytes or reply.max_bytes
@@ -225,19 +244,19 @@ class OwnPeer:
 
     async def disconnect(self, failure: str | None = None, *, for_good: bool = False) -> None:
         """Detach and drop all that belongs to gRPC; unless ``for_good``, a call connects again."""
-        channel = await self.hand_over(failure, for_good=for_good)
-        if channel is not None:
-            await channel.close()
+        connection = await self.hand_over(failure, for_good=for_good)
+        if connection is not None:
+            await connection.close()
 
-    async def hand_over(self, failure: str | None, *, for_good: bool) -> RedialingChannel | None:
-        """Do the same as :meth:`disconnect`, but return the channel instead of closing it."""
+    async def hand_over(self, failure: str | None, *, for_good: bool) -> OwnConnection | None:
+        """Do the same as :meth:`disconnect`, but return the connection instead of closing it."""
         await self._notifications.finish(CLOSE_S)
         self._is_closed = for_good
         await self._watchers.cancel()
         if self._peer is not None:
             await self._peer.detach(failure)  # this also ends a wait that was announced
-        channel = self._channel
+        connection = OwnConnection(self._channel, self._peer) if self._channel else None
         self._peer = None
         self._channel = None
         self._connecting = asyncio.Lock()  # a lock belongs to its loop, and a fork brings a new one
-        return channel
+        return connection

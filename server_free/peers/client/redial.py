@@ -34,6 +34,7 @@ import grpc
 from ...errors import PeerError
 from .. import peer_pb2 as pb
 from ..event_loop import Tasks
+from ..lasting import LastingCalls
 from ..peer_pb2_grpc import PeerStub
 from ..tunnel.connection import expire
 from ..wire import RELAY, raw_ask, raw_fetch
@@ -68,12 +69,17 @@ class Line:
 
     def __post_init__(self) -> None:
         self.fetch = raw_fetch(self.channel)
-        self.ask = raw_ask(self.channel)
+        self.ask = LastingCalls(raw_ask(self.channel))
         self.fetch_relayed = raw_fetch(self.channel, RELAY)
 
     def hear(self) -> None:
         """Take note that something has arrived."""
         self.heard_at = self.silent_since = time.monotonic()
+
+    async def close(self) -> None:
+        """End the streams and the connection."""
+        self.ask.close()
+        await self.channel.close()
 
 
 class RedialingChannel:
@@ -143,7 +149,7 @@ class RedialingChannel:
         await self._tasks.cancel()
         self._watch = None  # its traceback would keep gRPC alive during a fork
         for line in lines:
-            await line.channel.close()
+            await line.close()
 
     def _keep_watch(self, pause_s: float) -> None:
         """Have a task redial after ``pause_s`` of silence; one task serves many short calls."""
@@ -195,7 +201,7 @@ class RedialingChannel:
             self._tasks.start(self._close(line))
 
     async def _close(self, line: Line) -> None:
-        await line.channel.close()
+        await line.close()
         self._open.discard(line)
 
 

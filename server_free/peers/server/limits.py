@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from ...errors import WireError, one_line
 from ...support.logs import RateLimitedLog
-from ..tunnel.connection import expire
+from ..lasting import BoundedWaits
 from ..wire import keepalive_options
 
 MAX_CONNECTIONS = 4096
@@ -129,7 +129,7 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         self._codes, self._message_timeout_s = codes, message_timeout_s
         self._log = RateLimitedLog()
         self._handlers: dict[str, Any] = {}
-        self._silent: dict[asyncio.Timeout, None] = {}  # a set that keeps the order
+        self._silent = BoundedWaits(MAX_SILENT)
 
     async def intercept_service(self, continuation: Any, details: grpc.HandlerCallDetails) -> Any:
         """Return the method's handler with error handling around it; cached for each method."""
@@ -182,22 +182,15 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             yield parse(await self._first(context))
         while (message := await context.read()) is not grpc.aio.EOF:
             yield parse(message)
+            del message  # on a lasting stream, a model would stay in memory until the next one
 
     async def _first(self, context: Any) -> bytes:
         """Return the first message of a request."""
         if self._message_timeout_s is None:
             return await _next(context)
         try:
-            async with asyncio.timeout(self._message_timeout_s) as timer:
-                self._silent[timer] = None
-                if len(self._silent) > MAX_SILENT:
-                    oldest = next(iter(self._silent))
-                    del self._silent[oldest]
-                    expire(oldest)
-                try:
-                    return await _next(context)
-                finally:
-                    self._silent.pop(timer, None)
+            async with self._silent.at_most(self._message_timeout_s):
+                return await _next(context)
         except TimeoutError:
             # Not INVALID_ARGUMENT: an honest client on a bad connection may try again.
             reason = "the message of the request did not arrive in time"

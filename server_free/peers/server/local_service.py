@@ -23,6 +23,7 @@ from ...reachability import Relayed
 from ...support.platforms import process_bytes
 from .. import peer_pb2 as pb
 from .. import wire as frames
+from ..auth import fingerprint
 from ..event_loop import in_thread
 from ..own_keys import name_of
 from ..peer_pb2_grpc import LocalPeerServicer
@@ -82,7 +83,7 @@ class LocalService(LocalPeerServicer):
         self._tunnels = tunnels
         self._stops = stops
         self._relay_pairs, self._shared_files = relay_pairs, shared_files
-        self._attachments: dict[int, tuple[Attachment, asyncio.Event]] = {}
+        self._attachments: dict[int, Attachment] = {}
         self._latest, self._peak_bytes = "", 0  # a training, and the most memory since it began
 
     async def Describe(
@@ -99,42 +100,6 @@ class LocalService(LocalPeerServicer):
         in_files = self._shared_files.held_bytes() if self._shared_files else 0
         self._peak_bytes = max(self._peak_bytes, process_bytes() + in_files)
 
-    async def Open(
-        self, request: pb.OpenRequest, context: grpc.aio.ServicerContext
-    ) -> pb.OpenReply:
-        """Register a training and the key of its run."""
-        if not request.training or len(request.key) != KEY_BYTES:
-            raise ValueError(f"a training needs a name and a key of {KEY_BYTES} bytes")
-        relayed = [Relayed(pair.reader, pair.holder, pair.relay) for pair in request.relayed]
-        register = partial(
-            self._mailbox.open,
-            request.training,
-            request.key,
-            tuple(request.addresses),
-            request.final,
-            request.resumed,
-            request.run_no,
-            request.checkpoint,
-            request.num_slots,
-            adopted=request.adopted,
-        )
-        # It checks certificates and may read models from disk, while heartbeats must go on.
-        await in_thread(lambda: register(_checked(request.members)))
-        if request.segment and request.training != self._latest:
-            self._latest, self._peak_bytes = request.training, 0
-        self._relay_pairs.add(request.training, relayed)
-        # Only now, so that readers who come through a tunnel find their certificates known.
-        gateway = ""
-        if request.tickets:
-            gateway = await self._tunnels.join(request.training, request.tickets, request.final)
-        info = replace(self._info(), failed_writes=self._trainings.disk.failed_writes)
-        return pb.OpenReply(
-            gateway=gateway,
-            peer=frames.to_description(info),
-            max_bytes=self._mailbox.memory.max_bytes,
-            known_missing=self._mailbox.known_missing(request.training, request.segment),
-        )
-
     async def Diagnose(
         self, request: pb.DiagnoseRequest, context: grpc.aio.ServicerContext
     ) -> pb.DiagnoseReply:
@@ -148,54 +113,100 @@ class LocalService(LocalPeerServicer):
             reason = f"no relay has answered within {request.within_s:g} s"
         return pb.DiagnoseReply(reason=reason)
 
-    async def Attach(self, request: pb.AttachRequest, context: grpc.aio.ServicerContext) -> None:
-        """Keep the stream open while the client works, to notice if it crashes.
+    async def Attach(
+        self, requests: AsyncIterator[pb.AttachRequest], context: grpc.aio.ServicerContext
+    ) -> None:
+        """Follow a client from order to order, and notice if it crashes during one.
 
-        When a process dies, the operating system closes its connections and gRPC cancels this call.
+        When a process dies, the operating system closes its connections and gRPC ends this call.
         So readers learn of a crash at once and not after a timeout.
         """
+        attachment: Attachment | None = None
+        try:
+            async for request in requests:
+                self._detach(attachment, request.failure if request.HasField("failure") else None)
+                attachment = None
+                if request.HasField("open"):
+                    reply = await self._open(request.open)
+                    attachment = self._attach(request)
+                    reply.attachment = attachment.number
+                    await context.write(reply)
+        finally:
+            self._detach(attachment, CRASHED)
+
+    async def _open(self, request: pb.OpenRequest) -> pb.Attached:
+        """Register a training and the key of its run."""
+        if not request.training or len(request.key) != KEY_BYTES:
+            raise ValueError(f"a training needs a name and a key of {KEY_BYTES} bytes")
+        relayed = [Relayed(pair.reader, pair.holder, pair.relay) for pair in request.relayed]
+
+        def register() -> None:
+            self._mailbox.open(
+                request.training,
+                request.key,
+                tuple(request.addresses),
+                request.final,
+                request.resumed,
+                request.run_no,
+                request.checkpoint,
+                request.num_slots,
+                _checked(request.members),
+                request.adopted,
+            )
+
+        # Heartbeats must go on while it waits for the disk, or checks new certificates.
+        known, listed = self._trainings.members(request.training), request.members
+        if self._trainings.store is not None:
+            await asyncio.to_thread(register)
+        elif (known.server, known.certificates) != (listed.server, tuple(listed.certificates)):
+            await in_thread(register)
+        else:
+            register()
+        if request.segment and request.training != self._latest:
+            self._latest, self._peak_bytes = request.training, 0
+        self._relay_pairs.add(request.training, relayed)
+        # Only now, so that readers who come through a tunnel find their certificates known.
+        gateway = ""
+        if request.tickets:
+            gateway = await self._tunnels.join(request.training, request.tickets, request.final)
+        info = replace(self._info(), failed_writes=self._trainings.disk.failed_writes)
+        return pb.Attached(
+            gateway=gateway,
+            peer=frames.to_description(info),
+            max_bytes=self._mailbox.memory.max_bytes,
+            known_missing=self._mailbox.known_missing(request.training, request.segment),
+        )
+
+    def _attach(self, request: pb.AttachRequest) -> Attachment:
         attachment = self._mailbox.attach(
-            request.training,
+            request.open.training,
             request.node,
-            request.segment,
+            request.open.segment,
             request.first,
             request.last,
             readers=request.readers,
-            run=request.run,
+            run=fingerprint(request.open.key),
         )
-        detached = asyncio.Event()
-        self._attachments[attachment.number] = attachment, detached
+        self._attachments[attachment.number] = attachment
         self._keep_spare_files()
-        try:
-            await context.write(pb.Attached(attachment=attachment.number))
-            await detached.wait()
-        finally:
+        return attachment
+
+    def _detach(self, attachment: Attachment | None, failure: str | None) -> None:
+        if attachment is not None:
             del self._attachments[attachment.number]
-            # After a Detach this has no effect: only the first call for an attachment counts.
-            self._mailbox.detach(attachment, CRASHED)
+            self._mailbox.detach(attachment, failure)
             self._keep_spare_files()
 
     def _keep_spare_files(self) -> None:
         if self._shared_files is not None:
             self._shared_files.keep_spares(bool(self._attachments))
 
-    async def Detach(
-        self, request: pb.DetachRequest, context: grpc.aio.ServicerContext
-    ) -> pb.DetachReply:
-        """End an attachment, with the reason if the client has failed."""
-        if request.attachment in self._attachments:
-            attachment, detached = self._attachments[request.attachment]
-            failure = request.failure if request.HasField("failure") else None
-            self._mailbox.detach(attachment, failure)
-            detached.set()
-        return pb.DetachReply()
-
     async def Wait(
         self, request: pb.WaitRequest, context: grpc.aio.ServicerContext
     ) -> pb.WaitReply:
         """Record that a client waits for other nodes' models, or has stopped waiting."""
         if request.attachment in self._attachments:
-            attachment, _ = self._attachments[request.attachment]
+            attachment = self._attachments[request.attachment]
             if request.HasField("paused"):
                 self._mailbox.wait(attachment, request.paused, for_network=True)
             else:

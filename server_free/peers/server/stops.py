@@ -4,8 +4,9 @@ A client asks its peer before it trains a round. The ServerApp first *holds* all
 learns how far they are. Then it names a last round that none of them has begun.
 
 An average in parts saves that call: its publication asks. The parts of all models are there by
-then, so no node is still in the previous training. The publication of a half-step model cannot ask.
-A fast node would count as being a round ahead of a slow one, and a stop would take a round longer.
+then, so no node is still in the previous training. The publication of a half-step model asks only
+after a quick round: a fast node then counts as being ahead of a slow one, so that a stop may take a
+round longer.
 """
 
 from __future__ import annotations

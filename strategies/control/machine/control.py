@@ -331,6 +331,12 @@ class Control:
         return any(lease.phase is not Phase.LIVE for lease in self._leases.values())
 
     @property
+    def is_steady(self) -> bool:
+        """True if all leases serve and are heard, so that their lines would tell of any change."""
+        is_silent = any(lease.is_silent for lease in self._leases.values())
+        return not (self.is_changing or is_silent or self.hearing.outage)
+
+    @property
     def left_s(self) -> float:
         """Seconds until the leases are due."""
         return min(self._terms.lease_s, max(0.0, self._due_at - self.now))

@@ -455,7 +455,7 @@ def test_a_model_is_a_header_and_its_bytes(host: PeerHost, publish: Callable[...
 
 def answer_of(host: PeerHost, id: ModelId = FIRST, **changes: Any) -> tuple[pb.FetchFrame, bytes]:
     with grpc.insecure_channel(host.address, options=frames.CHANNEL_OPTIONS) as channel:
-        answer = raw_ask(channel)(request_of(host, id, **changes), timeout=WAIT_S)
+        (answer,) = raw_ask(channel)(iter([request_of(host, id, **changes)]), timeout=WAIT_S)
     frame, data = unpack(pb.FetchFrame, answer)
     return frame, bytes(data)
 
@@ -736,14 +736,14 @@ def test_the_network_server_is_read_only(host: PeerHost) -> None:
         local = LocalPeerStub(channel)
         calls = {
             "Describe": lambda: local.Describe(pb.DescribeRequest(), timeout=WAIT_S),
-            "Open": lambda: local.Open(pb.OpenRequest(training="t", key=KEY), timeout=WAIT_S),
-            "Attach": lambda: next(local.Attach(pb.AttachRequest(training="t"), timeout=WAIT_S)),
-            "Detach": lambda: local.Detach(pb.DetachRequest(), timeout=WAIT_S),
+            "Attach": lambda: next(local.Attach(iter([pb.AttachRequest()]), timeout=WAIT_S)),
             "Wait": lambda: local.Wait(pb.WaitRequest(), timeout=WAIT_S),
             "Begin": lambda: local.Begin(pb.BeginRequest(), timeout=WAIT_S),
             "Diagnose": lambda: local.Diagnose(pb.DiagnoseRequest(), timeout=WAIT_S),
             "Publish": lambda: local.Publish(iter([pb.PublishFrame()]), timeout=WAIT_S),
-            "PublishWhole": lambda: local.PublishWhole(pb.Publications(), timeout=WAIT_S),
+            "PublishWhole": lambda: next(
+                local.PublishWhole(iter([pb.Publications()]), timeout=WAIT_S)
+            ),
             "HandOver": lambda: next(local.HandOver(iter([pb.Publications()]), timeout=WAIT_S)),
             "ReportMissing": lambda: local.ReportMissing(pb.ReportMissingRequest(), timeout=WAIT_S),
         }
@@ -786,10 +786,11 @@ def test_invalid_requests_to_the_local_server_are_refused(host: PeerHost) -> Non
             pack(too_few, whole, whole),
         ):
             with pytest.raises(grpc.RpcError) as caught:
-                raw_publish_whole(channel)(refused, timeout=WAIT_S)
+                next(raw_publish_whole(channel)(iter([refused]), timeout=WAIT_S))
             assert caught.value.code() == grpc.StatusCode.INVALID_ARGUMENT
-        with pytest.raises(grpc.RpcError):
-            local.Open(pb.OpenRequest(training="t", key=b"short"), timeout=WAIT_S)
+        short_key = pb.AttachRequest(open=pb.OpenRequest(training="t", key=b"short"))
+        with pytest.raises(grpc.RpcError, match="a key of 32 bytes"):
+            next(local.Attach(iter([short_key]), timeout=WAIT_S))
     assert host.mailbox.held("t") == ()
 
 

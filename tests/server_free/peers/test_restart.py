@@ -194,9 +194,9 @@ def test_a_peer_that_is_restarted_while_a_client_connects(
     peer = make_peer(with_store=False)
     attach, restarts = LocalPeerClient.attach, iter([peer.restart])
 
-    async def attach_late(self: LocalPeerClient, membership: RunContext) -> Any:
+    async def attach_late(self: LocalPeerClient, *arguments: Any) -> Any:
         next(restarts, lambda: None)()
-        return await attach(self, membership)
+        return await attach(self, *arguments)
 
     monkeypatch.setattr(LocalPeerClient, "attach", attach_late)
     membership = member(1, "s", "127.0.0.1:1", peer.address)

@@ -430,7 +430,7 @@ def test_under_a_ca_the_serverapp_gets_no_model(stack: ExitStack, tmp_path: Path
     challenge = next(PeerStub(channel).Fetch(wire.fetch_request(reader, ModelId(1, 0, 0), 9)))
     calls = [
         (0, PeerStub(channel).Fetch),
-        (0, PeerStub(channel).Ask),
+        (0, lambda request, **options: PeerStub(channel).Ask(iter([request]), **options)),
         (2, RelayStub(channel).Fetch),
     ]
     for node, call in calls:
