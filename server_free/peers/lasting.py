@@ -14,7 +14,6 @@ from typing import Any
 
 import grpc
 
-from ..errors import WireError
 from .tunnel.connection import expire
 
 IDLE_S = 60.0
@@ -23,6 +22,16 @@ MAX_IDLE = 256
 """Idle streams of one method at a peer, whoever has opened them. One more ends the oldest."""
 MAX_KEPT = 4
 """Idle streams that a client keeps to one peer; it asks for several parts of a model at once."""
+WRITE_TIMEOUT_S = 60.0
+"""A reader that accepts no data for this long is cut off, since its model stays in memory."""
+
+
+class StreamEnded(grpc.aio.AioRpcError):  # type: ignore[misc]
+    """A stream has ended without an answer or a reason, which counts as a broken connection."""
+
+    def __init__(self) -> None:
+        none = grpc.aio.Metadata()
+        super().__init__(grpc.StatusCode.UNAVAILABLE, none, none, "the stream has ended")
 
 
 class LastingCalls:
@@ -31,39 +40,48 @@ class LastingCalls:
     def __init__(self, open_stream: Callable[[], Any]) -> None:
         self._open_stream = open_stream
         self._idle: list[Any] = []
+        self._is_closed = False
 
     async def __call__(self, request: Any) -> Any:
-        """Return the answer; raises ``AioRpcError``, or ``WireError`` if the peer gives none."""
-        while True:
-            self._idle = [one for one in self._idle if not one.done()]
-            is_reused = bool(self._idle)
-            stream = self._idle.pop() if is_reused else self._open_stream()
-            answer = await take_turn(stream, request)
-            if answer is not grpc.aio.EOF:
-                break
-            if not is_reused:  # else the peer has just ended it for being idle
-                raise WireError("the peer ended the stream without an answer")
-        if len(self._idle) < MAX_KEPT:
-            self._idle.append(stream)
-        else:
-            stream.cancel()
-        return answer
+        """Return the answer; raises ``AioRpcError``."""
+        while self._idle:
+            with suppress(StreamEnded):  # the peer has ended it for being idle, or has restarted
+                if not (stream := self._idle.pop()).done():
+                    return await self._ask(stream, request)
+        return await self._ask(self._open_stream(), request)
 
     def close(self) -> None:
         """End the idle streams, which closing their channel would not do."""
+        self._is_closed = True
         while self._idle:
             self._idle.pop().cancel()
 
+    async def _ask(self, stream: Any, request: Any) -> Any:
+        answer = await take_turn(stream, request)
+        if self._is_closed or len(self._idle) >= MAX_KEPT:
+            stream.cancel()
+        else:
+            self._idle.append(stream)
+        return answer
+
 
 async def take_turn(stream: Any, request: Any) -> Any:
-    """Send a request, and return the answer or ``grpc.aio.EOF``."""
+    """Send a request and return the answer; raises ``AioRpcError``."""
     try:
-        with suppress(asyncio.InvalidStateError):  # the stream has ended, and reading tells why
+        try:
             await stream.write(request)
-        return await stream.read()
+        except asyncio.InvalidStateError:
+            pass  # the stream has ended, and reading tells why
+        except grpc.aio.AioRpcError as error:
+            # If the stream ends during a write, gRPC reports an error of its own as the status.
+            raise StreamEnded() if error.code() == grpc.StatusCode.INTERNAL else error from None
+        answer = await stream.read()
     except BaseException:
         stream.cancel()  # or the next request would get this one's answer
         raise
+    if answer is grpc.aio.EOF:
+        raise StreamEnded
+    return answer
 
 
 class BoundedWaits:
@@ -99,9 +117,11 @@ def answering_each(answer: Callable[[Any, Any], Awaitable[Any]]) -> Callable[...
             request = None  # it may hold a model
             # gRPC raises InternalError if the caller has gone, before it cancels this handler.
             with suppress(TimeoutError, grpc.aio.InternalError):
-                async with idle.at_most(IDLE_S):
+                # Making room must not interrupt a write, after which gRPC may send no status.
+                async with asyncio.timeout(WRITE_TIMEOUT_S):
                     await context.write(reply)
-                    del reply
+                del reply
+                async with idle.at_most(IDLE_S):
                     request = await anext(requests, None)
 
     return serve

@@ -35,6 +35,9 @@ _LOOK_S = 2.0
 _FAST_S, _SLOW_S = 0.02, 0.5
 """Bounds of the interval in which Flower is asked for replies to a node without a lease."""
 
+_LEASED_S = 0.1
+"""The least wait for replies over leases, which end it at once."""
+
 
 class Leases(Channel):
     """The leases on one grid. Any thread may call its methods.
@@ -135,6 +138,8 @@ class Leases(Channel):
 
     def wait(self, message_ids: Collection[str], timeout_s: float) -> None:
         """Wait for this time, or for a reply over a lease, which may be an interim one."""
+        if all(map(self._box.has_issued, message_ids)):  # nobody has to poll for these replies
+            timeout_s = max(timeout_s, _LEASED_S)
         self._box.wait(message_ids, timeout_s, interim=True)
 
     def forget(self, message_ids: Collection[str]) -> None:

@@ -111,8 +111,6 @@ class LocalPeerClient:
                 ended = self.ended = asyncio.Event()
                 self._stream.add_done_callback(lambda call: ended.set())
             reply: pb.Attached = await take_turn(self._stream, request)
-            if reply is grpc.aio.EOF:
-                raise own_peer_error(self._local, "it has ended the call")
             return reply
 
         # A resumed run registers before its first segment, and the peer may then read its store.
@@ -234,7 +232,7 @@ class LocalPeerClient:
     async def close(self) -> None:
         """End the streams once the peer has read all, or it would take this client for crashed."""
         if self._stream is not None and not self._stream.done():
-            with suppress(PeerError):
+            with suppress(PeerError, grpc.aio.InternalError):  # the peer is gone
                 await self._answer(self._stream.done_writing(), CLOSE_S)
                 await self._answer(self._stream.read(), CLOSE_S)
         self.abandon()

@@ -39,6 +39,7 @@ from ...support.versions import plugin_version
 from .. import peer_pb2 as pb
 from .. import wire as frames
 from ..auth import Challenge, fingerprint, stop_text, token_is_good
+from ..lasting import WRITE_TIMEOUT_S
 from ..own_keys import has_signed, name_of
 from ..peer_pb2_grpc import PeerServicer
 from ..tls import covers
@@ -190,8 +191,6 @@ MAX_STRANGERS = 256
 """Fetches that may wait at the same time for a run that is not registered here. Without the run's
 key their tokens cannot be checked, so early readers look the same as an attack."""
 STRANGER_WAIT_S, STRANGER_HEARTBEAT_S = 300.0, 0.25
-WRITE_TIMEOUT_S = 60.0
-"""A reader that accepts no data for this long is cut off, since its model stays in memory."""
 MIN_HEARTBEAT_S, MAX_HEARTBEAT_S = 0.05, 1.0
 ASK_WAIT_S = 0.1
 """How long an Ask waits for a model that is not here yet."""
