@@ -12,8 +12,8 @@ sites have finished since are adopted; see :mod:`.adoption`.
 - They are trained again if the new run orders another config, model or set of nodes, if most of
   those trainings had failed, if a needed model is gone, or if ClientApps with a ``choco:`` codec
   died in the middle of a segment. The log gives the reason. A simulation always trains them again.
-- Sites that still train for the earlier run stop within two rounds. ``join_timeout`` counts only
-  from then on.
+- Sites that still train for the earlier run stop within two rounds, or three quick ones.
+  ``join_timeout`` counts only from then on.
 - A resume need not wait until Flower has noticed that the old run is dead. Peers refuse its clients
   once the new run has reached them. ``Gossip()`` without a topology takes that of the checkpoint.
 - While the checkpoint cannot be written, the run goes on with a warning, and the checkpoint stays
