@@ -8,6 +8,7 @@ from typing import Any
 from flwr.app import ConfigRecord, MetricRecord, RecordDict
 from msgspec.structs import replace
 
+from ..server_free.flower_internals import filled
 from ..server_free.messages import (
     EVALUATION_RECORD,
     RECORD,
@@ -139,7 +140,8 @@ def _with_metrics(report: Report, rounds: Sequence[RoundOutcome]) -> RecordDict:
         mixings=replace(report.mixings, sketches=sketches | report.mixings.sketches),
         secure_sums={t: one.secure_sum for t, one in trainings.items() if one.secure_sum},
     )
-    content = RecordDict({RECORD: ConfigRecord(report.to_values()), "metrics": metrics})
+    record = filled(ConfigRecord(), report.to_values())
+    content = filled(RecordDict(), {RECORD: record, "metrics": metrics})
     if evaluated:
         content[EVALUATION_RECORD] = evaluation_metrics
     return content
@@ -169,7 +171,7 @@ def evaluation_report(
         measured=_measured(run, usage, Traffic(), [], evaluations),
         secure_sums={one.round: one.secure_sum for one in evaluations if one.secure_sum},
     )
-    return RecordDict({RECORD: ConfigRecord(report.to_values())})
+    return RecordDict({RECORD: filled(ConfigRecord(), report.to_values())})
 
 
 def _transfers(usage: Usage, bytes_published: int) -> TrafficFacts:
@@ -215,7 +217,7 @@ def stacked(by_round: Mapping[int, Metrics]) -> tuple[MetricRecord, OddMetrics]:
             odd[key] = column
         else:
             regular[key] = _one_type(list(column.values()))
-    return MetricRecord(regular), odd
+    return filled(MetricRecord(), regular), odd
 
 
 def _one_type(values: list[Any]) -> list[Any]:

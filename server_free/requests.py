@@ -119,7 +119,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @cached_property
     def plan(self) -> Plan:
         """The plan; raises ``PlanError`` if it is invalid."""
-        return self.plan_content.to_plan()
+        return _read_plan(self.attempt.key, to_json(self.plan_content))
 
     @cached_property
     def model_bytes(self) -> int:
@@ -292,6 +292,15 @@ def read_request(values: Mapping[str, Any]) -> WorkRequest:
     if values.get("kind") == EvaluationRequest.KIND:
         return read(EvaluationRequest, values, SERVER)
     return read(SegmentRequest, values, SERVER)
+
+
+@lru_cache(maxsize=2)
+def _read_plan(run_key: bytes, content: bytes) -> Plan:
+    """Return a plan. Most orders of a run have the same, which then keeps its cached rows.
+
+    Each run gets its own, since a name in it may stand for other code of the user by then.
+    """
+    return msgspec.json.decode(content, type=PlanContent).to_plan()
 
 
 @lru_cache(maxsize=4)

@@ -160,8 +160,8 @@ class ModelParts:
 
     def ids(self, id: ModelId) -> list[ModelId]:
         """Return the ids of the parts in which the model ``id`` was published, or itself."""
-        is_half_step = id.round > 0 and id.kind == Kind.HALF_STEP
-        names = self.part_slots(id.slot, id.round) if is_half_step else ()
+        may_have_parts = self.model_bytes and id.round > 0 and id.kind == Kind.HALF_STEP
+        names = self.part_slots(id.slot, id.round) if may_have_parts else ()
         return [replace(id, slot=part_slot, kind=Kind.PART) for part_slot in names] or [id]
 
 

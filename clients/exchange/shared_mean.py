@@ -119,6 +119,8 @@ class SharedMean:
 
     def counted(self, traffic: Traffic) -> Traffic:
         """Return the traffic of a node that fetches all models itself."""
+        if not (self._spared_bytes or self._spared_fetches):
+            return traffic
         return replace(
             traffic,
             bytes_fetched=traffic.bytes_fetched + self._spared_bytes,

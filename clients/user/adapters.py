@@ -21,6 +21,7 @@ from ...server_free.errors import ModError
 from ...server_free.flower_internals import (
     ClientAppCallable,
     Placement,
+    filled,
     from_record,
     metrics_of,
     to_record,
@@ -73,7 +74,7 @@ class MessageApiAdapter:
         records: dict[str, Any] = {self.arrays_key: to_record(model)}
         records |= {name: to_record(other) for name, other in beside.items()}
         records[self.config_key] = config
-        return RecordDict(records)
+        return filled(RecordDict(), records)
 
     def arrays(self, content: RecordDict, given: Model, layout: ArrayLayout) -> Returned:
         """Return the trained model, and the records that travel beside it.

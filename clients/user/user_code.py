@@ -13,7 +13,7 @@ from flwr.app import ConfigRecord, Context, Message, MessageType, Metadata, Reco
 
 from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.models import Model
-from ...server_free.flower_internals import ClientAppCallable, message_with
+from ...server_free.flower_internals import ClientAppCallable, filled, message_with
 from ...server_free.requests import RunSetup
 from ..outcomes import EvaluationOutcome, Fault
 from .adapters import Adapter, checked_reply
@@ -114,6 +114,4 @@ def _config_in(round: int, config: Mapping[str, Any], as_sent: bool) -> ConfigRe
     for key, value in config.items():
         if isinstance(value, list):
             copied[key] = value.copy()
-    if not as_sent:
-        copied["server-round"] = round
-    return copied
+    return copied if as_sent else filled(copied, {"server-round": round})

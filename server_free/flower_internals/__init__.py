@@ -9,6 +9,7 @@ feature looks up what it needs when it runs (:mod:`.lookup`), and fails alone if
   that it fails, since their order and noise could not be checked.
 - ``serverless`` leans on the mapping inside an ``ArrayRecord``, and on the order in which Flower's
   loops call a strategy. After a resume, it also knows their log's headers.
+- All records are filled faster through that mapping, and through Flower's checks without it.
 - Strategies of the old API and scripts need ``flwr.server``, ``flwr.common`` and ``flwr.client``,
   or their successors in ``flwr.compat``.
 - ``flwr-gossip simulate`` knows the routine lines of Flower's log, and shows any that it does not.
@@ -59,6 +60,7 @@ from .packed_messages import pack, unpack, unpack_reply
 from .record_contents import (
     WatchedValues,
     content_of,
+    filled,
     from_record,
     metrics_of,
     record_with,
@@ -81,6 +83,7 @@ __all__ = [
     "content_bytes",
     "content_of",
     "empty_run",
+    "filled",
     "find_function",
     "find_placement",
     "flatten_dict",

@@ -9,16 +9,28 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache, lru_cache
 from io import BytesIO
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from ..arrays.models import Model
 from .lookup import missing
 
 _NUMPY = "numpy.ndarray"
 """The ``stype`` of an array whose data are an .npy file."""
+
+R = TypeVar("R", ArrayRecord, ConfigRecord, MetricRecord, RecordDict)
+
+
+def filled(record: R, values: Mapping[str, Any]) -> R:
+    """Put values that are known to be valid into a new record, and return it.
+
+    Flower's checks would take ten times as long. A release that keeps the values elsewhere makes
+    them all the same. Never use this for what a user or another machine has given.
+    """
+    vars(record).get("_data", record).update(values)
+    return record
 
 
 def metrics_of(content: RecordDict) -> dict[str, Any]:
@@ -100,13 +112,13 @@ def to_record(model: Model) -> ArrayRecord:
 
     Its entries equal ``Array(array)``, but the data are copied only once.
     """
-    record = ArrayRecord()  # its constructor would create every Array a second time
+    arrays = {}
     for name, array in model.items():
         array = np.asarray(array)
         dtype, header = _header(array.dtype, array.shape)
         content = np.ascontiguousarray(array).data.cast("B") if array.size else b""
-        record[name] = Array(dtype, array.shape, _NUMPY, b"".join((header, content)))
-    return record
+        arrays[name] = Array(dtype, array.shape, _NUMPY, b"".join((header, content)))
+    return filled(ArrayRecord(), arrays)
 
 
 @lru_cache(maxsize=4096)

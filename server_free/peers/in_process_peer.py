@@ -12,7 +12,7 @@ import time
 import uuid
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from functools import partial
+from functools import lru_cache, partial
 from queue import Empty, SimpleQueue
 from typing import Self
 
@@ -45,6 +45,9 @@ LIMIT_HINT = (
     "This host holds the models of all its nodes: fewer or smaller ones need less, or raise the "
     "limit with InProcessPeer(max_bytes=...)"
 )
+
+_traffic = lru_cache(maxsize=64)(Traffic)
+"""A round reads its counters several times, and most nodes have the same ones."""
 
 _hosts: dict[str, InProcessPeer] = {}
 _hosts_lock = threading.Lock()
@@ -305,7 +308,7 @@ class InProcessPeerClient(PeerClient):
     @property
     def traffic(self) -> Traffic:
         """Transfer counters up to now."""
-        return Traffic(self._bytes_fetched, self._bytes_published, self._fetches)
+        return _traffic(self._bytes_fetched, self._bytes_published, self._fetches)
 
     def close(self, failure: str | None = None) -> None:
         """Detach from the mailbox; further calls do nothing."""

@@ -17,6 +17,7 @@ from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.backoff import Backoff
 from ...server_free.compression.codec import NONE
 from ...server_free.decisions import Decision
+from ...server_free.flower_internals import filled
 from ...server_free.membership import Membership
 from ...server_free.messages import (
     EVALUATION_RECORD,
@@ -286,7 +287,7 @@ class MessageCarrier:
     def _message(self, request: WorkRequest, records: UserRecords, briefing: Briefing) -> Message:
         spec = briefing.spec
         content = _user_content(request.node, records, spec)
-        content[RECORD] = ConfigRecord(request.to_values())
+        content[RECORD] = filled(ConfigRecord(), request.to_values())
         lacks_initial = briefing.needs_initial and request.node not in self._have_initial
         if lacks_initial and self.runtime.deployed:  # a shared peer has it already
             content[INITIAL_RECORD] = spec.initial.shared

@@ -23,7 +23,7 @@ from ...server_free.arrays.models import Model, TensorSpec, signature
 from ...server_free.arrays.sketches import NUM_BUCKETS
 from ...server_free.arrays.weighting import is_examples
 from ...server_free.errors import GossipError, ModError, PlanError, one_line
-from ...server_free.flower_internals import from_record
+from ...server_free.flower_internals import filled, from_record
 from ...server_free.flower_internals.sent_records import SentRecords
 from ...server_free.messages import (
     EVALUATION_RECORD,
@@ -178,8 +178,8 @@ def _sum(given: SumReport, run: RunSetup) -> SumReport:
 
 
 def _sizes(content: RecordDict, key: str) -> tuple[object, ...]:
-    metrics = content.metric_records.get("metrics")
-    column = metrics.get(key) if metrics and key else None
+    metrics = content.get("metrics")
+    column = metrics.get(key) if key and isinstance(metrics, MetricRecord) else None
     return tuple(column) if isinstance(column, list) else ()
 
 
@@ -321,7 +321,9 @@ def per_round(
         for key, by_round in odd.items():
             for round, value in by_round.items():
                 values[round][key] = _checked_metric(value)
-        return {t: RecordDict({"metrics": MetricRecord(found)}) for t, found in values.items()}
+        return {
+            t: filled(RecordDict(), {"metrics": MetricRecord(one)}) for t, one in values.items()
+        }
     except (ValueError, TypeError, KeyError) as error:
         raise PlanError(
             f"they do not fit its {len(rounds)} completed rounds: {one_line(error)}"

@@ -113,7 +113,8 @@ class Mailbox:
             self.memory.load(training, num_slots, make_room=True)
             with self._lock:
                 state = self._states.get(training)
-                before = None if state is None else record_of(training, state)
+                has_store = self.trainings.store is not None
+                before = record_of(training, state) if state and has_store else None
                 if state is None:
                     self.trainings.close_outdated()
                     state = TrainingState(key, resumed=resumed, run_no=run_no)
@@ -139,7 +140,7 @@ class Mailbox:
                     self._disk.remove(training, state.drop(lambda id: id.kind == Kind.STATE))
                 # Clients open the training again for every segment, mostly without a change. Then
                 # there is no need to wait for the disk.
-                if record_of(training, state) != before:
+                if has_store and record_of(training, state) != before:
                     self._disk.note(training, state)
                 self._changed(training)
 

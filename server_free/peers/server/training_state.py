@@ -487,6 +487,9 @@ class TrainingState:
         mean, which needs their room. ``incoming`` is the round of a model that is about to be
         stored; it counts as one of the newest two rounds. Returns the ids of the dropped models.
         """
+        has_only_newest = 0 in self._rounds and len(self._rounds) <= 1 + KEPT_ROUNDS
+        if has_only_newest and not (low_memory or incoming or self._in_parts):
+            return []  # the usual case, which each read and each publication meets
         # A sum does not begin a round here: it may come before other nodes have ended the last one.
         begun = {
             t for t, held in self._rounds.items() if any(id.kind not in SUM_KINDS for id in held)
