@@ -4,16 +4,20 @@ Each of n nodes would fetch and add the same n models. Here the first one does, 
 slots, so that the result does not depend on who is first. The others add only what belongs to their
 own slot, such as its counters. They still report the traffic that real nodes would have.
 
+Up to ``MOST_READERS`` nodes that count alike keep the bits and the reports of a deployment, in
+which each begins its sum with its own model. The first one computes all these sums together. If a
+model is missing, each mixes alone.
+
 On a simulated network, the nodes that have got the same models share a mean.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-from dataclasses import dataclass, replace
+from collections.abc import Hashable, Mapping
+from dataclasses import dataclass, field, replace
 
-from ...server_free.arrays.mixing import Mixture
-from ...server_free.arrays.models import Model
+from ...server_free.arrays.mixing import Mixture, sums_in_turn
+from ...server_free.arrays.models import Model, same_bits, signature_bytes
 from ...server_free.compression import Compressor
 from ...server_free.messages import MOST_READERS, Arrived, ExchangeOptions, Replacement
 from ...server_free.peers.client.connect import PeerClient
@@ -23,16 +27,16 @@ from .averaging import Company, Mixed, SentModel
 from .fallback import Fallback, NotArrived, missing_models, report_dead_nodes
 from .fetched_sum import Sum, new_mixture
 from .fetcher import Fetcher
-from .notes import Heard, Notes
+from .notes import NOTHING_HEARD, Heard, Notes
 from .omissions import sent_bytes
 from .validator import ValidModel
 from .whole_models import WholeModels
 
 MIN_SLOTS = 9
-"""Fewer nodes gain little, so they add in the same order as in a deployment.
+"""Fewer nodes gain little, so each mixes alone, as in a deployment."""
 
-Without weights by examples, that holds up to ``MOST_READERS`` nodes.
-"""
+_MOST_BYTES = 64 << 20
+"""The memory for the sums of all slots. With larger models, the additions cost most anyway."""
 
 _KEPT_MEANS = 2
 """The mean that most nodes get must outlast those of single nodes that have got other models."""
@@ -52,7 +56,12 @@ class _Mean:
     heard: Heard
     """Without the models that the holders have missed, which only the first reader reports."""
     all_failed: bool
+    by_slot: Mapping[int, Model] = field(default_factory=dict)
+    """The arrays that replace those of ``model``, if each slot adds in its own order."""
 
+
+_PENDING = _Mean({}, {}, {}, 0, NOTHING_HEARD, False)
+"""Stands for the sums of all slots while one thread computes them. The others mix alone."""
 
 _latest: dict[Hashable, _Mean] = {}
 """The means used last in this process. Threads that miss one compute it too, so that none waits."""
@@ -88,6 +97,12 @@ class SharedMean:
         withheld = frozenset(arrived.missing if arrived and arrived.round == round else ())
         key = (context.key, context.training, round, active, withheld)
         mean = _latest.get(key)
+        if mean is None and self._keeps_bits(summed, round):
+            mixed = self.whole.sum_of(summed, round, reader_slot=slot)
+            if self._is_worth_sharing(mixed) and key not in _latest:
+                _keep(key, _PENDING, 1)
+                _keep(key, self._compute(summed, round)[0], 1)
+            return mixed
         if mean is None:
             mean, missing, heard = self._compute(summed, round)
         else:
@@ -108,7 +123,7 @@ class SharedMean:
             if not is_weighted:  # the own slot gets the weight of the missing models
                 rest = len(mean.missing) / len(self.plan.row(summed, round))
             mixture.add(summed, own.model, rest)
-        mixture.add(VACANT, mean.model, 1.0 - rest)
+        mixture.add(VACANT, {**mean.model, **mean.by_slot.get(summed, {})}, 1.0 - rest)
         used = Replacement.for_all_nodes(is_weighted)
         return Mixed(
             self.whole.completed(mixture.finish(), summed, round, own),
@@ -134,8 +149,22 @@ class SharedMean:
         has_state = self.compressor.feeds_back and context.first < context.last
         if has_state or (self.arrived and self.arrived.older):
             return False
-        least = MIN_SLOTS if self.options.weighted_by else MOST_READERS + 1
-        return self.plan.is_complete and len(self.plan.row(slot, round)) >= least
+        if not self.plan.is_complete or len(self.plan.row(slot, round)) < MIN_SLOTS:
+            return False
+        if not self._keeps_bits(slot, round):
+            return True
+        # Bases add to a reader's traffic, and its order decides on the placeholder that it gets.
+        depends_on_reader = self.compressor.needs_base or self.options.roles.growing
+        return not depends_on_reader and self.plan.active(round)[slot] != VACANT
+
+    def _keeps_bits(self, slot: int, round: int) -> bool:
+        """Return whether each slot must get the very sum that it would compute alone."""
+        return not self.options.weighted_by and len(self.plan.row(slot, round)) <= MOST_READERS
+
+    def _is_worth_sharing(self, first: Mixed) -> bool:
+        """Return whether to compute the sums of all slots, given that of the ``first`` reader."""
+        size = len(first.heard.notes) * signature_bytes(self.whole.signature)
+        return size <= _MOST_BYTES and not (first.missing or first.heard.missing)
 
     def _own(self, id: ModelId, mean: _Mean) -> ValidModel | None:
         """Fetch the model of the own slot, and count those that this node is spared."""
@@ -154,7 +183,7 @@ class SharedMean:
         adds_alike = self.compressor.needs_same_sums
         terms = Sum(new_mixture(self.options, VACANT, is_exact=True, in_parts=adds_alike))
         sizes = {}
-        names = set()  # of the arrays of each model
+        models: dict[int, Model] = {}
         wanted = [ModelId(round, source.slot, source.node) for source in sources]
         answers = self.link.fetch_each(wanted, self.timeouts)
         for source, id, answer in zip(sources, wanted, answers, strict=True):
@@ -163,7 +192,7 @@ class SharedMean:
             accepted = self.fetcher.accept(id, answer)
             terms.add(replace(source, weight=1.0 / len(sources)), accepted)
             if isinstance(accepted, ValidModel):
-                names.add(self._names(accepted.model))
+                models[source.slot] = accepted.model
         # This node is counted like all others, in _own().
         self._spared_bytes -= self.link.traffic.bytes_fetched - before.bytes_fetched
         self._spared_fetches -= self.link.traffic.fetches - before.fetches
@@ -173,7 +202,10 @@ class SharedMean:
         kinds = [why.kind for why in missing.values()]
         # A reader prefers its own model if none has examples, or if the shapes of records differ.
         # Without weights, its own arrays also stand in for those that only some models lack.
-        is_common = heard.has_examples(missing) if self.options.weighted_by else len(names) == 1
+        if self.options.weighted_by:
+            is_common = heard.has_examples(missing)
+        else:
+            is_common = len(set(map(self._names, models.values()))) == 1
         mean = _Mean(
             model=terms.finish() if is_common and "refused" not in kinds else {},
             missing=missing,
@@ -182,7 +214,22 @@ class SharedMean:
             heard=heard.without_missing(),
             all_failed=kinds.count(FAILED) == len(sources),
         )
+        if mean.model and self._keeps_bits(slot, round):
+            mean = replace(mean, by_slot=self._own_sums(models))
         return mean, terms.missing, heard
+
+    def _own_sums(self, models: Mapping[int, Model]) -> dict[int, Model]:
+        """Return for each slot its sums of the arrays for which the order of the terms matters."""
+        sums = {}
+        for name, first in next(iter(models.values())).items():
+            arrays = [model[name] for model in models.values()]
+            is_averaged = self.options.roles.is_averaged(name, first)
+            if is_averaged and not all(same_bits(one, first) for one in arrays):
+                sums[name] = sums_in_turn(arrays, 1.0 / len(arrays))
+        return {
+            slot: {name: one[place, ...] for name, one in sums.items()}
+            for place, slot in enumerate(models)
+        }
 
     def _names(self, model: Model) -> frozenset[str]:
         roles = self.options.roles

@@ -10,7 +10,7 @@ runtimes use :class:`Mixture`, or :class:`RobustMixture` if some neighbours may 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -199,6 +199,26 @@ class _Sum:
             for start in range(0, flat.size, BLOCK):
                 part = slice(start, start + BLOCK)
                 total[part] += np.multiply(flat[part], weight, dtype=wide)
+
+
+def sums_in_turn(arrays: Sequence[Array], weight: float) -> Array:
+    """Return n sums of n arrays with equal weights, stacked; sum i begins with array i.
+
+    Each has the bits of a :class:`Mixture` that adds the arrays i, ..., n - 1, 0, ..., i - 1.
+    """
+    count, dtype = len(arrays), arrays[0].dtype
+    terms = np.multiply(
+        np.stack(arrays), weight, dtype=np.result_type(dtype, np.float32), order="C"
+    )
+    rows, width = terms.reshape(count, -1), max(1, BLOCK // count)
+    for start in range(0, rows.shape[1], width):
+        block = rows[:, start : start + width]
+        twice = np.concatenate([block, block])
+        total = block.copy()
+        for turn in range(1, count):
+            total += twice[turn : turn + count]
+        block[:] = total
+    return _Sum(dtype, True, terms).result(1.0)
 
 
 def kept_parts(

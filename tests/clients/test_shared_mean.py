@@ -8,6 +8,7 @@ from flwr.clientapp import ClientApp
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange import shared_mean
 from flwr_gossip.server_free.algorithms.server_optimizers import FedAdam
+from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
@@ -24,9 +25,14 @@ INITIAL = {
     "constant": np.array([1 / 3]),
     "num_batches_tracked": np.array([0]),
 }
+NARROW = {
+    "half": np.linspace(0, 2, 7, dtype="f2"),
+    "one": np.array(0.3, "f4"),
+    "ints": np.arange(4),
+}
 
 
-def run(nodes=NODES, slots=0, fails=(), empty=(), away=(), workers=1, **options):
+def run(nodes=NODES, slots=0, fails=(), empty=(), away=(), workers=1, more=None, **options):
     """Return the result, and the arrays that each training and evaluation was given."""
     app, given = ClientApp(mods=[gossip_mod]), {}
 
@@ -43,6 +49,8 @@ def run(nodes=NODES, slots=0, fails=(), empty=(), away=(), workers=1, **options)
             raise RuntimeError("the disk is gone")
         arrays["w"] = 0.7 * arrays["w"] + np.sin(arrays["w"] + node)
         arrays["late"] = arrays["late"] + (round == 1) * node
+        for name in more or ():
+            arrays[name] = np.asarray(arrays[name] + node**2 / 3, arrays[name].dtype)
         arrays["num_batches_tracked"] = arrays["num_batches_tracked"] + node + 1
         metrics = MetricRecord({"num-examples": 0 if (node, round) in empty else 1 + node**2})
         return Message(RecordDict({"arrays": record(arrays), "m": metrics}), reply_to=message)
@@ -59,12 +67,12 @@ def run(nodes=NODES, slots=0, fails=(), empty=(), away=(), workers=1, **options)
                 return Message(Error(0, "the node is down"), reply_to=message)
             return super().call(message)
 
-    options |= {"weighting": "examples", "evaluate_every": 1}
+    options = {"weighting": "examples", "evaluate_every": 1} | options
     strategy = Gossip("complete", **options)
     if slots:
         strategy = Teleportation(slots, "complete", **options)
     with Grid(app, nodes, max_workers=workers) as grid:
-        return strategy.start(grid, record(INITIAL), ROUNDS), given
+        return strategy.start(grid, record(INITIAL | (more or {})), ROUNDS), given
 
 
 def record(arrays):
@@ -115,6 +123,37 @@ def test_nodes_get_the_models_and_report_the_traffic_of_nodes_that_mix_alone(cas
     failed = {(round, node) for node, round in case.get("fails", ())}
     assert missing[1] <= missing[0] <= missing[1] | failed
     assert bool(shared.plan.live) == ("away" in case)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        {"fails": {(4, 1)}},
+        slow(nodes=14, slots=9),
+        slow(nodes=12, away={0, 5}),
+        slow(algorithm="momentum"),
+        slow(algorithm="gradient-tracking"),
+        slow(codec="fp16"),
+        slow(codec="choco:block-int8"),
+        slow(private=["late"]),
+        slow(workers=NODES),
+    ],
+    ids=lambda case: "-".join(case),
+)
+@pytest.mark.slow_but_first
+def test_nodes_that_count_alike_get_the_bits_of_nodes_that_mix_alone(case, monkeypatch):
+    sums, sums_in_turn = [], shared_mean.sums_in_turn
+    monkeypatch.setattr(shared_mean, "sums_in_turn", lambda *a: sums.append(1) or sums_in_turn(*a))
+    shared, given = run(weighting="equal", more=NARROW, **case)
+    assert sums
+    monkeypatch.setattr(shared_mean, "MIN_SLOTS", 1000)
+    alone, wanted = run(weighting="equal", more=NARROW, **case)
+    assert given.keys() == wanted.keys()
+    for call, arrays in wanted.items():
+        assert content_digest(given[call]) == content_digest(arrays), call
+    assert shared.arrays == alone.arrays
+    assert shared.traffic.bytes_between_clients == alone.traffic.bytes_between_clients
+    assert shared.missing_models == alone.missing_models
 
 
 def test_a_node_that_always_fails_is_not_in_the_result_and_is_reported_once_a_round():

@@ -91,6 +91,7 @@ def test_more_nodes_than_a_simulation_mixes_one_by_one():
 
 def test_a_shared_mean_between_changed_rounds(monkeypatch):
     monkeypatch.setattr("flwr_gossip.clients.exchange.shared_mean.MOST_READERS", 3)
+    monkeypatch.setattr("flwr_gossip.clients.exchange.shared_mean.MIN_SLOTS", 4)
     strategy = at_random(Gossip, 3, changes=0.3)("complete", folder="", fraction_evaluate=0.0)
     result, calls = train(strategy, 5, rounds=12)
     assert 0 < len(result.plan.decided) < 6

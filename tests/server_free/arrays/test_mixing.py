@@ -9,8 +9,9 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 from flwr_gossip.server_free import topologies
-from flwr_gossip.server_free.arrays.mixing import Mixture, mix
+from flwr_gossip.server_free.arrays.mixing import Mixture, mix, sums_in_turn
 from flwr_gossip.server_free.arrays.models import Model, signature
+from flwr_gossip.server_free.arrays.roles import Role, Roles
 from flwr_gossip.server_free.errors import ModelError
 
 shapes = hnp.array_shapes(min_dims=0, max_dims=3, min_side=0, max_side=4)
@@ -173,3 +174,18 @@ def test_models_and_weights_must_be_of_the_same_slots(
         mix({slot: single(1.0, "f4") for slot in slots}, weights, own=0)
     assert str(slots) in str(caught.value)
     assert str(list(weights)) in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("count", "shape", "dtype"),
+    [(3, (2, 20_000), "f4"), (200, (170,), "f4"), (9, (), "f2"), (9, (5,), "c8"), (11, (5,), "i8")],
+)
+def test_sums_in_turn_have_the_bits_of_mixtures(count: int, shape: tuple, dtype: str) -> None:
+    rng = np.random.default_rng(0)
+    arrays = [np.asarray(rng.normal(0, 50, shape), dtype) for _ in range(count)]
+    sums = sums_in_turn(arrays, 1 / count)
+    for own in (0, 1, count - 1):
+        mixture = Mixture(own, roles=Roles({"w": Role.WEIGHTS}))
+        for slot in np.roll(range(count), -own):
+            mixture.add(slot, {"w": arrays[slot]}, 1 / count)
+        assert sums[own].tobytes() == mixture.finish()["w"].tobytes()
