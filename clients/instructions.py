@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
+import msgspec
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 
 from ..server_free.messages import EVALUATION_RECORD, GIVEN_RECORD, RECORD
@@ -11,8 +10,7 @@ from ..server_free.requests import Request, SegmentRequest
 from .user.records import record_of, records_of, users_records
 
 
-@dataclass(frozen=True, slots=True)
-class Instructions:
+class Instructions(msgspec.Struct, frozen=True):
     """The ServerApp's instructions for one round or many."""
 
     request: SegmentRequest

@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+import msgspec
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, MessageType, RecordDict
+from msgspec.structs import replace
 
 from ..server_free.algorithms.weights_only import ClientAlgorithm
 from ..server_free.arrays.layouts import ArrayLayout
@@ -39,16 +40,15 @@ class TrainedModel(NamedTuple):
     frozen: Model
 
 
-@dataclass(frozen=True, slots=True)
-class Start:
+class Start(msgspec.Struct, frozen=True):
     """The arrays that a training begins with; the dicts belong to this object."""
 
     round: int
     layout: ArrayLayout
     model: dict[str, np.ndarray]
-    beside: dict[str, Model] = field(default_factory=dict)
+    beside: dict[str, Model] = {}
     # The mixed state, from which the slot continues if it publishes no model.
-    unchanged: dict[str, np.ndarray] = field(default_factory=dict)
+    unchanged: dict[str, np.ndarray] = {}
     is_stand_in: bool = False  # see first_reply
 
     @property
@@ -75,8 +75,7 @@ class Start:
         return TrainedModel(self.model, self.beside, {})
 
 
-@dataclass(frozen=True, slots=True)
-class LocalTrainer:
+class LocalTrainer(msgspec.Struct, frozen=True):
     """Runs the trainings of one node; ``check`` raises ``ModelError`` for an invalid model."""
 
     code: UserCode

@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from dataclasses import replace
 
+from msgspec import structs
+
 from .exchange import HalfStep, Mixed, Published
 from .instructions import Instructions
 from .lease.pauses import check_wanted
@@ -60,7 +62,7 @@ def run_round(
         published = _publish(session, slot, h, mixed, after)
     seconds = time.monotonic() - ready_at
     del h, own  # a postponed evaluation needs the memory
-    outcome = replace(
+    outcome = structs.replace(
         outcome,
         seconds=max(0.0, seconds - step.observation.seconds),
         published=published,
@@ -77,7 +79,7 @@ def _mix(session: Session, slot: int, round: int) -> Mixed:
     if next_round == mixed.next_round:
         return mixed
     stale = [replace(one, next_round=next_round) for one in mixed.stale]
-    return replace(mixed, next_round=next_round, stale=stale)
+    return structs.replace(mixed, next_round=next_round, stale=stale)
 
 
 def _following_others(before: Progress, mixed: Mixed, told: Instructions, round: int) -> Progress:
@@ -85,7 +87,7 @@ def _following_others(before: Progress, mixed: Mixed, told: Instructions, round:
     has_own = before.completed == round - 1 and before.has_trained_model
     if has_own or round == told.request.first or mixed.heard.names is None:
         return before
-    return replace(
+    return structs.replace(
         before, layout=before.layout.after(mixed.heard.names, told.request.run.signature)
     )
 
@@ -98,4 +100,4 @@ def _publish(
     if isinstance(h, NoModel):
         exchange.publish_failure(slot, round, h.unchanged, h.reason, mixed.notes)
         return None
-    return exchange.publish(slot, round, replace(h, names=after.layout.names), mixed.notes)
+    return exchange.publish(slot, round, structs.replace(h, names=after.layout.names), mixed.notes)

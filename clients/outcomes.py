@@ -2,6 +2,9 @@
 
 A client keeps the outcomes of all rounds until its segment ends, so they hold no models. The one
 exception is a first reply with other shapes than the initial ones.
+
+The values that each round makes are msgspec structs, here and in the exchange: frozen dataclasses
+take ten times as long to build.
 """
 
 from __future__ import annotations
@@ -32,6 +35,8 @@ from .exchange import Published
 
 Metrics = dict[str, Any]
 
+NO_TRAFFIC = Traffic()
+
 
 @dataclass(frozen=True, slots=True)
 class Fault:
@@ -42,8 +47,7 @@ class Fault:
     is_invalid: bool = False  # the cause is an invalid model, such as one with NaN
 
 
-@dataclass(frozen=True, slots=True)
-class Noise:
+class Noise(msgspec.Struct, frozen=True):
     """The observations about the noise of one training."""
 
     is_perturbed: bool = False  # LocalDpMod has perturbed all that the training returned
@@ -60,19 +64,18 @@ class TrainReply(NamedTuple):
     noise: Noise
 
 
-@dataclass(frozen=True, slots=True)
-class TrainingOutcome:
+class TrainingOutcome(msgspec.Struct, frozen=True):
     """The outcome of a local training. The default is that of a node that has not trained."""
 
     call_s: float | None = None  # None if the train function was not called
     fault: Fault | None = None
     metrics: Metrics | None = None  # None unless the round counts as completed
-    records: PlainRecords = field(default_factory=dict)
+    records: PlainRecords = {}
     form: ReplyForm | None = None
     examples: float = 0.0  # the model's weight, in a run that weights models
-    shared: Mapping[str, float] = field(default_factory=dict)  # the metrics for the user's mixer
+    shared: Mapping[str, float] = {}  # the metrics for the user's mixer
     names: Names | None = None  # those in the reply; None unless its model counts
-    checksums: Mapping[str, int] = field(default_factory=dict)
+    checksums: Mapping[str, int] = {}
     travelled: Sequence[str] = ()
     secure_sum: SumReport | None = None  # with one, the numbers above are the group's
     # For the case that the first segment begins again; see first_reply.
@@ -94,12 +97,11 @@ class EvaluationOutcome:
     secure_sum: SumReport | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Progress:
+class Progress(msgspec.Struct, frozen=True):
     """The state that one round leaves for the next, and that the ServerApp cannot know yet."""
 
     layout: ArrayLayout
-    backoff: Backoff = field(default_factory=Backoff)
+    backoff: Backoff = Backoff()
     published: int = 0  # the latest round that this node has taken part in
     completed: int = 0  # the latest round that it has trained
     has_trained_model: bool = False  # a trained model of this node has counted
@@ -127,8 +129,7 @@ class Progress:
         )
 
 
-@dataclass(frozen=True, slots=True)
-class RoundOutcome:
+class RoundOutcome(msgspec.Struct, frozen=True):
     """The outcome of one round at one client.
 
     The ``sketches`` and the ``evaluation`` are those of the mixed model that it began with.
@@ -144,7 +145,7 @@ class RoundOutcome:
     clipped: Sequence[int]
     stale: Sequence[StaleModel]
     findings: Findings
-    mixer_metrics: Mapping[str, float] = field(default_factory=dict)
+    mixer_metrics: Mapping[str, float] = {}
 
 
 class RoundFailed(Exception):
@@ -156,14 +157,13 @@ class RoundFailed(Exception):
         self.outcome = outcome
 
 
-@dataclass(frozen=True, slots=True)
-class LastMixing:
+class LastMixing(msgspec.Struct, frozen=True):
     """The outcome of the mixing after the last round, and of computing the mean model."""
 
-    sketches: Mapping[int, bytes] = field(default_factory=dict)
+    sketches: Mapping[int, bytes] = {}
     averaged: Sequence[int] = ()  # the slots in the mean
     findings: Findings = frozenset()
-    traffic: Traffic = field(default_factory=Traffic)  # of the segment, without that for the mean
+    traffic: Traffic = NO_TRAFFIC  # of the segment, without that for the mean
     fault: Fault | None = None  # that of the user's mixer
 
 
@@ -171,7 +171,7 @@ class LastMixing:
 class Usage:
     """A node's use of its peer and of the network during one message."""
 
-    traffic: Traffic = field(default_factory=Traffic)
+    traffic: Traffic = NO_TRAFFIC
     missing: Sequence[MissingModel] = ()
     probed: Probed = field(default_factory=Probed)
     child_memory: int = 0  # peak bytes of the process that fetches during a training, if any
@@ -179,15 +179,14 @@ class Usage:
     failed_writes: tuple[int, int] = (0, 0)  # of the peer's store, before and after
 
 
-@dataclass(frozen=True, slots=True)
-class Work:
+class Work(msgspec.Struct, frozen=True):
     """The work that one report covers: any number of rounds, and what came after them."""
 
     rounds: Sequence[RoundOutcome] = ()
-    last_mixing: LastMixing = field(default_factory=LastMixing)
+    last_mixing: LastMixing = LastMixing()
     fault: Fault | None = None  # the error that has ended the work
     privacy: PrivacySpent | None = None
     seconds: float = 0.0
     failed_round: int = 0  # the round that the fault has ended before its publication, if any
     remaining: int = 0  # the rounds of the run after this work
-    sections: Mapping[str, msgspec.Struct] = field(default_factory=dict)  # by add-on
+    sections: Mapping[str, msgspec.Struct] = {}  # by add-on

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 import numpy as np
 from flwr.app import ArrayRecord, Message, RecordDict
+from msgspec import structs
 
 from ..server_free.backoff import Backoff
 from ..server_free.errors import PlanMismatch
@@ -71,7 +72,7 @@ def run_segment(
                 work = addition.add_to(work)
             provide_for_final_model(request, session, work, code)
     except Exception as error:
-        work = replace(work, fault=_fault(error, _outside_rounds(request, work), code))
+        work = structs.replace(work, fault=_fault(error, _outside_rounds(request, work), code))
     if request.first == 1 and layout.follows_shapes:
         keep_calls(code.ctxt.state, calls_in(work))
     saver.end_segment()
@@ -162,7 +163,7 @@ def _mix_last_round(
             if mix.offer:
                 exchange.mean.offer_as_mean(mix.slot, last, model)
             outcome = LastMixing(sketches, findings=findings, traffic=exchange.traffic)
-            return replace(outcome, averaged=[mix.slot]), dict(model)
+            return structs.replace(outcome, averaged=[mix.slot]), dict(model)
         if mix.collect:
             collected = dict(model)
         if mix.offer:
@@ -179,10 +180,10 @@ def _mix_last_round(
         if is_common:
             if mix.offer:
                 exchange.mean.offer_as_mean(None, last, model)
-            return replace(outcome, averaged=mix.average), dict(model)
+            return structs.replace(outcome, averaged=mix.average), dict(model)
     team = mix.team or MeanTeam(mix.average, adders=[])
     mean = exchange.mean.compute(team, last, mix.offer)
-    return replace(outcome, averaged=mean.slots), dict(mean.model)
+    return structs.replace(outcome, averaged=mean.slots), dict(mean.model)
 
 
 def _check_digest(told: Instructions) -> None:

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Any, NamedTuple
+
+import msgspec
+from msgspec import structs
 
 from ..server_free.algorithms import State
 from ..server_free.arrays.layouts import ArrayLayout
@@ -25,8 +28,7 @@ from .user.user_code import UserCode
 from .user.user_errors import mixer_fault
 
 
-@dataclass(frozen=True, slots=True)
-class Participant:
+class Participant(msgspec.Struct, frozen=True):
     """A node that takes part in rounds: its connections, the user's code, and its trainer."""
 
     session: Session
@@ -36,12 +38,11 @@ class Participant:
     additions: Sequence[Addition] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Observation:
+class Observation(msgspec.Struct, frozen=True):
     """The sketch and the evaluation of the mixed model of ``round``, as far as they are wanted."""
 
     round: int = 0
-    sketches: Mapping[int, bytes] = field(default_factory=dict)
+    sketches: Mapping[int, bytes] = {}
     evaluation: EvaluationOutcome | None = None
     postponed: Model | None = None  # the model, if it is evaluated after the publication
     findings: Findings = frozenset()
@@ -59,12 +60,11 @@ class NoModel(NamedTuple):
     unchanged: Model
 
 
-@dataclass(frozen=True, slots=True)
-class LocalStep:
+class LocalStep(msgspec.Struct, frozen=True):
     """All that the middle of a round yields besides the model to publish."""
 
-    training: TrainingOutcome = field(default_factory=TrainingOutcome)
-    observation: Observation = field(default_factory=Observation)
+    training: TrainingOutcome = TrainingOutcome()
+    observation: Observation = Observation()
     findings: Findings = frozenset()
 
 
@@ -132,7 +132,7 @@ def train_mixed(
                 return NoModel(reason, start.unchanged), LocalStep(training, observation)
             mean = TrainedModel(pooled.mean, {}, {})
             h, findings = half_step(session.algorithm, mean, kept, training)
-            h = replace(h, absent=pooled.absent, failed=pooled.failed)
+            h = structs.replace(h, absent=pooled.absent, failed=pooled.failed)
             return h, LocalStep(training, observation, findings)
         # Neighbours that pause together may try in every round, which must not leave a lasting gap.
         # With weights by examples, an untrained model would close none.
@@ -147,7 +147,9 @@ def train_mixed(
         h, findings = half_step(session.algorithm, trained, kept, training)
     if mixed.is_average:
         keep_local(h, node.code, mixed.next_round)
-    return replace(h, metrics=training.shared, local={}), LocalStep(training, observation, findings)
+    return structs.replace(h, metrics=training.shared, local={}), LocalStep(
+        training, observation, findings
+    )
 
 
 def _start_of(
@@ -166,7 +168,7 @@ def _start_of(
     model, kept, findings = session.algorithm.before_training(state)
     # A dict of its own, since the algorithm may have kept the same object.
     start = Start(mixed.next_round, layout, dict(model), beside, unchanged, stands_in)
-    return start, kept, replace(observation, findings=observation.findings | findings)
+    return start, kept, structs.replace(observation, findings=observation.findings | findings)
 
 
 def _why_no_model(told: Instructions, start: Start, training: TrainingOutcome) -> str:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple, Protocol
 
+import msgspec
 import numpy as np
 
 from ...server_free.arrays.layouts import Names
@@ -26,8 +26,7 @@ class Company(Enum):
     ALONE = auto()
 
 
-@dataclass(frozen=True, slots=True)
-class Mixed:
+class Mixed(msgspec.Struct, frozen=True):
     """The result of mixing the models of a round for one slot. Only ``model`` has arrays."""
 
     model: dict[str, np.ndarray]
@@ -53,19 +52,18 @@ class Mixed:
     """The notes of ``model`` itself, for the next publication of the slot."""
     is_common: bool = False
     """True if it is the average of a team, with nothing that only this slot has."""
-    metrics: Mapping[str, float] = field(default_factory=dict)
+    metrics: Mapping[str, float] = {}
     """Those of the user's mixer."""
     error: Exception | None = None
     """That of the user's mixer. ``model`` is then one of those that have arrived."""
 
 
-@dataclass(frozen=True, slots=True)
-class HalfStep:
+class HalfStep(msgspec.Struct, frozen=True):
     """The result of a slot's round, which is to be published."""
 
     model: Model
     """The half-step model h, with the arrays that are mixed beside it."""
-    private: Model = field(default_factory=dict)
+    private: Model = {}
     """The arrays that only the slot's next holder gets."""
     examples: float = 0.0
     """The weight of ``model`` in a run that weights models."""
@@ -73,20 +71,19 @@ class HalfStep:
     """False if the node only passes the model on."""
     names: Names = ()
     """``ArrayLayout.names`` after the training."""
-    frozen: Model = field(default_factory=dict)
+    frozen: Model = {}
     """The result of :func:`.frozen_arrays`."""
     absent: tuple[int, ...] | None = None
     """If ``model`` is the mean of a secure sum: the slots whose models are not in it."""
     failed: tuple[int, ...] = ()
     """Those of them whose training has failed."""
-    metrics: Mapping[str, float] = field(default_factory=dict)
+    metrics: Mapping[str, float] = {}
     """As in :class:`.Notes`."""
-    local: Mapping[str, Model] = field(default_factory=dict)
+    local: Mapping[str, Model] = {}
     """``State.local``, which is not published."""
 
 
-@dataclass(frozen=True, slots=True)
-class Published:
+class Published(msgspec.Struct, frozen=True):
     """The size of a publication."""
 
     sizes: tuple[int, int]

@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from msgspec import structs
+
 from ...server_free.algorithms.overlap import START
 from ...server_free.arrays import models, parts
 from ...server_free.arrays.models import LazyModel, Model, Signature
@@ -193,7 +195,7 @@ class Fetcher:
         """Return this node's uncompressed model as an :class:`OwnModel`, which alone has it."""
         weak: Fetcher = weakref.proxy(self)  # a cycle would keep models after the message
         id = own.id
-        own = replace(own, model=OwnModel(own.model, lambda: weak._fetch_again(id)))
+        own = structs.replace(own, model=OwnModel(own.model, lambda: weak._fetch_again(id)))
         if self._latest and self._latest.half_step.id == id:
             self._latest = Latest(own, self._latest.private)
         return own

@@ -9,9 +9,11 @@ it cannot get itself. So the mean has the models that would have arrived there w
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from ...server_free.arrays import mean_trees
 from ...server_free.arrays.models import Model, Signature

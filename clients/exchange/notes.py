@@ -8,10 +8,11 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 
 import msgspec
+from msgspec.structs import replace
 
 from ...server_free.algorithms.algorithm import START
 from ...server_free.arrays.layouts import Names, check_names
@@ -44,8 +45,7 @@ MAX_NOTE = 1 << 20
 """Characters that a note may have."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Notes:
+class Notes(msgspec.Struct, frozen=True, kw_only=True):
     """The statements of a model's holder about it. Those at their defaults are not sent."""
 
     examples: float | None = None
@@ -72,7 +72,7 @@ class Notes:
     To recompute a run, one must know them. A client reports them at the end of its message. In case
     it dies before that, the nodes that fetch its model report them too.
     """
-    tied: Ties = field(default_factory=dict)
+    tied: Ties = {}
     """In a part: the ties of the whole model; see :mod:`.ties`."""
     needs_whole: bool = False
     """In a part or a sum: whether changed integers or unequal ties call for whole models."""
@@ -88,7 +88,7 @@ class Notes:
     """In a mean: whether it lacks at least half of the models that it was to have."""
     noise_key: bytes = b""
     """In a simulated sum without masks: the key of the holder's share of the noise."""
-    metrics: Mapping[str, float] = field(default_factory=dict)
+    metrics: Mapping[str, float] = {}
     """Those of its training that the user's mixer has asked for."""
 
     def attached_to(self, message: Model, signature: Signature) -> Model:

@@ -6,8 +6,10 @@ A mean is added up from them, and an evaluation reads one instead of mixing its 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
+
+from msgspec.structs import replace
 
 from ...server_free.arrays import mean_trees, parts
 from ...server_free.arrays.models import Model, Signature, signature_bytes

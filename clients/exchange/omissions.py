@@ -24,6 +24,7 @@ limits:
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -48,7 +49,7 @@ from ...server_free.arrays.serialization import encoded_bytes
 from ...server_free.errors import PeerError, WireError
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.client.interface import NO_DESTINATIONS, Destinations, Publication
-from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId, RunContext, Traffic
+from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
 from ...server_free.support.logs import brief
 from ..user.records import plain
 from .model_parts import ModelParts
@@ -80,6 +81,10 @@ class OmittingLink:
     ``initial`` returns the initial arrays. Unless it ``omits_initial``, its readers may lack them.
     """
 
+    # A round reads these so often that __getattr__ would be slow.
+    context: Any = property(attrgetter("_link.context"))
+    traffic: Any = property(attrgetter("_link.traffic"))
+
     def __init__(
         self,
         link: PeerClient,
@@ -101,16 +106,6 @@ class OmittingLink:
         self._factors = [1.0, 0.0, *algorithm.initial_factors]  # of an unchanged array's state
         self._loaded: Model = {}
         self._held: dict[str, Array] = {}  # the initial arrays that are in use
-
-    @property
-    def context(self) -> RunContext:
-        """That of the link. It is read so often that ``__getattr__`` would be slow."""
-        return self._link.context
-
-    @property
-    def traffic(self) -> Traffic:
-        """That of the link."""
-        return self._link.traffic
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._link, name)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
+from msgspec import structs
 
 from ...server_free.algorithms import State
 from ...server_free.algorithms.weights_only import for_clients
@@ -85,7 +86,7 @@ class Publisher:
         )
         published = Published(sizes, tuple(link.omitted(h)) if is_last else ())
         # The node has reported the missing models itself, and does not follow its own names.
-        own_notes = replace(notes, missing=(), is_trained=False)
+        own_notes = structs.replace(notes, missing=(), is_trained=False)
         own = ValidModel(ModelId(round, slot, link.context.node), outgoing.seen, own_notes)
         return SentModel(published, Latest(own, private, own_parts))
 
@@ -106,7 +107,7 @@ class Publisher:
         untrained = Notes(examples=notes.examples).attached_to(untrained, signature)
         link.publish(replace(own, kind=Kind.PRIVATE), untrained, next_holders, keep=is_last)
         examples = None if notes.examples is None else 0.0
-        of_notice = replace(notes, examples=examples, round=round, frozen=frozenset())
+        of_notice = structs.replace(notes, examples=examples, round=round, frozen=frozenset())
         notice = of_notice.attached_to({}, signature)
         for id in self.parts.ids(own):
             link.publish(id, notice, readers, keep=is_last)

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
+
+import msgspec
+from msgspec.structs import replace
 
 from ...server_free.arrays import models
 from ...server_free.arrays.models import Model, Signature, TensorSpec
@@ -28,8 +31,7 @@ from . import ties
 from .notes import NOTHING_HEARD, Heard, Notes
 
 
-@dataclass(frozen=True, slots=True)
-class ValidModel:
+class ValidModel(msgspec.Struct, frozen=True):
     """A valid model, or a part of one, with the notes of its holder."""
 
     id: ModelId

@@ -20,9 +20,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import numpy as np
+from msgspec.structs import replace
 
 from ...server_free.arrays.mixing import RobustMixture
 from ...server_free.arrays.models import Model, Signature

@@ -1,8 +1,8 @@
 """A round returns an outcome without models, and reports are built from any number of them."""
 
-import dataclasses
 import gc
 
+import msgspec
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord
@@ -64,9 +64,9 @@ def test_an_outcome_is_frozen_and_holds_no_model(start, works):
     start()
     outcomes = [outcome for work, _ in works for outcome in work.rounds]
     assert any(outcome.evaluation for outcome in outcomes)
-    assert has_arrays(dataclasses.replace(outcomes[0], sketches={1: [np.zeros(1)]}))
+    assert has_arrays(msgspec.structs.replace(outcomes[0], sketches={1: [np.zeros(1)]}))
     assert not any(map(has_arrays, outcomes))
-    with pytest.raises(dataclasses.FrozenInstanceError):
+    with pytest.raises(AttributeError, match="immutable"):
         outcomes[0].round = 0
 
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from math import isclose
+
+from msgspec.structs import replace
 
 from ....server_free.arrays import parts
 from ....server_free.arrays.mixing import mix

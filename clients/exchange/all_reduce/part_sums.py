@@ -11,6 +11,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import mode
 
+from msgspec import structs
+
 from ....server_free.arrays.models import Model, Signature
 from ....server_free.arrays.trees import Cell
 from ....server_free.messages import NO_ANSWER, ExchangeOptions
@@ -240,8 +242,8 @@ class _Terms:
             if answer.kind == FAILED:
                 self._failed.add(source.slot)
         else:
-            notes = replace(answer.notes, witnesses=(source.slot,))
-            self._add(source, replace(answer, notes=notes), 1)
+            notes = structs.replace(answer.notes, witnesses=(source.slot,))
+            self._add(source, structs.replace(answer, notes=notes), 1)
 
     def add_sum(self, found: ValidModel, num_slots: int) -> None:
         missing = found.notes.missing_slots or ()
@@ -254,7 +256,7 @@ class _Terms:
         added = [one for one, _ in self._added]
         tied = ties.common([one.notes.tied for one in added], self.signature)
         left_out = {name for one in added for name in ties.left_out(one.notes.tied, self.signature)}
-        notes = replace(
+        notes = structs.replace(
             _typical([one.notes for one in added]),
             examples=mean_examples((one.notes, count) for one, count in self._added),
             late_share=mean_late_share((one.notes, count) for one, count in self._added),
@@ -271,8 +273,8 @@ class _Terms:
         # Only the arrays of the signature were validated, and a part has no others.
         names = (spec.name for spec in self.signature if spec.name in term.model)
         floats = {name: term.model[name] for name in names if term.model[name].dtype.kind in "fc"}
-        self.sum.add(source, replace(term, model=floats))
-        self._added.append((replace(term, model={}), count))
+        self.sum.add(source, structs.replace(term, model=floats))
+        self._added.append((structs.replace(term, model={}), count))
 
 
 def witnessed(notes: Notes, round: int, holders: Sequence[int]) -> Heard:

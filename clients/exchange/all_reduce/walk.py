@@ -15,7 +15,9 @@ the rest of that round: the averages of the top cell, and the parts of the node'
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
 
 from ....server_free.arrays import parts
 from ....server_free.arrays.models import Model, Signature

@@ -23,12 +23,12 @@ below, and the ServerApp warns of that.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from functools import cached_property, partial
 from itertools import chain
 from typing import Any
 
 import numpy as np
+from msgspec.structs import replace
 
 from ....clients.exchange import ties
 from ....clients.exchange.averaging import Mixed

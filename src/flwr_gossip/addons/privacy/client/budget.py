@@ -39,12 +39,13 @@ import math
 import sys
 from bisect import bisect_right
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
 from flwr.app import ArrayRecord, RecordDict
+from msgspec.structs import replace
 
 from ....clients.outcomes import Noise, TrainingOutcome, Work
 from ....clients.seams import Budget

@@ -181,9 +181,9 @@ class SavedRounds(RoundSaver):
         )
         if training.shapes or training.awaits_shapes:  # the segment begins again
             return replace(self._log, release="")
-        plain = with_fields(
+        plain = replace(
             outcome,
-            training=with_fields(training, reply=None),
+            training=replace(training, reply=None),
             evaluation=evaluation and with_fields(evaluation, error=None),
         )
         saved = _SavedRound(

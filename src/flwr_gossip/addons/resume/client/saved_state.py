@@ -78,7 +78,7 @@ class SavedState(StateSaver):
         progress = self._rounds.progress()
         self._bookmark = self._rounds.close(has_failed=work.fault is not None)
         section = SiteSection(progress=progress, warning=self._rounds.warning)
-        return replace(work, sections={**work.sections, NAME: section})
+        return structs.replace(work, sections={**work.sections, NAME: section})
 
     def end_segment(self) -> None:
         """Put the bookmark back."""

@@ -90,7 +90,7 @@ class SecureGroup:
         heads = Heads(self.secure, end.group)
         pooled, report = heads.result(self._node, own, end.total.head, retries)
         if mean is None:
-            return Pooled(None, replace(training, secure_sum=report))
+            return Pooled(None, structs.replace(training, secure_sum=report))
         total_weight, with_model = heads.weight(end.total.head), heads.with_model
         if own.hides:
             bounds = base.bounds(surveyed)
@@ -98,7 +98,7 @@ class SecureGroup:
             coarse = {n: trained[n] for n in bounds if bounds[n] > USUAL_CHANGE * total_weight}
             limits = base.limits(coarse, self.secure.update_bits, options.roles)
             report = structs.replace(report, swallowed=swallowed(limits, bounds, total_weight))
-        training = replace(
+        training = structs.replace(
             training,
             metrics=pooled and pooled.metrics,
             records=pooled.records if pooled else {},

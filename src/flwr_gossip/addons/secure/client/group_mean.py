@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+
+from msgspec.structs import replace
 
 from ....clients.exchange.averaging import Averaging, Company, Mixed, SentModel
 from ....clients.exchange.fallback import Fallback, NotArrived, missing_models, report_dead_nodes

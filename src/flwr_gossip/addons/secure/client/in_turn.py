@@ -66,7 +66,7 @@ class InTurnGroup:
             except ModelError as error:
                 training = TrainingOutcome(training.call_s, Fault(str(error), is_invalid=True))
                 trained = None
-        return Pooled(trained, replace(training, secure_sum=SumReport(unsummed=own)))
+        return Pooled(trained, structs.replace(training, secure_sum=SumReport(unsummed=own)))
 
     def pool_evaluation(
         self, round: int, model: Model | None, records: RecordDict, own: EvaluationOutcome | None

@@ -10,6 +10,8 @@ from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from msgspec import structs
+
 from ....clients.exchange.averaging import Company, Mixed, SentModel
 from ....clients.exchange.fallback import NotArrived, missing_models
 from ....clients.exchange.fetcher import Fetcher, initial_arrays
@@ -80,7 +82,7 @@ class UnmaskedMean:
     def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
         """Publish a trained model; ``private`` is the model with which its training began."""
         if self.secure.noise:  # drawn here, so that all who compute the mean get the same noise
-            notes = replace(notes, noise_key=noise_key())
+            notes = structs.replace(notes, noise_key=noise_key())
         return self.publisher.publish(slot, round, h, private, notes, self._encode)
 
     def average(self, slot: int, round: int, company: Company) -> Mixed:
@@ -157,7 +159,7 @@ class UnmaskedMean:
         examples = weight / len(trainers)
         for id, one in notes.items():
             if id.node in heads.with_model and one.examples is not None:
-                notes[id] = replace(one, examples=examples)
+                notes[id] = structs.replace(one, examples=examples)
         omitted = set(self.link.omitted(mean))
         mean_bytes = num_bytes({name: one for name, one in mean.items() if name not in omitted})
         return _Sum(mean, lacking, Heard(notes), members, heads.with_model, mean_bytes)

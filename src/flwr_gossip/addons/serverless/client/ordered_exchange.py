@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from msgspec import structs
+
 from ....clients.exchange.averaging import Company, Mixed
 from ....clients.exchange.fetcher import Fetcher, without_waiting
 from ....clients.exchange.mean import Compute, Ordered
@@ -40,7 +42,7 @@ class OrderedExchange:
         mixed = self._fetched(last, with_records=trains or is_keeper)
         if mixed is None:
             mixed = self._computed(compute, Company.HOLDERS if closes else Company.NEXT_HOLDERS)
-        mixed = replace(mixed, model={**mixed.model, **upload}, next_round=round + 1)
+        mixed = structs.replace(mixed, model={**mixed.model, **upload}, next_round=round + 1)
         if is_keeper:
             self._store(mixed, order.upload or order.model.number, last)
         return mixed
