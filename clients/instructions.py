@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import msgspec
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
+from msgspec import Struct
 
 from ..server_free.messages import EVALUATION_RECORD, GIVEN_RECORD, RECORD
 from ..server_free.requests import Request, SegmentRequest
 from .user.records import record_of, records_of, users_records
 
 
-class Instructions(msgspec.Struct, frozen=True):
+class Instructions(Struct, frozen=True):
     """The ServerApp's instructions for one round or many."""
 
     request: SegmentRequest

@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-import msgspec
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, MessageType, RecordDict
+from msgspec import Struct
 from msgspec.structs import replace
 
 from ..server_free.algorithms.weights_only import ClientAlgorithm
@@ -40,7 +40,7 @@ class TrainedModel(NamedTuple):
     frozen: Model
 
 
-class Start(msgspec.Struct, frozen=True):
+class Start(Struct, frozen=True):
     """The arrays that a training begins with; the dicts belong to this object."""
 
     round: int
@@ -75,7 +75,7 @@ class Start(msgspec.Struct, frozen=True):
         return TrainedModel(self.model, self.beside, {})
 
 
-class LocalTrainer(msgspec.Struct, frozen=True):
+class LocalTrainer(Struct, frozen=True):
     """Runs the trainings of one node; ``check`` raises ``ModelError`` for an invalid model."""
 
     code: UserCode

@@ -162,8 +162,7 @@ def _mix_last_round(
         if is_common and mix.slot in mix.average:  # so it is the mean of all
             if mix.offer:
                 exchange.mean.offer_as_mean(mix.slot, last, model)
-            outcome = LastMixing(sketches, findings=findings, traffic=exchange.traffic)
-            return structs.replace(outcome, averaged=[mix.slot]), dict(model)
+            return LastMixing(sketches, [mix.slot], findings, exchange.traffic), dict(model)
         if mix.collect:
             collected = dict(model)
         if mix.offer:

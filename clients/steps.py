@@ -7,8 +7,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-import msgspec
-from msgspec import structs
+from msgspec import Struct, structs
 
 from ..server_free.algorithms import State
 from ..server_free.arrays.layouts import ArrayLayout
@@ -28,7 +27,7 @@ from .user.user_code import UserCode
 from .user.user_errors import mixer_fault
 
 
-class Participant(msgspec.Struct, frozen=True):
+class Participant(Struct, frozen=True):
     """A node that takes part in rounds: its connections, the user's code, and its trainer."""
 
     session: Session
@@ -38,7 +37,7 @@ class Participant(msgspec.Struct, frozen=True):
     additions: Sequence[Addition] = ()
 
 
-class Observation(msgspec.Struct, frozen=True):
+class Observation(Struct, frozen=True):
     """The sketch and the evaluation of the mixed model of ``round``, as far as they are wanted."""
 
     round: int = 0
@@ -60,7 +59,7 @@ class NoModel(NamedTuple):
     unchanged: Model
 
 
-class LocalStep(msgspec.Struct, frozen=True):
+class LocalStep(Struct, frozen=True):
     """All that the middle of a round yields besides the model to publish."""
 
     training: TrainingOutcome = TrainingOutcome()
@@ -137,9 +136,8 @@ def train_mixed(
         # Neighbours that pause together may try in every round, which must not leave a lasting gap.
         # With weights by examples, an untrained model would close none.
         closes_gap = pauses and mixed.is_average and not session.run.options.weighted_by
-        if reason and not (session.passes_on or (training.fault and closes_gap)):
-            return NoModel(reason, start.unchanged), LocalStep(training, observation)
-        if trained is None and session.plan.mixer and session.plan.mixer.shares:
+        leaves_gap = reason and not (session.passes_on or (training.fault and closes_gap))
+        if leaves_gap or (trained is None and session.plan.mixer and session.plan.mixer.shares):
             reason = reason or "it pauses after failed trainings"  # and so has no metrics to share
             return NoModel(reason, start.unchanged), LocalStep(training, observation)
         trained = trained or start.untrained()

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple, Protocol
 
-import msgspec
 import numpy as np
+from msgspec import Struct
 
 from ...server_free.arrays.layouts import Names
 from ...server_free.arrays.models import Model
@@ -26,7 +26,7 @@ class Company(Enum):
     ALONE = auto()
 
 
-class Mixed(msgspec.Struct, frozen=True):
+class Mixed(Struct, frozen=True):
     """The result of mixing the models of a round for one slot. Only ``model`` has arrays."""
 
     model: dict[str, np.ndarray]
@@ -58,7 +58,7 @@ class Mixed(msgspec.Struct, frozen=True):
     """That of the user's mixer. ``model`` is then one of those that have arrived."""
 
 
-class HalfStep(msgspec.Struct, frozen=True):
+class HalfStep(Struct, frozen=True):
     """The result of a slot's round, which is to be published."""
 
     model: Model
@@ -83,7 +83,7 @@ class HalfStep(msgspec.Struct, frozen=True):
     """``State.local``, which is not published."""
 
 
-class Published(msgspec.Struct, frozen=True):
+class Published(Struct, frozen=True):
     """The size of a publication."""
 
     sizes: tuple[int, int]

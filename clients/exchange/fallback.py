@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from ...server_free.arrays.models import Model
 from ...server_free.errors import PeerError
@@ -72,8 +73,7 @@ def missing_models(
     ]
 
 
-@dataclass(frozen=True, slots=True)
-class Fallback:
+class Fallback(Struct, frozen=True):
     """Finds a replacement for a mixed model without any source.
 
     On a simulated network, only the ServerApp knows in which rounds a slot was trained. It names

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 
 import numpy as np
+from msgspec import Struct
 
 from ...server_free.arrays.mixing import Array, Mixture, RobustMixture
 from ...server_free.arrays.weighting import WeightedMixture
@@ -45,14 +45,13 @@ def mean_late_share(terms: Iterable[tuple[Notes, int]]) -> float:
     return sum(weight * share for weight, share in weighted) / total if total else 0.0
 
 
-@dataclass(slots=True)
-class Sum:
+class Sum(Struct):
     """Adds answers to a mixture one by one, and lists those that are ``missing``."""
 
     mixture: AnyMixture
-    missing: NotArrived = field(default_factory=list)
-    _notes: dict[ModelId, Notes] = field(default_factory=dict)
-    _expected: dict[str, tuple[tuple[int, ...], np.dtype[np.generic]]] = field(default_factory=dict)
+    missing: NotArrived = []
+    _notes: dict[ModelId, Notes] = {}
+    _expected: dict[str, tuple[tuple[int, ...], np.dtype[np.generic]]] = {}
 
     @property
     def heard(self) -> Heard:

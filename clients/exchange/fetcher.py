@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from msgspec import structs
+from msgspec import Struct, structs
 
 from ...server_free.algorithms.overlap import START
 from ...server_free.arrays import models, parts
@@ -64,15 +64,14 @@ def free_memory(link: PeerClient, signature: Signature) -> None:
         keep_free_memory(max(models.signature_bytes(signature), MESSAGE_BLOCK_BYTES))
 
 
-@dataclass(frozen=True, slots=True)
-class Latest:
+class Latest(Struct, frozen=True):
     """The latest publication of this node, which it need not fetch."""
 
     half_step: ValidModel
     """The half-step model as its readers decode it."""
     private: Model
     """The arrays that only the slot's next holder needs; see ``Kind.PRIVATE``."""
-    parts: Mapping[ModelId, Model] = field(default_factory=dict)
+    parts: Mapping[ModelId, Model] = {}
     """The messages with the parts that no other node fetches."""
 
 
@@ -187,8 +186,8 @@ class Fetcher:
             message = {} if isinstance(answer, Missing) else answer
             yield self._validator.accept(replace(id, round=round), answer, signature), message
 
-    def fetch_notice(self, id: ModelId) -> Model | Missing:
-        """Return a message of which only the metadata matter."""
+    def fetch_message(self, id: ModelId) -> Model | Missing:
+        """Return a message as it has arrived, without any validation."""
         return self._link.fetch([id], self._timeouts)[0]
 
     def freeable(self, own: ValidModel) -> ValidModel:
@@ -216,7 +215,7 @@ class Fetcher:
         id = ModelId(round, slot, self.plan.active(round)[slot] if holder is None else holder)
         if self._latest and self._latest.half_step.id == id:
             return self._latest.private
-        private = self._link.fetch([replace(id, kind=Kind.PRIVATE)], self._timeouts)[0]
+        private = self.fetch_message(replace(id, kind=Kind.PRIVATE))
         if isinstance(private, Missing):
             return {}
         roles = self._validator.roles
@@ -251,7 +250,7 @@ class Fetcher:
         id = ModelId(round, slot, self.node)
         if self._latest and self._latest.half_step.id == id:
             return split(self._latest.private, [START])[1][START]
-        private = self._link.fetch([replace(id, kind=Kind.PRIVATE)], self._timeouts)[0]
+        private = self.fetch_message(replace(id, kind=Kind.PRIVATE))
         if isinstance(private, Missing):
             return None
         start = split(private, [START])[1].get(START, {})
@@ -300,9 +299,7 @@ class Fetcher:
             del answer  # the next part can use its buffer
         if missing:
             return missing
-        # The values were valid under their own names, and only some arrays may have infinities.
-        infinite = self._validator.roles.infinities
-        ties.restore(model, {name: one for name, one in notes.tied.items() if one not in infinite})
+        ties.restore(model, notes.tied, self._validator.roles.infinities)
         return ValidModel(id, model, notes)
 
     def _fetch_again(self, id: ModelId) -> Model:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import NamedTuple, Protocol
+
+from msgspec import Struct
 
 from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.models import Model, Signature, content_digest, with_metadata
@@ -28,8 +29,7 @@ Compute = Callable[[int, int, Company], Mixed]
 """Mixes for a slot and a round."""
 
 
-@dataclass(frozen=True, slots=True)
-class MeanExchange:
+class MeanExchange(Struct, frozen=True):
     """A node's share in computing the mean model, and in passing it on."""
 
     plan: Plan

@@ -9,7 +9,9 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Collection
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
+
+from msgspec import Struct
 
 from ...server_free.arrays import parts, trees
 from ...server_free.arrays.models import Signature, signature_bytes
@@ -77,15 +79,14 @@ class Team:
         return id.round - (not is_closing), number % _BASE
 
 
-@dataclass(frozen=True, slots=True)
-class ModelParts:
+class ModelParts(Struct, frozen=True):
     """The parts of a run's models; ``model_bytes`` is 0 if it exchanges whole models only."""
 
     plan: Plan
     signature: Signature
     model_bytes: int
-    sharing: Sharing = field(default_factory=Sharing)
-    cuttings: Cuttings = field(default_factory=dict)
+    sharing: Sharing = Sharing()
+    cuttings: Cuttings = {}
 
     @staticmethod
     def of(plan: Plan, signature: Signature, options: ExchangeOptions) -> ModelParts:

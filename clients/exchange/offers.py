@@ -117,9 +117,7 @@ class Offers:
         model = parts.empty(self._signature)
         for place in reversed(self.places):
             self._part(place).write(found.pop().model, model)
-        # The values were valid under their own names, and only some arrays may have infinities.
-        infinite = self.validator.roles.infinities
-        ties.restore(model, {name: first for name, first in tied.items() if first not in infinite})
+        ties.restore(model, tied, self.validator.roles.infinities)
         return model
 
     @property

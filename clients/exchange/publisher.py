@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
-from msgspec import structs
+from msgspec import Struct, structs
 
 from ...server_free.algorithms import State
 from ...server_free.algorithms.weights_only import for_clients
@@ -40,8 +40,7 @@ Encoder = Callable[[int, int, Model, Notes, Mapping[int, Base]], Outgoing]
 """Encodes for a slot and a round the half-step model, its notes, and :meth:`.Bases.publish`."""
 
 
-@dataclass(frozen=True, slots=True)
-class Publisher:
+class Publisher(Struct, frozen=True):
     """Publishes for those ways of averaging in which other nodes may read single models."""
 
     plan: Plan

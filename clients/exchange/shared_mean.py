@@ -14,7 +14,11 @@ On a simulated network, the nodes that have got the same models share a mean.
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+from msgspec import Struct
 
 from ...server_free.arrays.mixing import Mixture, sums_in_turn
 from ...server_free.arrays.models import Model, same_bits, signature_bytes
@@ -42,8 +46,7 @@ _KEPT_MEANS = 2
 """The mean that most nodes get must outlast those of single nodes that have got other models."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Mean:
+class _Mean(Struct, frozen=True):
     """The mean of a round."""
 
     model: Model
@@ -56,8 +59,8 @@ class _Mean:
     heard: Heard
     """Without the models that the holders have missed, which only the first reader reports."""
     all_failed: bool
-    by_slot: Mapping[int, Model] = field(default_factory=dict)
-    """The arrays that replace those of ``model``, if each slot adds in its own order."""
+    by_slot: Mapping[int, Model] = {}
+    """The models in place of ``model``, if each slot adds in its own order."""
 
 
 _PENDING = _Mean({}, {}, {}, 0, NOTHING_HEARD, False)
@@ -90,18 +93,20 @@ class SharedMean:
     def average(self, slot: int, round: int, company: Company) -> Mixed:
         """Return what :meth:`.WholeModels.average` does, except for rounding."""
         summed = self.whole.summed_slot(slot, round)
-        if not self._serves(summed, round):
+        size = len(self.plan.row(summed, round)) if self.plan.is_complete else 0
+        if size < MIN_SLOTS or self._has_own_terms():
             return self.whole.sum_of(summed, round, reader_slot=slot)
         context, active = self.link.context, self.plan.active(round)
         arrived = self.arrived
         withheld = frozenset(arrived.missing if arrived and arrived.round == round else ())
         key = (context.key, context.training, round, active, withheld)
         mean = _latest.get(key)
-        if mean is None and self._keeps_bits(summed, round):
+        is_weighted = bool(self.options.weighted_by)
+        if mean is None and size <= MOST_READERS and not is_weighted:
             mixed = self.whole.sum_of(summed, round, reader_slot=slot)
-            if self._is_worth_sharing(mixed) and key not in _latest:
+            if self._can_add_for_all(mixed, size) and key not in _latest:
                 _keep(key, _PENDING, 1)
-                _keep(key, self._compute(summed, round)[0], 1)
+                _keep(key, self._compute(summed, round, in_turn=True)[0], 1)
             return mixed
         if mean is None:
             mean, missing, heard = self._compute(summed, round)
@@ -109,7 +114,8 @@ class SharedMean:
             missing, heard = [], mean.heard
         _keep(key, mean, _KEPT_MEANS if withheld else 1)
         id = ModelId(round, summed, active[summed])
-        if not (mean.model or (mean.all_failed and id.node != VACANT)):
+        model = mean.by_slot.get(summed, mean.model)
+        if not (model or (mean.all_failed and id.node != VACANT)):
             return self.whole.sum_of(summed, round, reader_slot=slot)
         own = self._own(id, mean)
         if mean.all_failed:
@@ -118,12 +124,12 @@ class SharedMean:
             failed = [(Source(one, active[one], 0.0), mean.missing[one]) for one in slots]
             return self.fallback.replacement(summed, round, slot, failed, heard)
         mixture = Mixture(summed, own_gets_rest=False, roles=self.options.roles)
-        is_weighted, rest = bool(self.options.weighted_by), 0.0
+        rest = 0.0
         if own is not None:
             if not is_weighted:  # the own slot gets the weight of the missing models
-                rest = len(mean.missing) / len(self.plan.row(summed, round))
+                rest = len(mean.missing) / size
             mixture.add(summed, own.model, rest)
-        mixture.add(VACANT, {**mean.model, **mean.by_slot.get(summed, {})}, 1.0 - rest)
+        mixture.add(VACANT, model, 1.0 - rest)
         used = Replacement.for_all_nodes(is_weighted)
         return Mixed(
             self.whole.completed(mixture.finish(), summed, round, own),
@@ -134,7 +140,7 @@ class SharedMean:
 
     def counted(self, traffic: Traffic) -> Traffic:
         """Return the traffic of a node that fetches all models itself."""
-        if not (self._spared_bytes or self._spared_fetches):
+        if not self._spared_fetches:
             return traffic
         return replace(
             traffic,
@@ -142,29 +148,20 @@ class SharedMean:
             fetches=traffic.fetches + self._spared_fetches,
         )
 
-    def _serves(self, slot: int, round: int) -> bool:
-        """Return whether all nodes compute the same mean of ``round``."""
+    def _has_own_terms(self) -> bool:
+        """Return whether this node must read all models itself, even on a complete graph."""
         context = self.link.context
         # Within a segment, such a codec sends differences, and each reader must decode them all.
         has_state = self.compressor.feeds_back and context.first < context.last
-        if has_state or (self.arrived and self.arrived.older):
-            return False
-        if not self.plan.is_complete or len(self.plan.row(slot, round)) < MIN_SLOTS:
-            return False
-        if not self._keeps_bits(slot, round):
-            return True
-        # Bases add to a reader's traffic, and its order decides on the placeholder that it gets.
-        depends_on_reader = self.compressor.needs_base or self.options.roles.growing
-        return not depends_on_reader and self.plan.active(round)[slot] != VACANT
+        return has_state or bool(self.arrived and self.arrived.older)
 
-    def _keeps_bits(self, slot: int, round: int) -> bool:
-        """Return whether each slot must get the very sum that it would compute alone."""
-        return not self.options.weighted_by and len(self.plan.row(slot, round)) <= MOST_READERS
-
-    def _is_worth_sharing(self, first: Mixed) -> bool:
+    def _can_add_for_all(self, first: Mixed, size: int) -> bool:
         """Return whether to compute the sums of all slots, given that of the ``first`` reader."""
-        size = len(first.heard.notes) * signature_bytes(self.whole.signature)
-        return size <= _MOST_BYTES and not (first.missing or first.heard.missing)
+        # Bases add to a reader's traffic, and its order decides which placeholder it gets.
+        depends_on_reader = self.compressor.needs_base or self.options.roles.growing
+        if depends_on_reader or first.missing or first.heard.missing:
+            return False
+        return size * signature_bytes(self.whole.signature) <= _MOST_BYTES
 
     def _own(self, id: ModelId, mean: _Mean) -> ValidModel | None:
         """Fetch the model of the own slot, and count those that this node is spared."""
@@ -177,13 +174,16 @@ class SharedMean:
         self._spared_fetches += len(mean.sizes) - len(not_spared)
         return own if isinstance(own, ValidModel) else None
 
-    def _compute(self, slot: int, round: int) -> tuple[_Mean, NotArrived, Heard]:
+    def _compute(
+        self, slot: int, round: int, in_turn: bool = False
+    ) -> tuple[_Mean, NotArrived, Heard]:
         """Fetch and add all models; also return what this node reports on behalf of all readers."""
         sources, before = self.plan.row(slot, round), self.link.traffic
         adds_alike = self.compressor.needs_same_sums
         terms = Sum(new_mixture(self.options, VACANT, is_exact=True, in_parts=adds_alike))
         sizes = {}
-        models: dict[int, Model] = {}
+        names = set()  # of the arrays of each model
+        models = {}
         wanted = [ModelId(round, source.slot, source.node) for source in sources]
         answers = self.link.fetch_each(wanted, self.timeouts)
         for source, id, answer in zip(sources, wanted, answers, strict=True):
@@ -192,7 +192,9 @@ class SharedMean:
             accepted = self.fetcher.accept(id, answer)
             terms.add(replace(source, weight=1.0 / len(sources)), accepted)
             if isinstance(accepted, ValidModel):
-                models[source.slot] = accepted.model
+                names.add(self._names(accepted.model))
+                if in_turn:
+                    models[source.slot] = accepted.model
         # This node is counted like all others, in _own().
         self._spared_bytes -= self.link.traffic.bytes_fetched - before.bytes_fetched
         self._spared_fetches -= self.link.traffic.fetches - before.fetches
@@ -202,34 +204,29 @@ class SharedMean:
         kinds = [why.kind for why in missing.values()]
         # A reader prefers its own model if none has examples, or if the shapes of records differ.
         # Without weights, its own arrays also stand in for those that only some models lack.
-        if self.options.weighted_by:
-            is_common = heard.has_examples(missing)
-        else:
-            is_common = len(set(map(self._names, models.values()))) == 1
+        is_common = heard.has_examples(missing) if self.options.weighted_by else len(names) == 1
+        model = terms.finish() if is_common and "refused" not in kinds else {}
         mean = _Mean(
-            model=terms.finish() if is_common and "refused" not in kinds else {},
+            model={} if in_turn else model,
+            by_slot=self._own_sums(models, model) if in_turn else {},
             missing=missing,
             sizes=sizes,
             total_size=sum(sizes.values()),
             heard=heard.without_missing(),
             all_failed=kinds.count(FAILED) == len(sources),
         )
-        if mean.model and self._keeps_bits(slot, round):
-            mean = replace(mean, by_slot=self._own_sums(models))
         return mean, terms.missing, heard
 
-    def _own_sums(self, models: Mapping[int, Model]) -> dict[int, Model]:
-        """Return for each slot its sums of the arrays for which the order of the terms matters."""
-        sums = {}
-        for name, first in next(iter(models.values())).items():
-            arrays = [model[name] for model in models.values()]
-            is_averaged = self.options.roles.is_averaged(name, first)
-            if is_averaged and not all(same_bits(one, first) for one in arrays):
-                sums[name] = sums_in_turn(arrays, 1.0 / len(arrays))
-        return {
-            slot: {name: one[place, ...] for name, one in sums.items()}
-            for place, slot in enumerate(models)
-        }
+    def _own_sums(self, models: Mapping[int, Model], mean: Model) -> dict[int, Model]:
+        """Return the ``mean`` of the models as each of their slots would compute it."""
+        sums: dict[int, Any] = {slot: dict(mean) for slot in models}
+        for name, array in mean.items():
+            terms = [model[name] for model in models.values()]
+            is_averaged = self.options.roles.is_averaged(name, array)
+            if is_averaged and not all(same_bits(one, terms[0]) for one in terms):
+                for own, total in zip(sums.values(), sums_in_turn(terms), strict=True):
+                    own[name] = np.asarray(total)
+        return sums
 
     def _names(self, model: Model) -> frozenset[str]:
         roles = self.options.roles

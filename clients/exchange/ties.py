@@ -7,7 +7,7 @@ first one over them when they have all parts.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Container, Mapping
 from itertools import islice
 
 import numpy as np
@@ -51,7 +51,11 @@ def with_zeros(part: Model, signature: Signature) -> Model:
     return {**part, **zeros} if zeros else part
 
 
-def restore(model: dict[str, Array], ties: Ties) -> None:
-    """Make the tied arrays of a model equal to their first ones."""
+def restore(model: dict[str, Array], ties: Ties, infinite: Container[str] = ()) -> None:
+    """Make the tied arrays of a model equal to their first ones, unless these may be ``infinite``.
+
+    The values were valid under their own names, and only some arrays may have infinities.
+    """
     for name, first in ties.items():
-        model[name] = model[first].copy()
+        if first not in infinite:
+            model[name] = model[first].copy()

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
-import msgspec
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from ...server_free.arrays import models
@@ -31,7 +31,7 @@ from . import ties
 from .notes import NOTHING_HEARD, Heard, Notes
 
 
-class ValidModel(msgspec.Struct, frozen=True):
+class ValidModel(Struct, frozen=True):
     """A valid model, or a part of one, with the notes of its holder."""
 
     id: ModelId
@@ -62,8 +62,7 @@ def heard_in(answer: ValidModel | Missing) -> Heard:
     return NOTHING_HEARD
 
 
-@dataclass(frozen=True, slots=True)
-class ModelValidator:
+class ModelValidator(Struct, frozen=True):
     """Decodes and checks models.
 
     Parameters

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
+from msgspec import Struct
 
 from ...server_free.arrays.layouts import ArrayLayout, Names
 from ...server_free.arrays.models import Model
@@ -53,8 +53,7 @@ def adapter_for(placement: Placement, run: RunSetup) -> Adapter:
     return MessageApiAdapter(run.arrays_key, run.config_key, travelling, growing, as_sent)
 
 
-@dataclass(frozen=True, slots=True)
-class MessageApiAdapter:
+class MessageApiAdapter(Struct, frozen=True):
     """The adapter for Flower's message API.
 
     ``travelling`` are the names of the records that travel beside the model, and ``growing`` those
@@ -115,8 +114,7 @@ class MessageApiAdapter:
         return sent
 
 
-@dataclass(frozen=True, slots=True)
-class ClientFnAdapter:
+class ClientFnAdapter(Struct, frozen=True):
     """The adapter for ``ClientApp(client_fn=...)`` with a ``Client`` or ``NumPyClient``.
 
     With ``as_sent``, the config and the records are those that Flower's old strategies know.

@@ -15,7 +15,7 @@ from typing import TypeVar
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
-from ...server_free.arrays.models import SEPARATOR, Model
+from ...server_free.arrays.models import SEPARATOR, Model, signature
 from ...server_free.flower_internals import from_record
 from ...server_free.messages import RECORD, PlainRecords, ReplyForm
 
@@ -75,8 +75,8 @@ def form_of(content: RecordDict, travelling: Collection[str]) -> ReplyForm | Non
     """Return all that can be said about the model in a reply without one of its numbers."""
     for key, record in records_of(content, ArrayRecord).items():
         if key not in travelling:
-            arrays = from_record(record).items()
-            return key, tuple((n, a.dtype.name, a.shape, len(record[n].data)) for n, a in arrays)
+            specs = signature(from_record(record))
+            return key, tuple((s.name, s.dtype, s.shape, len(record[s.name].data)) for s in specs)
     return None
 
 

@@ -70,8 +70,6 @@ def completed(
     """
     if not returned and not given:
         raise ModError("the initial arrays are empty, and the training has returned none either.")
-    if _form(returned) == _form(given):
-        return dict(returned), ()
     places = _by_name(returned, given)
     taken = set(places.values())
     others = {name: array for name, array in returned.items() if name not in places}
@@ -104,10 +102,6 @@ def fits_in_order(arrays: list[NDArray[Any]], given: Model, growing: Collection[
     is_permuted = shapes == Counter(array.shape for array in given.values())
     in_place = all(_fits(a, name, given, growing) for a, name in zip(arrays, given, strict=True))
     return in_place or not is_permuted
-
-
-def _form(model: Model) -> list[object]:
-    return [(name, array.shape, array.dtype) for name, array in model.items()]
 
 
 def _by_name(returned: Model, given: Model) -> Places:

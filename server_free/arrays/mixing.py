@@ -12,9 +12,11 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import reduce
 from typing import Any
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 from ..errors import ModelError
@@ -68,8 +70,7 @@ def mix(
     return mixture.finish()
 
 
-@dataclass(slots=True)
-class Mixture:
+class Mixture(Struct):
     """The weighted sum of models that are added one by one; see :func:`mix`.
 
     Apart from the model of the slot ``own``, it keeps the sum only, so the others can be freed
@@ -82,9 +83,9 @@ class Mixture:
     own_gets_rest: bool = True
     roles: Roles = BY_NAME
     in_parts: bool = False
-    _own_model: Model = field(default_factory=dict)
-    _sums: dict[str, _Sum] = field(default_factory=dict)
-    _placeholders: dict[str, Array] = field(default_factory=dict)
+    _own_model: Model = {}
+    _sums: dict[str, _Sum] = {}
+    _placeholders: dict[str, Array] = {}
 
     @property
     def needs_own(self) -> bool:
@@ -145,8 +146,7 @@ class Mixture:
         return mixed
 
 
-@dataclass(slots=True)
-class _Sum:
+class _Sum(Struct):
     """The weighted sum of one tensor, or the kept copy of one that is not averaged.
 
     While all its terms are the tensor ``common``, their weights are only ``postponed``: a third of
@@ -159,7 +159,7 @@ class _Sum:
     weight: float = 0.0
     rank: tuple[bool, int] = (True, 0)  # of the kept copy: the own slot first, then the lowest
     common: Array | None = None
-    postponed: list[float] = field(default_factory=list)
+    postponed: list[float] = []
 
     def add(self, array: Array, weight: float) -> None:
         """Add ``weight * array``, in float32 or wider."""
@@ -201,23 +201,17 @@ class _Sum:
                 total[part] += np.multiply(flat[part], weight, dtype=wide)
 
 
-def sums_in_turn(arrays: Sequence[Array], weight: float) -> Array:
-    """Return n sums of n arrays with equal weights, stacked; sum i begins with array i.
+def sums_in_turn(arrays: Sequence[Array]) -> Array:
+    """Return n means of n arrays, stacked; the sum for mean i begins with array i.
 
     Each has the bits of a :class:`Mixture` that adds the arrays i, ..., n - 1, 0, ..., i - 1.
     """
     count, dtype = len(arrays), arrays[0].dtype
-    terms = np.multiply(
-        np.stack(arrays), weight, dtype=np.result_type(dtype, np.float32), order="C"
-    )
-    rows, width = terms.reshape(count, -1), max(1, BLOCK // count)
-    for start in range(0, rows.shape[1], width):
-        block = rows[:, start : start + width]
+    terms = np.multiply(arrays, 1 / count, dtype=np.result_type(dtype, np.float32), order="C")
+    # Some numbers of all arrays at a time, which stay in the processor's cache.
+    for block in np.array_split(terms.reshape(count, -1), 1 + terms.size // BLOCK, axis=1):
         twice = np.concatenate([block, block])
-        total = block.copy()
-        for turn in range(1, count):
-            total += twice[turn : turn + count]
-        block[:] = total
+        block[:] = reduce(np.add, (twice[turn : turn + count] for turn in range(count)))
     return _Sum(dtype, True, terms).result(1.0)
 
 

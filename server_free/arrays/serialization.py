@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 from ..errors import ModelError, WireError
@@ -327,8 +328,7 @@ def _cut(
         yield b"".join(parts)
 
 
-@dataclass(frozen=True, slots=True)
-class SharedModel:
+class SharedModel(Struct, frozen=True):
     """A model whose readers are in the same process: read-only arrays, not serialized."""
 
     tensors: tuple[TensorSpec, ...]

@@ -19,6 +19,7 @@ from types import CodeType
 
 from flwr.app import Context, Message, Metadata, RecordDict
 from flwr.clientapp import ClientApp
+from msgspec import Struct
 
 from .lookup import missing
 
@@ -71,8 +72,7 @@ def _wrapped(function: ClientAppCallable, mods: list[Mod]) -> ClientAppCallable:
         raise missing("ClientApp._registered_funcs", _FEATURE) from None
 
 
-@dataclass(frozen=True, slots=True)
-class Placement:
+class Placement(Struct, frozen=True):
     """Position of a running mod in its ClientApp.
 
     Attributes

@@ -12,7 +12,7 @@ from io import BytesIO
 from typing import Any, TypeVar
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, MetricRecord, RecordDict
 
 from ..arrays.models import Model
 from .lookup import missing
@@ -20,7 +20,7 @@ from .lookup import missing
 _NUMPY = "numpy.ndarray"
 """The ``stype`` of an array whose data are an .npy file."""
 
-R = TypeVar("R", ArrayRecord, ConfigRecord, MetricRecord, RecordDict)
+R = TypeVar("R")
 
 
 def filled(record: R, values: Mapping[str, Any]) -> R:

@@ -7,7 +7,6 @@ invalid one counts as a failure of its node and of nobody else.
 from __future__ import annotations
 
 from collections.abc import Container, Mapping, Sequence
-from dataclasses import dataclass
 from functools import lru_cache
 from logging import WARNING
 from operator import attrgetter
@@ -15,6 +14,7 @@ from typing import Any
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
+from msgspec import Struct
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
@@ -51,8 +51,7 @@ Asked = Mapping[str, Container[int]]
 """Field of a report -> the rounds or slots that it may have."""
 
 
-@dataclass(frozen=True, slots=True)
-class Reported:
+class Reported(Struct, frozen=True):
     """The validated contents of the reply to a ``request``.
 
     Parameters

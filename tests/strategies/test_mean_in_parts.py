@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg
+from msgspec import structs
 
 from common import apps, reference
 from common.apps import Calls, deployed, local_update, peers, play, quadratic_app, to_vector
@@ -177,9 +178,11 @@ def test_an_invalid_sum_is_computed_again(hosts, monkeypatch) -> None:
 
     def spoil(self: Offers, place: int, one: Any) -> None:
         if one.id.node == 3:
-            one = replace(one, model={name: np.nan * part for name, part in one.model.items()})
+            one = structs.replace(
+                one, model={name: np.nan * part for name, part in one.model.items()}
+            )
         if one.id.node == 4:
-            one = replace(one, notes=replace(one.notes, missing_slots=None))
+            one = structs.replace(one, notes=structs.replace(one.notes, missing_slots=None))
         store(self, place, one)
 
     monkeypatch.setattr(Offers, "store", spoil)

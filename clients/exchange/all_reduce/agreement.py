@@ -80,5 +80,5 @@ def _takes_part(walk: Walk, ended: Attempt, step: str, node: int) -> bool:
     if not ended.takes_part(node):
         return False
     id = walk.sums.team.next_step_id(node, ended.number)
-    answer = walk.sums.fetcher.fetch_notice(id)
+    answer = walk.sums.fetcher.fetch_message(id)
     return not isinstance(answer, Missing) and metadata_of(answer).get(_NEXT) == step

@@ -10,7 +10,9 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
+
+from msgspec import Struct
 
 from ...arrays.serialization import ModelBuffer
 from ...membership import NO_MEMBERS, Membership
@@ -26,8 +28,7 @@ DEFAULT_MAX_BYTES = 4 << 30
 LIMIT_HINT = "Raise the limit with Mailbox(max_bytes=...)"
 
 
-@dataclass(frozen=True, slots=True)
-class Attachment:
+class Attachment(Struct, frozen=True):
     """A client at work on a segment. It ends by a call of :meth:`Mailbox.detach`."""
 
     number: int

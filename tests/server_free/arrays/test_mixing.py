@@ -183,7 +183,7 @@ def test_models_and_weights_must_be_of_the_same_slots(
 def test_sums_in_turn_have_the_bits_of_mixtures(count: int, shape: tuple, dtype: str) -> None:
     rng = np.random.default_rng(0)
     arrays = [np.asarray(rng.normal(0, 50, shape), dtype) for _ in range(count)]
-    sums = sums_in_turn(arrays, 1 / count)
+    sums = sums_in_turn(arrays)
     for own in (0, 1, count - 1):
         mixture = Mixture(own, roles=Roles({"w": Role.WEIGHTS}))
         for slot in np.roll(range(count), -own):
