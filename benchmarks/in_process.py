@@ -31,6 +31,11 @@ two shards of Gossip made 1.5 times as many updates as one process.
 With --scaling, the only table has the CPU seconds of a round with all nodes in an InProcessGrid,
 for Flower's FedAvg and for serverless(FedAvg()). The time of a run of one round is subtracted.
 
+With --overhead, the only table has the CPU time and the Python calls of an update with the small
+model, and their ratios to plain FedAvg on the same grid. The strategies take turns, since a busy
+machine changes its speed within seconds. The CPU ratios still vary by a tenth; calls do not.
+
+    python benchmarks/in_process.py --overhead 48 [--rounds R]
     python benchmarks/in_process.py --scaling 10,100,1000 [--rounds R]
     python benchmarks/in_process.py [--quick] [--nodes N] [--sampled S] [--rounds R]
         [--cases linear,mlp,mlp-torch] [--shards 1,2,4]
@@ -52,6 +57,7 @@ from flwr.serverapp.strategy import FedAvg
 from rich.console import Console
 from rich.table import Table
 
+from common import update_costs
 from common.in_process_app.in_process_app.client_app import app as client_app
 from common.in_process_app.in_process_app.task import (
     CASES,
@@ -73,6 +79,7 @@ LIMIT_S = 1800.0
 STRATEGIES = ("FedAvg", "Gossip", "Teleportation")
 TELEPORTATION_TIMES = 10
 """Its rounds are short, so this many more are measured."""
+OVERHEAD_TURNS = 7
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +179,23 @@ def scaling_table(sizes: list[int], rounds: int) -> Table:
     return table
 
 
+def overhead_table(active: int, rounds: int) -> Table:
+    """Return the cost of an update for each strategy, with this many trainings in a round."""
+    names = update_costs.STRATEGIES
+    turns = [
+        {name: update_costs.cpu_s(name, active, rounds) for name in names}
+        for _ in range(OVERHEAD_TURNS)
+    ]
+    calls = {name: update_costs.calls(name, active) for name in names}
+    table = Table("strategy", "CPU ms", "to FedAvg", "calls", "to FedAvg")
+    for name in names:
+        cpu_ms = 1e3 * median(turn[name] for turn in turns)
+        ratio = median(turn[name] / turn["FedAvg"] for turn in turns)
+        called = f"{calls[name]:,.0f}", f"{calls[name] / calls['FedAvg']:.2f}"
+        table.add_row(name, f"{cpu_ms:.2f}", f"{ratio:.2f}", *called)
+    return table
+
+
 def parsed() -> argparse.Namespace:
     """Return the command-line options."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
@@ -181,6 +205,7 @@ def parsed() -> argparse.Namespace:
     parser.add_argument("--cases", default=",".join(CASES), help="of " + ", ".join(CASES))
     parser.add_argument("--shards", default="1,2,4", help="sizes of the ShardedGrid")
     parser.add_argument("--scaling", help="numbers of nodes for serverless(FedAvg()) and FedAvg")
+    parser.add_argument("--overhead", type=int, help="trainings a round, for ratios to FedAvg")
     parser.add_argument("--quick", action="store_true", help="the smallest model only, 2 rounds")
     options = parser.parse_args()
     options.shards = [int(size) for size in options.shards.split(",")]
@@ -197,9 +222,12 @@ def main() -> None:
     console = Console()
     logging.getLogger("flwr").setLevel(logging.ERROR)
     load = ", ".join(f"{value:.1f}" for value in os.getloadavg())
-    if options.scaling:
+    if options.overhead or options.scaling:
         console.print(f"{os.cpu_count()} cores, load average before: {load}", highlight=False)
-        console.print(scaling_table([int(size) for size in options.scaling.split(",")], rounds))
+        if options.overhead:
+            console.print(overhead_table(options.overhead, rounds))
+        else:
+            console.print(scaling_table([int(size) for size in options.scaling.split(",")], rounds))
         return
     console.print(
         f"{nodes:,} nodes; in a round: FedAvg {sampled}, Gossip all (ring), "

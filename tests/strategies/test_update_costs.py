@@ -1,0 +1,28 @@
+"""The Python calls of a simulated update, which must not grow unnoticed.
+
+The limits are about 5 % above today's counts. `benchmarks/in_process.py --overhead` shows these.
+"""
+
+import pytest
+
+from common.update_costs import calls
+
+ACTIVE = 12
+
+
+@pytest.fixture(scope="module")
+def of_fedavg():
+    return calls("FedAvg", ACTIVE)
+
+
+@pytest.mark.parametrize(
+    ("name", "most"), [("Gossip", 2.42), ("Teleportation", 2.38), ("serverless", 3.02)]
+)
+def test_an_update_makes_a_few_times_the_calls_of_fedavg(name, most, of_fedavg):
+    assert 1 < calls(name, ACTIVE) / of_fedavg < most
+
+
+@pytest.mark.parametrize(("nodes", "other"), [(24, ACTIVE), (256, 257)])
+@pytest.mark.slow_but_first
+def test_the_size_of_a_complete_graph_hardly_changes_the_calls_of_an_update(nodes, other):
+    assert calls("Gossip, complete", nodes) < 1.1 * calls("Gossip, complete", other)
