@@ -119,7 +119,8 @@ def _work(
     except Exception as error:
         fault = _fault(error, place, node.code)
         session.abort(error)
-    reporter.close()
+    finally:
+        reporter.close()
     last = session.link.context.last or request.last
     seconds, remaining = time.monotonic() - began, session.plan.num_rounds - last
     return Work(rounds, last_mixing, fault, None, seconds, failed_round, remaining), collected

@@ -85,11 +85,16 @@ class Session:
         """Let the publication of a round that has taken ``seconds`` announce the next one.
 
         A stop may then come a round later, so rounds must be quick. The first one of a segment does
-        not show that, since it has waited for no other node.
+        not show that, since it has waited for no other node; nor does one with ``max_staleness``.
         """
         context = self.link.context
-        is_quick = seconds < QUICK_ROUND_S and context.first < round < context.last
-        if is_quick and self.plan.slot(context.node, round + 1) is not None:
+        has_waited = round > context.first and not self.run.options.max_staleness
+        is_quick = has_waited and seconds < QUICK_ROUND_S
+        if (
+            is_quick
+            and round < context.last
+            and self.plan.slot(context.node, round + 1) is not None
+        ):
             self.link.begin_soon(round + 1)
 
     def take_state(self, mixed: Mixed) -> tuple[State, dict[str, Model]]:

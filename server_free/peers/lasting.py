@@ -51,7 +51,7 @@ class LastingCalls:
         return await self._ask(self._open_stream(), request)
 
     def close(self) -> None:
-        """End the idle streams, which closing their channel would not do."""
+        """End the idle streams, and keep none from now on."""
         self._is_closed = True
         while self._idle:
             self._idle.pop().cancel()

@@ -17,7 +17,7 @@ from flwr_gossip.clients.lease import reporter, serving
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.peers import lasting
 from flwr_gossip.server_free.peers import peer_pb2 as pb
-from flwr_gossip.server_free.peers.client import fetch, local_peer, redial
+from flwr_gossip.server_free.peers.client import fetch, link, local_peer, redial
 from flwr_gossip.server_free.peers.orders import line
 from flwr_gossip.server_free.peers.server import network_service
 from flwr_gossip.server_free.peers.server.limits import ErrorInterceptor
@@ -83,6 +83,8 @@ def costs(calls: list[str], monkeypatch: pytest.MonkeyPatch) -> list[str]:
     for module, name in (
         (network_service, "ASK_WAIT_S"),
         (network_service, "MAX_HEARTBEAT_S"),
+        (link, "SHORT_WAIT_S"),
+        (link, "LONG_WAIT_S"),
         (lasting, "IDLE_S"),
         (redial, "REDIAL_S"),
         (line, "REDIAL_S"),

@@ -71,7 +71,7 @@ class _IdleConnections:
         self.local = local
         self._own: OwnConnection | None = None
         self._nodes: NodeConnections | None = None
-        self.loop = ForkSafeLoop(self._disconnect, lambda: None, CLOSE_S)
+        self.loop = ForkSafeLoop(self._disconnect, lambda: None, 3 * CLOSE_S)
 
     def keep(self, own: OwnConnection | None, nodes: NodeConnections) -> None:
         """Take over connections, in the loop."""

@@ -86,7 +86,7 @@ class LocalPeerClient:
         self._local, self._timeout_s = local, timeout_s
         self._stream: Any = None
         self._attachment: int | None = None
-        self._takes_files = local.startswith("unix:")
+        self._takes_files = False
         self._files = FileWriter()
         self.ended = asyncio.Event()  # set when the stream ends, as after a restart of the peer
 
@@ -117,6 +117,7 @@ class LocalPeerClient:
         load_s = LOAD_S if (context.resumed or context.adopted) and not context.segment else 0.0
         reply = await self._first_answer(attach, within_s, load_s)
         self._attachment = reply.attachment
+        self._takes_files = self._local.startswith("unix:")  # a full disk may have room again
         return reply
 
     async def publish(
@@ -231,11 +232,13 @@ class LocalPeerClient:
 
     async def close(self) -> None:
         """End the streams once the peer has read all, or it would take this client for crashed."""
-        if self._stream is not None and not self._stream.done():
-            with suppress(PeerError, grpc.aio.InternalError):  # the peer is gone
-                await self._answer(self._stream.done_writing(), CLOSE_S)
-                await self._answer(self._stream.read(), CLOSE_S)
-        self.abandon()
+        try:
+            if self._stream is not None and not self._stream.done():
+                with suppress(PeerError, grpc.aio.InternalError):  # the peer is gone
+                    await self._answer(self._stream.done_writing(), CLOSE_S)
+                    await self._answer(self._stream.read(), CLOSE_S)
+        finally:
+            self.abandon()
 
     def abandon(self) -> None:
         """End the streams at once, as when a new connection has replaced this one."""

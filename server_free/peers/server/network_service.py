@@ -528,8 +528,10 @@ class _Fetch(Admission):
             if isinstance(answer := self._look(), NotReady) and self._is_admitted():
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(ASK_WAIT_S, self._heartbeat_s)):
-                        await changed.wait()
-                answer = self._look()
+                        while isinstance(answer, NotReady):
+                            await changed.wait()
+                            changed.clear()  # before the look, or a change in between would be lost
+                            answer = self._look()
         event.outcome = "later"
         if isinstance(answer, NotReady):
             return pack(frames.not_ready_frame(answer))
