@@ -35,7 +35,7 @@ With --overhead, the only table has the CPU time and the Python calls of an upda
 model, and their ratios to plain FedAvg on the same grid. The strategies take turns, since a busy
 machine changes its speed within seconds. The CPU ratios still vary by a tenth; calls do not.
 
-    python benchmarks/in_process.py --overhead 48 [--rounds R]
+    python benchmarks/in_process.py --overhead 24 --rounds 3
     python benchmarks/in_process.py --scaling 10,100,1000 [--rounds R]
     python benchmarks/in_process.py [--quick] [--nodes N] [--sampled S] [--rounds R]
         [--cases linear,mlp,mlp-torch] [--shards 1,2,4]
@@ -79,7 +79,7 @@ LIMIT_S = 1800.0
 STRATEGIES = ("FedAvg", "Gossip", "Teleportation")
 TELEPORTATION_TIMES = 10
 """Its rounds are short, so this many more are measured."""
-OVERHEAD_TURNS = 7
+OVERHEAD_TURNS = 15
 
 
 @dataclass(frozen=True, slots=True)
