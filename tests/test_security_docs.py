@@ -15,7 +15,7 @@ from scipy.stats import norm
 from flwr_gossip.addons.privacy.client import budget as privacy
 from flwr_gossip.addons.privacy.client.budget import local_noise, total_epsilon
 from flwr_gossip.server_free.peers import auth as tokens
-from flwr_gossip.server_free.peers import wire
+from flwr_gossip.server_free.peers import lasting, wire
 from flwr_gossip.server_free.peers.orders import stream
 from flwr_gossip.server_free.peers.server import limits, mailbox, network_service
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -82,10 +82,10 @@ def test_the_limits_are_those_of_the_code() -> None:
     assert f"{network_service.STRANGER_WAIT_S:.0f} s each" in waiting
     assert network_service.STRANGER_HEARTBEAT_S == 1 / 4
     assert stated["size of a request"] == f"{limits.MAX_REQUEST_BYTES >> 10} KiB, never compressed"
-    assert (
-        stated["a reader that accepts no data"]
-        == f"cut off after {network_service.WRITE_TIMEOUT_S:.0f} s"
-    )
+    unread = f"is sent nothing more after {lasting.WRITE_TIMEOUT_S:.0f} s, but its request counts"
+    assert stated["a reader that accepts no data"].startswith(unread)
+    unused = f"ended after {lasting.IDLE_S:.0f} s, or when {lasting.MAX_IDLE} newer ones are idle"
+    assert stated["a lasting stream without a request"] == unused
     assert (stated["log"], logs.PER_S) == (f"{logs.LINES} lines a minute", 60.0)
     assert f"at most {mailbox.DEFAULT_MAX_BYTES >> 30} GiB" in CLAIMS
     assert f"or {stream.MAX_WAITING} reports" in CLAIMS
