@@ -170,10 +170,11 @@ def test_idle_nodes_that_wait_for_parts_end_too(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("in_parts", [False, True])
-def test_nodes_that_wait_for_a_slow_one_do_not_count_as_a_round_ahead(
-    stopped: StoppedRun, start: Any, monkeypatch, in_parts: bool
+@pytest.mark.parametrize(("in_parts", "is_quick"), [(False, False), (True, False), (False, True)])
+def test_nodes_that_wait_for_a_slow_one_count_as_a_round_ahead_only_after_a_quick_round(
+    stopped: StoppedRun, start: Any, monkeypatch, in_parts: bool, is_quick: bool
 ) -> None:
+    monkeypatch.setattr("flwr_gossip.clients.session.QUICK_ROUND_S", 1e9 if is_quick else 0.0)
     if in_parts:
         monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
         monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
@@ -193,7 +194,7 @@ def test_nodes_that_wait_for_a_slow_one_do_not_count_as_a_round_ahead(
     monkeypatch.setattr(Exchange, "publish", publish_and_tell)
     monkeypatch.setattr(stopped, "before_train", stop_after_the_others)
     result = stopped.play(Gossip, [start() for _ in range(3)], topology="complete")
-    assert_is_reference(result, STOP_IN + 1)
+    assert_is_reference(result, STOP_IN + 1 + is_quick)
 
 
 @pytest.mark.slow

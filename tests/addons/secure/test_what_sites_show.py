@@ -96,6 +96,7 @@ def relay(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("idle_clock")  # one thread serves all eight sites and the relay
 @pytest.mark.parametrize("secure", [True, False])
 def test_a_marker_is_found_only_without_the_option(tmp_path, relay, secure):
     first = ArrayRecord({name: Array(np.zeros(SIZE, np.float32)) for name in ("marker", "w")})
