@@ -15,22 +15,15 @@ Each final model is compared with that of FedAvg in a simulation of the unconver
 have open ports and certificates of a CA. With "closed", they are behind NATs and a proxy, and use a
 relay on the SuperLink's machine. ``--round-trip-ms`` is the time between any two machines and back.
 
-The main results are in docs/deployment-measured.md. These are further ones, from one run each. A
-round is without its training, and the models are those through the server in a round:
+``speed.py`` has the cost of a round on loopback. This script adds ``convert``, the traffic, and
+networks with delays.
 
-                                                      whole run   a round   models
-    old-api, converted                                     43 s    0.18 s      1.2
-    5 million parameters, 20 rounds: FedAvg               410 s    19.9 s     12.0
-    the same, evaluate-fn, converted                       53 s    1.06 s      1.2
-
-- The last two rows are from ``--variants evaluate-fn --parameters 5000000 --rounds 20``. In no run
-  does a weight differ from FedAvg's by more than 0.000002.
+- In a round, 12 models pass the server with FedAvg. In a converted app 0.2 do, or 1.2 with an
+  ``evaluate_fn``.
+- In no run does a weight differ from FedAvg's by more than 0.000002.
 - A Flower message to all nodes takes seconds because a SuperNode starts a process for each.
   ``edge_clock.py`` measures its cost in another setup.
-- A converted site sends its small model whole to the three others in a round. It first trains after
-  16 to 19 s, and with FedAvg after 6 s.
-- With ``--round-trip-ms 200``, a round takes 1.6 s with open ports (``--sites ca``), and 2.4 to 2.9
-  s through a relay (``--sites closed``).
+- A converted site sends its small model whole to the three others in a round.
 
     python benchmarks/typical_app.py [--quick] [--variants plain,evaluate-fn,old-api] [--rounds 50]
         [--parameters 60000] [--nodes 4] [--only-converted] [--log]
