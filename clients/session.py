@@ -89,12 +89,9 @@ class Session:
         """
         context = self.link.context
         has_waited = round > context.first and not self.run.options.max_staleness
-        is_quick = has_waited and seconds < QUICK_ROUND_S
-        if (
-            is_quick
-            and round < context.last
-            and self.plan.slot(context.node, round + 1) is not None
-        ):
+        if not has_waited or seconds >= QUICK_ROUND_S or round >= context.last:
+            return
+        if self.plan.slot(context.node, round + 1) is not None:
             self.link.begin_soon(round + 1)
 
     def take_state(self, mixed: Mixed) -> tuple[State, dict[str, Model]]:

@@ -145,9 +145,8 @@ def train_mixed(
         h, findings = half_step(session.algorithm, trained, kept, training)
     if mixed.is_average:
         keep_local(h, node.code, mixed.next_round)
-    return structs.replace(h, metrics=training.shared, local={}), LocalStep(
-        training, observation, findings
-    )
+    h = structs.replace(h, metrics=training.shared, local={})
+    return h, LocalStep(training, observation, findings)
 
 
 def _start_of(

@@ -1,8 +1,7 @@
 """Requests and answers that take turns on a lasting gRPC stream, at both of its ends.
 
-A new call costs each end about as much processor time as a model of 250 kB, so the requests that
-come in every round share their streams. A request that fails or is given up takes its stream with
-it, as it would a call of its own.
+A request on an open stream takes about a third less processor time than a new call, so those that
+come in every round share streams. If one fails or is cancelled, its stream is closed.
 """
 
 from __future__ import annotations

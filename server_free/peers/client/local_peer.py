@@ -8,7 +8,6 @@ serves the further orders of a lease.
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -268,16 +267,16 @@ class LocalPeerClient:
                     raise own_peer_error(self._local, error) from None
             await asyncio.sleep(RETRY_S)
 
-    async def _answer(self, call: Awaitable[T], timeout_s: float = math.inf) -> T:
+    async def _answer(self, call: Awaitable[T], timeout_s: float | None = None) -> T:
         """Return the answer; raises the peer's refusals as our errors.
 
         ``timeout_s`` is for a lasting stream, which has no deadline of its own.
         """
         try:
-            async with asyncio.timeout(timeout_s if timeout_s < math.inf else None):
+            async with asyncio.timeout(timeout_s):
                 return await call
         except TimeoutError:
-            raise self._silence(timeout_s) from None
+            raise self._silence(timeout_s or 0.0) from None
         except grpc.aio.AioRpcError as error:
             raise own_peer_error(self._local, error) from None
 
