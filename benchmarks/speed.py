@@ -9,6 +9,7 @@ Four sites on loopback, without TLS, "train" by sleeping for 0.2 s. The systems 
   fault handling. They average in pairs, as Gossip does, or exactly, as ``serverless`` does.
 
 With "+eval" after a name, the sites and the server also evaluate in each round; the floors cannot.
+"gossip+new" is the first run on these SuperNodes, in which the ServerApp knows none of their peers.
 The systems take turns, and each figure is the median of the repeats. A run in which the sites do
 not average their models is an error.
 
@@ -51,9 +52,13 @@ from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE
 from harness.local_processes import private_folder
 from harness.machines import as_script
 
-SYSTEMS = (*map("".join, product((*ON_SUPERNODES, "start_server"), ("", "+eval"))), *FLOORS)
+SYSTEMS = (
+    "gossip+new",
+    *map("".join, product((*ON_SUPERNODES, "start_server"), ("", "+eval"))),
+    *FLOORS,
+)
 DEFAULT = (
-    "gossip,start_server,teleportation,floor-pairs,serverless,floor-mean,"
+    "gossip+new,gossip,start_server,teleportation,floor-pairs,serverless,floor-mean,"
     "serverless+eval,start_server+eval,fedavg"
 )
 QUICK = "gossip,start_server,floor-pairs"
@@ -91,6 +96,7 @@ AIMS = (
     Aim("cpu_ms", "serverless+eval", "start_server+eval", SMALL, 2.0),
     Aim("cpu_ms", "gossip", "floor-pairs", LARGE, 1.7),
     Aim("first_round_s", "gossip", "fedavg", SMALL, 1.2),
+    Aim("first_round_s", "gossip+new", "fedavg", SMALL, 1.2),
 )
 
 

@@ -86,7 +86,10 @@ def deployment() -> Iterator[Deployment]:
 
 def measure(name: str, parameters: int, rounds: int, deployed: Deployment | None) -> Figures:
     """Run a system; raise ``RuntimeError`` if it fails or does not average the models."""
-    system = name.removesuffix("+eval")
+    system = name.partition("+")[0]
+    if deployed and name.endswith("+new"):
+        for path in deployed.link.home.rglob("known-peers.json"):
+            path.unlink()
     window = (WARM_UP, rounds - COOL_DOWN)
     if system == "fedavg":  # a round takes many seconds, and starts new processes like any other
         rounds = 2
@@ -95,7 +98,7 @@ def measure(name: str, parameters: int, rounds: int, deployed: Deployment | None
         notes = folder / "notes.jsonl"
         notes.touch()
         ports = [free_port() for _ in range(SITES)]
-        trial = Trial(system, name != system, parameters, rounds, str(notes), ports)
+        trial = Trial(system, name.endswith("+eval"), parameters, rounds, str(notes), ports)
         if deployed and system in ON_SUPERNODES:
             before_s = cpu_by_program(deployed.roots).total()
             began = time.time()

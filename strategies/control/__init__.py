@@ -4,8 +4,9 @@ Code that sends messages does not know which way they take. See :mod:`.machine` 
 and :mod:`...server_free.lease_messages` for the messages of a lease.
 
 Before its first lease, a node gets one more Flower message, to which it replies with its peer's
-address. While ``start`` runs, whatever the project sends with the same ``grid`` reaches its
-function with its mods and its ``Context``. A lease ends
+address; :mod:`..nodes.known_peers` saves later runs that message. While ``start`` runs, whatever
+the project sends with the same ``grid`` reaches its function with its mods and its ``Context``. A
+lease ends
 
 - on all nodes, between two rounds, after ten minutes or ``rounds_per_message`` rounds. Other runs
   get their turn, and Flower saves ``Context.state``. New leases cost one Flower message.

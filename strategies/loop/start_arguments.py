@@ -20,6 +20,7 @@ from ..nodes.roster import Roster
 from ..records.recording import Recording
 from ..records.run_log import RunLog
 from ..results import GossipResult
+from ..runtimes.deployment import lease_known_nodes
 from ..settings import Settings
 from ..values.initial import InitialModel
 from ..values.outcome import Change
@@ -133,6 +134,7 @@ class StartArguments:
         """Wait for the nodes, by default for ``least`` of them or more, and return them."""
         if earlier := self.resuming.roster(grid, settings, self.timeout_s):
             return earlier
+        lease_known_nodes(grid, settings, self.timeout_s, self.initial.shared)
         usual = SMALLEST_GROUP if settings.secure else 0
         members = assemble(grid, settings.min_available_nodes, settings.join_timeout, least, usual)
         return Roster(grid, members, Connections(settings.unreachable))

@@ -93,7 +93,8 @@ class Connections:
         pairs = (pair for pair in self._unreachable if pair not in relays)
         unread_by = [reader for reader, holder in pairs if holder == node]
         # A pair that connects in one direction only is dropped in both: W must stay symmetric, or
-        # some nodes count more than others. A node that nobody reaches may go on reading.
+        # some nodes count more than others. A node that nobody reaches may go on reading, as long
+        # as it keeps up: nobody waits for it, so the models kept for it would have no limit.
         if any(node in reached for reached in self._reached.values()):
             cut = {
                 reader: f"node {reader} does not reach node {node}, so neither reads the other"

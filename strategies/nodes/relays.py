@@ -132,10 +132,12 @@ def open_relays(addresses: Sequence[str], roster: Roster) -> Relays | None:
     if not addresses and any(member.join_reply.closed for member in roster.members):
         text = "Peers without a public port connect only because they are on one machine. %s"
         log(INFO, text, USE_A_RELAY)
-    tokens = {one: find_token(one, n, len(addresses)) for n, one in enumerate(addresses)}
-    if not tokens:
-        return None
-    return Relays(roster, tokens)
+    return Relays(roster, tokens_of(addresses)) if addresses else None
+
+
+def tokens_of(addresses: Sequence[str]) -> dict[str, Token]:
+    """Return address -> the token of that relay; raises ``PlanError`` if one is not found."""
+    return {one: find_token(one, n, len(addresses)) for n, one in enumerate(addresses)}
 
 
 def check_routes(relays: Collection[str], members: Mapping[int, Member]) -> None:

@@ -7,33 +7,46 @@ import os
 import socket
 import time
 from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+from flwr.app import ArrayRecord
+from flwr.serverapp import Grid
 
 from ...server_free.messages import Sharing
 from ...server_free.peers.addresses import is_on_loopback
+from ...server_free.peers.own_keys import make_key
 from ...server_free.peers.types import MAX_HOLD_S
 from ...server_free.plans import Plan
 from ...server_free.reachability import targets
 from ...server_free.requests import Routes, SegmentRequest, WorkRequest
 from ...server_free.schedules import Chosen
-from ..control.grid import patch_of
+from ..control.grid import GridPatch, patch_of
 from ..control.machine.actions import LeaseSite
 from ..control.machine.terms import Terms
 from ..nodes.connections import Pair
 from ..nodes.joining import Member
+from ..nodes.known_peers import known_peers, remember_peers
 from ..nodes.line_speeds import LineSpeeds
 from ..nodes.messenger import Answers
-from ..nodes.relays import Relays, open_relays
+from ..nodes.relays import Relays, open_relays, tokens_of
 from ..nodes.roster import Roster
 from ..planning.initial_model import may_do_without
+from ..settings import Settings
 from ..values.order import Order, SegmentOrder
 from ..values.outcome import Outcome
 from ..values.spec import RunSpec
 from ..values.state import RunState
 from .runtime import START_S, PeerSetup, Runtime
 
+if TYPE_CHECKING:
+    from ..control.leases import Leases
+
 _LOOK_AHEAD = 1000
 """Rounds of a plan in which the nodes that train get the initial arrays before the first one."""
+
+MAX_AHEAD_BYTES = 3_000_000
+"""The largest model with which leases begin before the nodes have joined. It then comes with the
+first order, for which a node's neighbours wait only ``START_S``; that is enough at 250 kbit/s."""
 
 
 class Deployment(Runtime):
@@ -54,20 +67,16 @@ class Deployment(Runtime):
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
         """Wait for the leases, and check the relays; see :meth:`.Relays.check`."""
-        roster, settings = self._roster, spec.settings
-        self._relays = open_relays(settings._relays, roster)
+        roster = self._roster
+        self._relays = open_relays(spec.settings._relays, roster)
         patch = patch_of(roster.grid)
         if patch and can_lease(roster):
-            # Not at the top: runs in one process need no gRPC.
-            from ..control.leases import Leases
-
-            tokens = self._relays.tokens if self._relays else {}
-            length = settings.rounds_per_message
-            terms = Terms(spec.timeout_s, settings.peer_timeout, length, bool(tokens))
-            self.leases = patch.layer(Leases, spec.identity, tokens, terms)
+            self.leases = _leases_of(patch, spec.settings, spec.timeout_s)
             began = time.monotonic()
             self._hold_leases(spec, _sure_to_work(spec, plan, roster))
             self.lease_start_s = time.monotonic() - began
+            if _has_supernodes(roster.grid):
+                self._remember_peers(self.leases)
         if self._relays:
             self._relays.check(self._may_wait)
         return []
@@ -232,6 +241,12 @@ class Deployment(Runtime):
             control.hold(sites, self._gone())
         self.leases.wait_for_turn()
 
+    def _remember_peers(self, leases: Leases) -> None:
+        sites = self._sites()
+        with leases.step() as control:
+            reached = sites.keys() & control.with_line()
+        remember_peers(sites, {node_id: sites[node_id].join_reply for node_id in reached})
+
     def _gone(self) -> set[int]:
         """Return the Flower node ids that were removed or replaced."""
         roster = self._roster
@@ -291,6 +306,40 @@ class Deployment(Runtime):
             return loop.run(stop.run(peers, tickets))
         finally:
             loop.release()
+
+
+def lease_known_nodes(
+    grid: Grid, settings: Settings, timeout_s: float, initial: ArrayRecord
+) -> None:
+    """Ask the nodes whose peers are known for their leases, before they have joined.
+
+    A rehearsal does without, since it measures how long leases take to begin.
+    """
+    patch = patch_of(grid)
+    is_small = initial.count_bytes() <= MAX_AHEAD_BYTES
+    if not (patch and is_small and _has_supernodes(grid)) or settings.rehearsal:
+        return
+    known = known_peers()
+    connected = known.keys() & patch.channel.get_node_ids() if known else set()
+    if connected:
+        with _leases_of(patch, settings, timeout_s).step() as control:
+            for node_id in connected:
+                member = Member(node_id, known[node_id])
+                control.lease_ahead(node_id, LeaseSite(member.identity, member.join_reply))
+
+
+def _leases_of(patch: GridPatch, settings: Settings, timeout_s: float) -> Leases:
+    # Not at the top: runs in one process need no gRPC.
+    from ..control.leases import Leases
+
+    tokens = tokens_of(settings._relays)
+    terms = Terms(timeout_s, settings.peer_timeout, settings.rounds_per_message, bool(tokens))
+    return patch.layer(Leases, make_key(), tokens, terms)
+
+
+def _has_supernodes(grid: Grid) -> bool:
+    """Return False for our own grids, whose node ids do not tell one machine from another."""
+    return not hasattr(grid, "num_nodes")
 
 
 def can_lease(roster: Roster) -> bool:

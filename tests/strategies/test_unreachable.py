@@ -131,7 +131,10 @@ def test_forwarding_loses_nothing(strategy: Decentralized, hosts: list[PeerHost]
 @pytest.mark.usefixtures("impatient_clients")
 def test_a_node_that_nobody_reaches_has_no_relay(caplog: pytest.LogCaptureFixture) -> None:
     nobody = f"127.0.0.1:{free_port()}"
-    strategy = Gossip("ring", fraction_evaluate=0.0, peer_timeout=1.0, unreachable="forward")
+    # No neighbour waits for that node. In a long segment it can fall behind, and miss their models.
+    strategy = Gossip(
+        "ring", fraction_evaluate=0.0, peer_timeout=1.0, unreachable="forward", rounds_per_message=1
+    )
     with ExitStack() as stack:
         hosts = [stack.enter_context(PeerHost()) for _ in range(3)]
         hosts.append(stack.enter_context(PeerHost(advertise=nobody)))

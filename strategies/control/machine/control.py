@@ -34,7 +34,7 @@ from .actions import (
 from .arbiter import Arbiter, OrderState, Ruling
 from .gate import Gate, GateStep
 from .hearing import Hearing, Look
-from .lease import Calls, Lease, Phase
+from .lease import AHEAD_S, Calls, Lease, Phase
 from .terms import Terms
 
 REPEAT_S = 60.0
@@ -140,6 +140,16 @@ class Control:
         self._provide(node_id, site)  # each time, since an earlier lease may just have ended
         return node_id not in self._entering() or self._leases[node_id].has_begun
 
+    def lease_ahead(self, node_id: int, site: LeaseSite) -> None:
+        """Begin the lease of a node that has yet to join, so that it can do so over that lease.
+
+        If ``site`` is out of date, the node joins through Flower, and nothing is held against it.
+        """
+        if node_id not in self._leases and self._calls[node_id].allows_lease:
+            self.hearing.follow(node_id, site.name)
+            self._leases[node_id] = Lease(site, is_ahead=True)
+            self._actions.append(Hurry())
+
     def begin_rounds(self, num_rounds: int, sites: Mapping[int, LeaseSite]) -> None:
         """Renew all leases before these rounds, if that is due; only ``sites`` get a new one."""
         has_too_many = self._num_rounds + num_rounds > (self._terms.num_rounds or math.inf)
@@ -225,6 +235,9 @@ class Control:
         elif self.now >= max(self._due_at, self._used_at + self._terms.unused_s):
             self._log(DEBUG, "The leases end, since the run has no order for its nodes.")
             self._expire_all()
+        for lease in self._leases.values():
+            if lease.is_ahead and lease.has_begun and self.now >= lease.changed_at + AHEAD_S:
+                lease.expire(None)
         self._ask_who()
         self._advance()
         self._actions += [Forward(one) for one in self._for_flower if one.id in self._open]
@@ -243,6 +256,7 @@ class Control:
             return
         if isinstance(event, AtDesk):
             lease.phase = Phase.LIVE
+            lease.changed_at = self.now
             lease.is_silent = False
             self._calls[event.node].failed_at = math.inf
             self._advance()
@@ -272,6 +286,11 @@ class Control:
         if lease is None or lease.number != number:  # it was abandoned
             return
         self._actions.append(HangUp(node_id))
+        if lease.is_ahead:  # it has trained nothing, and its join request shows what is wrong
+            self._crashed.discard(node_id)
+            self.answer(lease.fail(ending) if isinstance(ending, Error) else lease.settle(ending))
+            self._remove(node_id, lease.successor)
+            return
         if isinstance(ending, Error):
             self._remove(node_id, self._after_error(node_id, lease, ending))
             return
@@ -436,6 +455,9 @@ class Control:
             self._actions.append(Hurry())
         elif lease is not None and not lease.goes_on_with(site):
             lease.expire(Lease(site))
+        elif lease is not None and lease.is_ahead and not lease.is_expired:
+            lease.site = site._replace(initial=None)  # its Flower message had none
+            lease.is_ahead = False
 
     def _entering(self) -> set[int]:
         """Return the invited nodes whose leases are kept for them.

@@ -218,8 +218,7 @@ class Hearing:
 
     def follow(self, node_id: int, name: str) -> None:
         """Follow the line of a node, even if it does not count yet."""
-        if node_id not in self._nodes:
-            self._nodes[node_id] = Presence(name)
+        self._nodes.setdefault(node_id, Presence(name)).name = name
 
     def add_crash(self, node_id: int) -> None:
         """Note that a node's peer has seen its client die."""

@@ -19,6 +19,10 @@ from .actions import Answer, LeaseSite, PackedMessage
 AGAIN_S = 1.0
 """Seconds before a lease that has failed is asked for again, so that failures do not race."""
 
+AHEAD_S = 20.0
+"""Seconds for which a node that has begun its lease waits for the others to join. Two runs that
+each held some of the nodes would otherwise block each other."""
+
 
 class Phase(Enum):
     """The phases of a lease, in their order."""
@@ -53,9 +57,11 @@ class Lease:
     """True if it has been so at any time."""
     is_dismissed: bool = False
     """True if the run has gone on without the reply to the running message."""
+    is_ahead: bool = False
+    """True until the run has the node as a member: its peer is only that of an earlier run."""
     asked_at: float = math.inf
     changed_at: float = math.inf
-    """The time at which it was asked for, or has ended."""
+    """The time at which it came into its phase."""
 
     @property
     def has_begun(self) -> bool:

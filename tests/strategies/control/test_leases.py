@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
+from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -35,7 +36,7 @@ from common.apps import (
 from common.reference import dense
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.lease import has_lease, send_interim
-from flwr_gossip.server_free.errors import RosterError
+from flwr_gossip.server_free.errors import ModError, RosterError
 from flwr_gossip.server_free.flower_internals import ErrorCode, pack
 from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD
 from flwr_gossip.server_free.peers.orders import lines
@@ -45,11 +46,13 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.control import leases, reply_box
 from flwr_gossip.strategies.control.keeper import Keeper
-from flwr_gossip.strategies.control.machine import gate, terms
+from flwr_gossip.strategies.control.machine import control, gate, terms
 from flwr_gossip.strategies.control.machine.actions import RecordOutage
+from flwr_gossip.strategies.nodes import known_peers
 from flwr_gossip.strategies.nodes.interims import Interims
 from flwr_gossip.strategies.nodes.joining import assemble
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
+from flwr_gossip.strategies.runtimes import deployment as runtime
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -746,6 +749,138 @@ def test_a_new_run_waits_longer_for_nodes_that_are_connected_but_busy(monkeypatc
         assert len(assemble(SuperLink(grid, terms.LEASE_S), 2, timeout_s=300.0)) == 2
         with pytest.raises(RosterError, match="connected but silent"):
             assemble(SuperLink(grid, 1200.0), 2, timeout_s=300.0)
+
+
+@pytest.fixture
+def supernodes(monkeypatch, tmp_path) -> Path:
+    """Let the grids count as deployments; return the file in which their peers are noted."""
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path))
+    monkeypatch.setattr(runtime, "_has_supernodes", lambda grid: True)
+    return tmp_path / "gossip" / "known-peers.json"
+
+
+def carried_since(grid: Any) -> list[Counter[str]]:
+    """Return what Flower has carried since the last call."""
+    carried, grid.carried = grid.carried, [Counter() for _ in grid.ids]
+    return carried
+
+
+def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [one.getMessage() for one in caplog.records if one.levelname == "WARNING"]
+
+
+@pytest.mark.usefixtures("supernodes")
+@pytest.mark.parametrize(
+    "strategy", [lambda: Teleportation(1, seed=3), lambda: serverless(FedAvg(fraction_evaluate=0))]
+)
+def test_known_nodes_join_over_their_leases(strategy, caplog) -> None:
+    with deployment(quadratic_app()) as grid:
+        first = strategy().start(grid, initial("float64"), 3, TIMEOUT_S)
+        assert carried_since(grid) == [{JOIN: 1, LEASE: 1}] * 2
+        second = strategy().start(grid, initial("float64"), 3, TIMEOUT_S)
+        assert carried_since(grid) == [{LEASE: 1}] * 2
+        np.testing.assert_array_equal(to_vector(second.arrays), to_vector(first.arrays))
+        caplog.clear()
+        assert_exact(train(grid, weighting="equal"))
+        assert carried_since(grid) == [{LEASE: 1}] * 2
+    assert not warnings_in(caplog)
+
+
+@pytest.mark.usefixtures("supernodes")
+def test_a_node_with_a_new_peer_joins_through_flower(caplog) -> None:
+    with peers(3) as hosts:
+        carried = []
+        for second in (1, 2, 2):
+            with Flower(quadratic_app(), 2, **over_grpc([hosts[0], hosts[second]])) as grid:
+                assert_exact(train(grid))
+            carried.append(grid.carried)
+    assert carried[1:] == [[{LEASE: 1}, {JOIN: 1, LEASE: 2}], [{LEASE: 1}] * 2]
+    assert not warnings_in(caplog)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("supernodes")
+def test_a_peer_that_cannot_be_called_is_forgotten(caplog) -> None:
+    with deployment(quadratic_app()) as grid:
+        train(grid)
+        with unreachable_server(grid.hosts[1:]):
+            for num_leases in (2, 1):
+                carried_since(grid)
+                caplog.clear()
+                assert_exact(train(grid))
+                assert (grid.carried[1][JOIN], grid.carried[1][LEASE]) == (1, num_leases)
+                (warning,) = warnings_in(caplog)
+                assert warning.startswith("The ServerApp cannot call the peer of node 1 (")
+
+
+@pytest.mark.parametrize("content", [b"", b"\xff", b"[]", b'{"1": {"peer": 3}}', None])
+def test_a_file_of_peers_that_cannot_be_used_costs_only_a_message(content, supernodes) -> None:
+    supernodes.parent.mkdir()
+    if content is None:
+        supernodes.mkdir()
+    else:
+        supernodes.write_bytes(content)
+    with deployment(quadratic_app()) as grid:
+        assert_exact(train(grid))
+    assert grid.carried == [{JOIN: 1, LEASE: 1}] * 2
+
+
+@pytest.mark.usefixtures("supernodes")
+def test_a_large_model_still_comes_with_the_lease(monkeypatch) -> None:
+    monkeypatch.setattr(runtime, "MAX_AHEAD_BYTES", initial("float64").count_bytes() - 1)
+    with deployment(quadratic_app()) as grid:
+        train(grid)
+        train(grid)
+    assert grid.carried == [{JOIN: 2, LEASE: 2}] * 2
+
+
+@pytest.mark.usefixtures("supernodes")
+def test_known_nodes_whose_app_lacks_the_mod_get_the_usual_error() -> None:
+    plain = ClientApp()
+    plain.train()(lambda msg, ctxt: msg.content["arrays"])
+    with peers(2) as hosts:
+        with Flower(quadratic_app(), 2, **over_grpc(hosts)) as grid:
+            train(grid)
+        with (
+            Flower(plain, 2, **over_grpc(hosts)) as grid,
+            pytest.raises(ModError, match=r"mods=\[gossip_mod\]"),
+        ):
+            train(grid)
+    assert grid.carried == [{LEASE: 1}] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("supernodes")
+def test_a_known_node_is_released_while_another_one_is_busy(monkeypatch) -> None:
+    """The other run that holds that one may be waiting for this one."""
+    monkeypatch.setattr(control, "AHEAD_S", 0.2)
+    is_released = threading.Event()
+
+    class Busy(Flower):
+        def call(self, message: Message) -> Message:
+            if message.metadata.dst_node_id == self.ids[1]:
+                assert is_released.wait(TIMEOUT_S)
+            reply = super().call(message)
+            is_released.set()
+            return reply
+
+    with peers(2) as hosts:
+        with Flower(quadratic_app(), 2, **over_grpc(hosts)) as grid:
+            train(grid)
+        with Busy(quadratic_app(), 2, **over_grpc(hosts)) as grid:
+            assert_exact(train(grid))
+    assert grid.carried[0][LEASE] == 2
+
+
+def test_only_the_latest_peers_are_kept(supernodes, monkeypatch) -> None:
+    monkeypatch.setattr(known_peers, "MAX_PEERS", 3)
+    with InProcessGrid(quadratic_app(), 2) as grid:
+        reply = assemble(grid, 2, TIMEOUT_S)[0].join_reply
+    for node_id in (2**64 - 1, 2, 3, 2**64 - 1, 4):
+        known_peers.remember_peers([node_id], {node_id: reply})
+    known_peers.remember_peers([4], {})
+    assert known_peers.known_peers() == {3: reply, 2**64 - 1: reply}
+    assert supernodes.stat().st_mode & 0o077 == 0
 
 
 def test_the_gate_releases_less_and_less_often_and_gives_up_in_the_end() -> None:
