@@ -1,6 +1,7 @@
 """Puts a node together: its exchange, and the add-ons in its :mod:`.seams`.
 
-The rest of the client's core imports no add-on. Here one is imported when a run or a site uses it.
+The rest of the client's core imports no add-on. Here one is imported when a run or a site uses it,
+and so is what only simulations or mixers need: a ClientApp starts anew for each lease.
 """
 
 from __future__ import annotations
@@ -44,8 +45,6 @@ from .exchange.mean import MeanExchange, Ordered
 from .exchange.model_parts import ModelParts
 from .exchange.omissions import OmittingLink
 from .exchange.publisher import Publisher
-from .exchange.shared_mean import SharedMean
-from .exchange.users_mixer import UsersMixer
 from .exchange.validator import ModelValidator
 from .exchange.whole_models import WholeModels
 from .lease.pauses import pausing
@@ -252,6 +251,8 @@ def open_exchange(
     # and so would silently turn a median into a mean.
     if not plan._is_linear:
         if plan.mixer:
+            from .exchange.users_mixer import UsersMixer
+
             averaging = UsersMixer(plan.mixer, context, whole, validator)
     elif options.secure and options.secure.in_turn:
         from ..addons.secure.client.unmasked_mean import UnmaskedMean
@@ -270,6 +271,8 @@ def open_exchange(
             plan, link, parts, options, compressor, fetcher, publisher, whole, has_late_nodes
         )
     elif is_simulated and not ordered:
+        from .exchange.shared_mean import SharedMean
+
         averaging = SharedMean(
             plan, link, timeouts, options, compressor, fetcher, fallback, whole, arrived
         )

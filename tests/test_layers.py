@@ -46,6 +46,10 @@ for strategy in (Gossip("ring"), Teleportation(2), Teleportation(2, strategy=Fed
     np.testing.assert_allclose(flat(arrays), expected, atol=1e-12)
     assert history.losses_distributed and result.traffic.bytes_between_clients > 0
 
+unused = ("shared_mean", "simulated_link", "users_mixer", "flwr_gossip.tools", "server_free.theory")
+loaded = [name for name in sys.modules if name.endswith(unused)]
+assert not loaded, loaded
+
 addons = {name.split(".")[2] for name in sys.modules if name.startswith("flwr_gossip.addons.")}
 print(*sorted(addons))
 """
