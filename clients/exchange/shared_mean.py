@@ -140,7 +140,7 @@ class SharedMean:
 
     def counted(self, traffic: Traffic) -> Traffic:
         """Return the traffic of a node that fetches all models itself."""
-        if not self._spared_fetches:
+        if not (self._spared_bytes or self._spared_fetches):
             return traffic
         return replace(
             traffic,

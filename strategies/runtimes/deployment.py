@@ -22,7 +22,7 @@ from ...server_free.requests import Routes, SegmentRequest, WorkRequest
 from ...server_free.schedules import Chosen
 from ..control.grid import GridPatch, patch_of
 from ..control.machine.actions import LeaseSite
-from ..control.machine.terms import Terms
+from ..control.machine.terms import CALL_S, Terms
 from ..nodes.connections import Pair
 from ..nodes.joining import Member
 from ..nodes.known_peers import known_peers, remember_peers
@@ -44,9 +44,8 @@ if TYPE_CHECKING:
 _LOOK_AHEAD = 1000
 """Rounds of a plan in which the nodes that train get the initial arrays before the first one."""
 
-MAX_AHEAD_BYTES = 3_000_000
-"""The largest model with which leases begin before the nodes have joined. It then comes with the
-first order, for which a node's neighbours wait only ``START_S``; that is enough at 250 kbit/s."""
+_SLOW_BYTES_PER_S = 25_000
+"""The rate of a device with a poor line, at which ``START_S`` suffices for 3 MB."""
 
 
 class Deployment(Runtime):
@@ -311,13 +310,9 @@ class Deployment(Runtime):
 def lease_known_nodes(
     grid: Grid, settings: Settings, timeout_s: float, initial: ArrayRecord
 ) -> None:
-    """Ask the nodes whose peers are known for their leases, before they have joined.
-
-    A rehearsal does without, since it measures how long leases take to begin.
-    """
+    """Ask the nodes whose peers are known for their leases, before they have joined."""
     patch = patch_of(grid)
-    is_small = initial.count_bytes() <= MAX_AHEAD_BYTES
-    if not (patch and is_small and _has_supernodes(grid)) or settings.rehearsal:
+    if not (patch and _has_supernodes(grid) and _may_lease_ahead(settings, timeout_s, initial)):
         return
     known = known_peers()
     connected = known.keys() & patch.channel.get_node_ids() if known else set()
@@ -326,6 +321,16 @@ def lease_known_nodes(
             for node_id in connected:
                 member = Member(node_id, known[node_id])
                 control.lease_ahead(node_id, LeaseSite(member.identity, member.join_reply))
+
+
+def _may_lease_ahead(settings: Settings, timeout_s: float, initial: ArrayRecord) -> bool:
+    """Return whether leases before the joining can change nothing but the time."""
+    # The arrays then come with the first order, while the neighbours' deadlines are running.
+    is_small = initial.count_bytes() <= _SLOW_BYTES_PER_S * min(START_S, timeout_s / 4)
+    # A node whose peer can no longer be called must have time to join through Flower.
+    is_patient = settings.join_timeout >= 6 * max(CALL_S, settings.peer_timeout)
+    # A rehearsal measures how long leases take to begin.
+    return is_small and is_patient and not settings.rehearsal
 
 
 def _leases_of(patch: GridPatch, settings: Settings, timeout_s: float) -> Leases:

@@ -126,8 +126,10 @@ def test_a_run_without_any_exchange_is_an_error(options: dict[str, Any], tmp_pat
 def test_the_log_the_result_and_the_report_name_a_closed_site(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    # Nobody waits for that site, so in a longer segment it could fall behind and miss models.
+    strategy = Gossip(folder=tmp_path / "run", peer_timeout=1.0, rounds_per_message=1)
     with three_sites(closed=[2]) as grid, caplog.at_level(logging.INFO, logger="flwr"):
-        result = run(Gossip(folder=tmp_path / "run", peer_timeout=1.0), nodes=3, grid=grid)
+        result = run(strategy, nodes=3, grid=grid)
     said = (
         "4 of 4 rounds lacked the models of node 2. "
         "The training of node 2 never reached the final model. "

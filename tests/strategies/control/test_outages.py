@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from threading import Event
+from threading import Barrier, Event
 from typing import Any
 
 import numpy as np
@@ -153,7 +153,8 @@ def test_an_outage_in_a_training_costs_nothing(
     def are_leases_over() -> bool:
         return not (ends_leases and any(node.is_busy for node in grid.nodes))
 
-    app = app_for(calls, before_train=lambda node, round: round == 2 and cut())
+    all_have_orders = Barrier(3, lambda: cut(), TIMEOUT_S)
+    app = app_for(calls, before_train=lambda node, round: round == 2 and all_have_orders.wait())
     with (
         superlink(app, 3) as grid,
         outage(grid, is_long_offline(grid), has_trained_on, are_leases_over) as cut,
