@@ -285,8 +285,9 @@ def _gather(
         if is_patient(members.values()):
             began = time.monotonic()
         limit_s = longest_s if 0 < missing <= len(silent) else timeout_s
-        names = f"; no reply yet from Flower node(s) {silent[:8]}" if silent else ""
-        names = _missing_sites(members.values()) + names
+        names = _missing_sites(members.values())
+        if silent:
+            names += f"; Flower node(s) {silent[:8]} are starting, or may work for another run"
         required = len(members) + max(missing, len(silent))
         waiting.update(f"{len(members)} of {required} nodes are ready{names}: still waiting")
     return list(members.values()), silent_nodes()

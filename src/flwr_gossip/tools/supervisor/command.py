@@ -92,7 +92,8 @@ def run_app(
     Ctrl-C stops the run and keeps the model. After SIGTERM or a reboot, the same command
     continues the run, unless the app's files or the options have changed.
 
-    The exit code is 0 if the run was completed or stopped with its model, and 1 if it has failed.
+    The exit code is 0 if the run was completed or stopped with its model, 130 if it was stopped
+    without one, and 1 if it has failed.
     """
     from .app_copy import App
     from .flwr_cli import Flwr
