@@ -390,7 +390,9 @@ def test_pairs_are_named_and_secrets_are_not(
     (reading,) = readings = read_all([out / "run"])
     assert named in page(readings) and "through relay" in page(readings)
     assert reading.bytes_relayed == first.traffic.bytes_relayed  # the resumed run has a new folder
-    assert re.search(r"the server\. Of the clients' traffic, \S+ \w+ passed a relay", caplog.text)
+    assert re.search(
+        r"the server\. Of the clients' traffic, \S+ \w+ went through a relay", caplog.text
+    )
     tickets = [(one.node, Ticket.decode(*one.relays.tickets)) for one in contexts]
     assert tickets and all(node == ticket.node for node, ticket in tickets)
     written = [path.read_bytes() for path in out.rglob("*") if path.is_file()]
