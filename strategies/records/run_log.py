@@ -176,7 +176,8 @@ class RunLog:
         between, through = traffic.bytes_between_clients, traffic.bytes_through_server
         text = f"{size_text(between)} went between clients, {size_text(through)} through the server"
         if traffic.bytes_relayed:
-            text += f". Of the clients' traffic, {size_text(traffic.bytes_relayed)} went through a relay"
+            relayed = size_text(traffic.bytes_relayed)
+            text += f". Of the clients' traffic, {relayed} went through a relay"
         log(INFO, "%s.", text)
         if result.simulated_seconds and result.evaluate_metrics_clientapp:
             log(INFO, "On a simulated network, the bytes for the nodes' evaluations are left out.")
