@@ -327,7 +327,8 @@ def _may_lease_ahead(settings: Settings, timeout_s: float, initial: ArrayRecord)
     """Return whether leases before the joining can change nothing but the time."""
     # The arrays then come with the first order, while the neighbours' deadlines are running.
     is_small = initial.count_bytes() <= _SLOW_BYTES_PER_S * min(START_S, timeout_s / 4)
-    # A node whose peer can no longer be called must have time to join through Flower.
+    # If a peer can no longer be called, its node waits for that call, and then needs two slow
+    # starts of a ClientApp to join.
     is_patient = settings.join_timeout >= 6 * max(CALL_S, settings.peer_timeout)
     # A rehearsal measures how long leases take to begin.
     return is_small and is_patient and not settings.rehearsal

@@ -91,7 +91,7 @@ class RunSpec:
     signing_key: Ed25519PrivateKey = field(default_factory=Ed25519PrivateKey.generate)
     """Signs the final model."""
     identity: tuple[bytes, bytes] = field(default_factory=make_key, repr=False)
-    """The key and the certificate with which the ServerApp calls peers."""
+    """The key and the certificate with which the ServerApp asks peers to stop."""
 
     @cached_property
     def signature(self) -> Signature:
