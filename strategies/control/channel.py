@@ -10,6 +10,11 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 
+def is_own_grid(grid: Grid) -> bool:
+    """Return whether a grid is one of this package's, which run a fixed number of nodes here."""
+    return hasattr(grid, "num_nodes")
+
+
 class Heard(NamedTuple):
     """The times from which a deadline that stands still in outages follows."""
 

@@ -21,7 +21,7 @@ from flwr.serverapp import Grid
 
 from ...server_free.flower_internals import is_flowers_handler, is_refusal
 from ...server_free.support.logs import log
-from .channel import Channel
+from .channel import Channel, is_own_grid
 from .grid import using
 
 _ANSWER_S = 8.0
@@ -159,7 +159,7 @@ def open_channel(grid: Grid) -> Iterator[None]:
     """
     flowers = signal.getsignal(signal.SIGINT)
     is_main = threading.current_thread() is threading.main_thread()
-    is_deployed = not hasattr(grid, "num_nodes")
+    is_deployed = not is_own_grid(grid)
     with ExitStack() as stack:
         patch = stack.enter_context(using(grid))
         # Above the leases of another thread's run, it would hide these and not protect them.

@@ -10,7 +10,7 @@ from typing import Any
 from flwr.app import Message
 
 from ..nodes.joining import OFFLINE
-from .channel import Channel
+from .channel import Channel, is_own_grid
 from .machine.control import Control
 
 _NODES_S = 2.0
@@ -33,7 +33,7 @@ class FlowersWay(Channel):
     def online(self, age_s: float = _NODES_S) -> list[int]:
         """Return the nodes that are online, without asking a SuperLink that was just asked."""
         known = self._online
-        is_local = hasattr(self.grid, "num_nodes")
+        is_local = is_own_grid(self.grid)
         if is_local or known is None or time.monotonic() - known[0] >= age_s:
             known = self._online = time.monotonic(), super().get_node_ids()
         return known[1]

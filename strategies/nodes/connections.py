@@ -94,7 +94,7 @@ class Connections:
         unread_by = [reader for reader, holder in pairs if holder == node]
         # A pair that connects in one direction only is dropped in both: W must stay symmetric, or
         # some nodes count more than others. A node that nobody reaches may go on reading, as long
-        # as it keeps up: nobody waits for it, so the models kept for it would have no limit.
+        # as it keeps up. Nobody waits for it, so keeping models for it could fill a peer.
         if any(node in reached for reached in self._reached.values()):
             cut = {
                 reader: f"node {reader} does not reach node {node}, so neither reads the other"

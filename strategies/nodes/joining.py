@@ -22,6 +22,7 @@ from ...server_free.messages import RECORD, JoinReply, JoinRequest, read
 from ...server_free.peers.addresses import parse_host_port
 from ...server_free.peers.own_keys import name_of
 from ...server_free.support.logs import WaitLog, brief, listed, log, node_list
+from ..control.channel import is_own_grid
 from ..control.machine.terms import LEASE_S
 from .client_errors import NO_MOD, at_first_contact
 from .pending_messages import PendingMessages
@@ -255,7 +256,7 @@ def _gather(
     """
     members: dict[int, Member] = {}
     pending, waiting = PendingMessages(grid), WaitLog()
-    is_local = hasattr(grid, "num_nodes") or is_simulation(grid)
+    is_local = is_own_grid(grid) or is_simulation(grid)
     # SuperNodes that another run has leased answer when that lease ends.
     longest_s = timeout_s if is_local else timeout_s + min(2 * timeout_s, LEASE_S)
     began, limit_s = time.monotonic(), timeout_s

@@ -20,6 +20,7 @@ from ...server_free.plans import Plan
 from ...server_free.reachability import targets
 from ...server_free.requests import Routes, SegmentRequest, WorkRequest
 from ...server_free.schedules import Chosen
+from ..control.channel import is_own_grid
 from ..control.grid import GridPatch, patch_of
 from ..control.machine.actions import LeaseSite
 from ..control.machine.terms import CALL_S, Terms
@@ -44,8 +45,8 @@ if TYPE_CHECKING:
 _LOOK_AHEAD = 1000
 """Rounds of a plan in which the nodes that train get the initial arrays before the first one."""
 
-_SLOW_BYTES_PER_S = 25_000
-"""The rate of a device with a poor line, at which ``START_S`` suffices for 3 MB."""
+_POOR_LINE_BYTES_PER_S = 25_000
+"""At this rate, a device receives 3 MB within ``START_S``."""
 
 
 class Deployment(Runtime):
@@ -74,7 +75,7 @@ class Deployment(Runtime):
             began = time.monotonic()
             self._hold_leases(spec, _sure_to_work(spec, plan, roster))
             self.lease_start_s = time.monotonic() - began
-            if _has_supernodes(roster.grid):
+            if not is_own_grid(roster.grid):  # those reuse their node ids in every run
                 self._remember_peers(self.leases)
         if self._relays:
             self._relays.check(self._may_wait)
@@ -312,7 +313,7 @@ def lease_known_nodes(
 ) -> None:
     """Ask the nodes whose peers are known for their leases, before they have joined."""
     patch = patch_of(grid)
-    if not (patch and _has_supernodes(grid) and _may_lease_ahead(settings, timeout_s, initial)):
+    if patch is None or is_own_grid(grid) or not _may_lease_ahead(settings, timeout_s, initial):
         return
     known = known_peers()
     connected = known.keys() & patch.channel.get_node_ids() if known else set()
@@ -324,9 +325,9 @@ def lease_known_nodes(
 
 
 def _may_lease_ahead(settings: Settings, timeout_s: float, initial: ArrayRecord) -> bool:
-    """Return whether leases before the joining can change nothing but the time."""
+    """Return whether no deadline is at risk if leases begin before the nodes have joined."""
     # The arrays then come with the first order, while the neighbours' deadlines are running.
-    is_small = initial.count_bytes() <= _SLOW_BYTES_PER_S * min(START_S, timeout_s / 4)
+    is_small = initial.count_bytes() <= _POOR_LINE_BYTES_PER_S * min(START_S, timeout_s / 4)
     # If a peer can no longer be called, its node waits for that call, and then needs two slow
     # starts of a ClientApp to join.
     is_patient = settings.join_timeout >= 6 * max(CALL_S, settings.peer_timeout)
@@ -341,11 +342,6 @@ def _leases_of(patch: GridPatch, settings: Settings, timeout_s: float) -> Leases
     tokens = tokens_of(settings._relays)
     terms = Terms(timeout_s, settings.peer_timeout, settings.rounds_per_message, bool(tokens))
     return patch.layer(Leases, make_key(), tokens, terms)
-
-
-def _has_supernodes(grid: Grid) -> bool:
-    """Return False for our own grids, whose node ids do not tell one machine from another."""
-    return not hasattr(grid, "num_nodes")
 
 
 def can_lease(roster: Roster) -> bool:

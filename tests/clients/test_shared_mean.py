@@ -1,5 +1,7 @@
 """Simulated nodes of a complete graph share their mean; in the oracle, each computes its own."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, Error, Message, MetricRecord, RecordDict
@@ -10,6 +12,7 @@ from flwr_gossip.clients.exchange import shared_mean
 from flwr_gossip.server_free.algorithms.server_optimizers import FedAdam
 from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
+from flwr_gossip.server_free.peers.types import Traffic
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.simulation import InProcessGrid
@@ -154,6 +157,13 @@ def test_nodes_that_count_alike_get_the_bits_of_nodes_that_mix_alone(case, monke
     assert shared.arrays == alone.arrays
     assert shared.traffic.bytes_between_clients == alone.traffic.bytes_between_clients
     assert shared.missing_models == alone.missing_models
+
+
+def test_bytes_are_corrected_even_if_the_spared_fetches_cancel_out():
+    """That happens to a node that adds for all in one round, and reads their sum in the next."""
+    mean = SimpleNamespace(_spared_bytes=40, _spared_fetches=0)
+    counted = shared_mean.SharedMean.counted(mean, Traffic(bytes_fetched=100, fetches=3))
+    assert (counted.bytes_fetched, counted.fetches) == (140, 3)
 
 
 def test_a_node_that_always_fails_is_not_in_the_result_and_is_reported_once_a_round():

@@ -218,7 +218,8 @@ class Hearing:
 
     def follow(self, node_id: int, name: str) -> None:
         """Follow the line of a node, even if it does not count yet."""
-        self._nodes.setdefault(node_id, Presence(name)).name = name
+        node = self._nodes.setdefault(node_id, Presence(name))
+        node.name = name  # it has a number only once it has joined
 
     def add_crash(self, node_id: int) -> None:
         """Note that a node's peer has seen its client die."""

@@ -58,7 +58,7 @@ class Lease:
     is_dismissed: bool = False
     """True if the run has gone on without the reply to the running message."""
     is_ahead: bool = False
-    """True until the run has the node as a member: its peer is only that of an earlier run."""
+    """True while the node is not a member yet, so that ``site`` may be out of date."""
     asked_at: float = math.inf
     changed_at: float = math.inf
     """The time at which it came into its phase."""

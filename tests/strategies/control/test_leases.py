@@ -755,7 +755,7 @@ def test_a_new_run_waits_longer_for_nodes_that_are_connected_but_busy(monkeypatc
 def supernodes(monkeypatch, tmp_path) -> Path:
     """Let the grids count as deployments; return the file in which their peers are noted."""
     monkeypatch.setenv("FLWR_HOME", str(tmp_path))
-    monkeypatch.setattr(runtime, "_has_supernodes", lambda grid: True)
+    monkeypatch.setattr(runtime, "is_own_grid", lambda grid: False)
     return tmp_path / "gossip" / "known-peers.json"
 
 
@@ -829,7 +829,7 @@ def test_a_file_of_peers_that_cannot_be_used_costs_only_a_message(content, super
 @pytest.mark.parametrize("reason", ["a large model", "a short join_timeout"])
 def test_known_nodes_join_through_flower_if_time_could_run_out(reason: str, monkeypatch) -> None:
     if reason == "a large model":
-        monkeypatch.setattr(runtime, "_SLOW_BYTES_PER_S", 0.1)
+        monkeypatch.setattr(runtime, "_POOR_LINE_BYTES_PER_S", 0.1)
     options = {} if reason == "a large model" else {"peer_timeout": 50.0, "join_timeout": 200.0}
     with deployment(quadratic_app()) as grid:
         train(grid)
