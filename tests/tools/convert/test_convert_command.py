@@ -128,7 +128,7 @@ def test_a_converted_app_trains_without_a_server(tmp_path: Path) -> None:
     make_app(tmp_path)
     done = convert(tmp_path, "--apply")
     assert done.exit_code == 0
-    assert "git checkout" in done.output
+    assert "flwr-gossip compare" in done.output
     assert f"simulate {tmp_path} --nodes 8" in done.output
     output = run_app_in_process(tmp_path, 4, "num-server-rounds=5")
     assert "final model [5. 5.]" in output

@@ -108,7 +108,7 @@ def make_app(folder, body="strategy = FedAvg()", config="", name="sums"):
 def test_the_number_of_nodes_of_an_app(tmp_path, arguments, config, nodes, says):
     conversion = plan_conversion(make_app(tmp_path, f"strategy = FedAvg({arguments})", config))
     assert conversion.num_nodes == nodes
-    assert says in str(conversion.notes)
+    assert says in conversion.count_source
 
 
 @pytest.mark.parametrize(

@@ -21,6 +21,11 @@ from simulated_apps import run_app_in_process, run_command
 from styled_projects import MESSAGE_CLIENT, MESSAGE_SERVER, STYLES, app_with, styled_project
 
 NODES, ROUNDS = 6, 3
+SAMPLED, AUTO = 'num_active="sampled"', 'average_every="auto"'
+LINES = {
+    "Gossip": f"Gossip(strategy=strategy, {AUTO})",
+    "Teleportation": f"Teleportation(strategy=strategy, {SAMPLED}, {AUTO})",
+}
 
 
 @pytest.fixture(autouse=True)
@@ -43,11 +48,15 @@ def code_in(folder):
     return {file.name: file.read_text() for file in folder.glob("*.py")}
 
 
-def assert_is_reference(folder, num_active):
+def assert_is_reference(folder, num_active, topology="complete"):
+    write(
+        folder,
+        {name: text.replace(AUTO, f"{AUTO}, seed=0") for name, text in code_in(folder).items()},
+    )
     run_app_in_process(folder, NODES, "")
     (file,) = (folder.parent / "runs").glob("*/model.safetensors")
     schedule = Teleport(NODES, num_active, seed=0) if num_active else AllActive(NODES)
-    plan = Plan(from_spec("one-peer-exponential", num_active or NODES), schedule, ROUNDS)
+    plan = Plan(from_spec(topology, num_active or NODES), schedule, ROUNDS)
     slots = dense(plan, np.arange(2.0), lambda z, node, _: np.sin(z + node) + node, ROUNDS)
     (model,) = load_file(file).values()
     np.testing.assert_allclose(model, slots.mean(axis=0), rtol=1e-12)
@@ -59,9 +68,9 @@ def assert_is_reference(folder, num_active):
 def test_a_converted_project_gives_the_model_of_the_reference(tmp_path, style, name, num_active):
     folder = styled_project(tmp_path, style)
     output = convert(folder, style, "--strategy", name.lower())
-    assert f"{name}(strategy=strategy)" in output
+    assert LINES[name] in output
     assert f"The strategy is {name}(...)" in output
-    assert "all nodes count alike" in output
+    assert "All nodes count alike" in output
     assert ("Gossip trains all nodes" in output) == (name == "Gossip")
     assert_is_reference(folder, num_active)
 
@@ -93,7 +102,7 @@ def test_the_choice_of_a_script_runs_as_it_is(
     text = STYLES[style]["server.py"].replace("strategy=strategy", f"strategy={call}")
     write(folder, {"server.py": f"from flwr_gossip import Gossip, Teleportation\n{text}"})
     assert f"The strategy is {call.partition('(')[0]}(...)" in convert(folder, style)
-    assert_is_reference(folder, num_active)
+    assert_is_reference(folder, num_active, "one-peer-exponential")
 
 
 def test_a_choice_that_a_script_does_not_take_leaves_no_server(tmp_path):
@@ -101,7 +110,7 @@ def test_a_choice_that_a_script_does_not_take_leaves_no_server(tmp_path):
     unused = "from flwr_gossip import Gossip\nother = Gossip()\n"
     write(folder, {"server.py": unused + STYLES["start_simulation"]["server.py"]})
     plan_conversion(folder, strategy="Gossip").apply()
-    assert "return Gossip(strategy=strategy)" in (folder / "serverless_app.py").read_text()
+    assert LINES["Gossip"] in (folder / "serverless_app.py").read_text()
 
 
 @pytest.mark.parametrize(
@@ -153,16 +162,25 @@ def switched(
             "Gossip(strategy=strategy, codec='bf16', seed=grid.x, **more)",
             "",
         ),
-        ("serverless(strategy, wait_for=0.5)", "Gossip(strategy=strategy)", "wait_for=0.5"),
-        ("Gossip('ring', overlap=True)", "Teleportation(topology='ring')", "overlap=True"),
+        ("serverless(strategy, wait_for=0.5)", LINES["Gossip"], "wait_for=0.5"),
+        ("Gossip('ring', overlap=True)", f"Teleportation(topology='ring', {AUTO})", "overlap=True"),
         (
             "Gossip('ring', weighting='examples')",
-            "Teleportation(weighting='examples')",
+            f"Teleportation(weighting='examples', {AUTO})",
             "topology='ring'",
         ),
-        ("Gossip('auto', overlap=False)", "Teleportation(overlap=False)", "topology='auto'"),
-        ("Teleportation(4, 'ring', seed=1)", "Gossip(topology='ring', seed=1)", "num_active=4"),
+        (
+            "Gossip('auto', overlap=False)",
+            f"Teleportation(overlap=False, {AUTO})",
+            "topology='auto'",
+        ),
+        (
+            "Teleportation(4, 'ring', seed=1)",
+            f"Gossip(topology='ring', seed=1, {AUTO})",
+            "num_active=4",
+        ),
         ("Teleportation(4, strategy=strategy)", "serverless(strategy)", "num_active=4"),
+        ("Gossip(strategy=strategy, average_every=4)", "serverless(strategy)", "average_every=4"),
         ("Teleportation(num_active='auto')", "serverless(FedAvg())", "num_active='auto'"),
         (
             "Gossip(fraction_evaluate=0.0, secure=True)",
@@ -171,7 +189,7 @@ def switched(
         ),
         (
             "Teleportation(\n  4,\n  seed=1,  # lucky\n  strategy=strategy,\n)",
-            "Gossip(\n  seed=1,  # lucky\n  strategy=strategy,\n)",
+            f"Gossip(\n  seed=1,  # lucky\n  strategy=strategy,\n  {AUTO},\n)",
             "num_active=4",
         ),
     ],
@@ -188,11 +206,75 @@ def test_options_are_kept_or_named(tmp_path, old, new, removed):
 
 
 @pytest.mark.parametrize(
+    ("name", "given", "written"),
+    [
+        ("Gossip", "seed=grid.x", f"seed=grid.x, {AUTO}"),
+        ("Gossip", "codec='bf16'", f"codec='bf16', {AUTO}"),
+        ("Gossip", "final_average=True", f"final_average=True, {AUTO}"),
+        ("Gossip", "average_every=None", "average_every=None"),
+        ("Teleportation", "seed=1", f"{SAMPLED}, seed=1, {AUTO}"),
+        ("Teleportation", "num_active=4", f"num_active=4, {AUTO}"),
+        ("Teleportation", "topology='torus:2x4'", f"topology='torus:2x4', {AUTO}"),
+        ("Teleportation", "average_every=5", f"{SAMPLED}, average_every=5"),
+        ("Teleportation", "secure=True", f"{SAMPLED}, secure=True"),
+        ("Teleportation", "num_active='auto'", "num_active='auto'"),
+        ("Teleportation", "**more", "**more"),
+    ],
+)
+def test_only_the_flag_adds_the_missing_options(tmp_path, name, given, written):
+    call = f"{name}(strategy=strategy, {given})"
+    assert f"{call}.start" in switched(tmp_path, call, None).text("server.py")
+    text = switched(tmp_path, call, name).text("server.py")
+    assert f"{name}(strategy=strategy, {written}).start" in text
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        *("secure=True", "secure=grid.x", "robust=1", "overlap=True", "mixer=mix"),
+        *("final_average=False", "algorithm=Mine()", "codec='choco:bf16'", "codec=grid.x"),
+        *("evaluate_every=3", "topology='alone'", "fetch_models=2"),
+    ],
+)
+def test_no_averages_are_added_if_the_run_may_refuse_them(tmp_path, given):
+    conversion = switched(tmp_path, f"Gossip(strategy=strategy, {given})", "Gossip")
+    assert AUTO not in conversion.text("server.py")
+    assert any(f"{AUTO} is not added" in note for note in conversion.notes)
+    assert "evaluated" not in "".join(conversion.differences)
+
+
+def test_each_call_in_a_file_gets_the_options(tmp_path):
+    calls = "(serverless(strategy) if grid else serverless(strategy))"
+    text = switched(tmp_path, calls, "Teleportation").text("server.py")
+    assert text.count(LINES["Teleportation"]) == 2
+
+
+@pytest.mark.parametrize("style", ["Message API", "server_fn"])
+@pytest.mark.parametrize("name", LINES)
+def test_fifteen_short_lines_follow_the_diff(tmp_path, monkeypatch, style, name):
+    folder = styled_project(tmp_path, style, ("=0.5", "=0.5, num_clients=12"))
+    project = (folder / "pyproject.toml").read_text()
+    write(
+        folder, {"pyproject.toml": project.replace("version", 'dependencies = ["flwr"]\nversion')}
+    )
+    monkeypatch.chdir(folder)
+    output = convert(".", style, "--strategy", name)
+    end = output[output.index("\n\n", output.rindex("\n@@")) + 1 :]
+    assert len(end.splitlines()) <= 15
+    assert max(map(len, end.splitlines())) <= 80
+    assert "simulate . --nodes 12\n" in end
+    assert "compare . --nodes 12 --network sites\n" in end
+    assert "a copy of this package (9 B)" in end
+    assert ("momentum=0.7" in end) == (name == "Gossip")
+    assert LINES[name] in code_in(folder)["server.py"]
+
+
+@pytest.mark.parametrize(
     ("imports", "old", "new"),
     [
-        ("import flwr_gossip as fg", "fg.Gossip()", "fg.Teleportation()"),
-        ("from flwr_gossip.strategies import *", "Gossip()", "Teleportation()"),
-        ("from flwr_gossip.strategies import Gossip as G", "G()", "Teleportation()"),
+        ("import flwr_gossip as fg", "fg.Gossip()", f"fg.Teleportation({AUTO})"),
+        ("from flwr_gossip.strategies import *", "Gossip()", f"Teleportation({AUTO})"),
+        ("from flwr_gossip.strategies import Gossip as G", "G()", f"Teleportation({AUTO})"),
     ],
 )
 def test_any_form_of_import_is_followed(tmp_path, imports, old, new):

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import tomlkit
 from flwr.cli.build import build_fab_from_files
 
 from flwr_gossip.tools.convert.packaging import dependency
@@ -120,6 +121,16 @@ def test_poetry_keeps_its_own_table(origin: Any, source: dict[str, str]) -> None
         "flwr": {"version": ">=1.38"},
         "flwr-gossip": source,
     }
+
+
+@pytest.mark.parametrize("backend", ["", HATCH])
+def test_a_git_url_takes_the_place_of_the_copy(backend: str) -> None:
+    before, _ = changed(f'{PROJECT}readme = "README.md"\n{backend}{APP}fab-include = ["a.py"]\n')
+    line = f"flwr-gossip @ git+{GIT['url']}"
+    project, has_copy = changed(tomlkit.dumps(before).replace(PINNED, line))
+    assert (project["project"]["dependencies"][0], has_copy) == (line, False)
+    assert VENDORED not in str(project)
+    assert not backend or project["tool"]["hatch"]["metadata"]["allow-direct-references"]
 
 
 def test_dynamic_dependencies_get_a_group() -> None:

@@ -63,7 +63,7 @@ def test_the_printed_command_gives_the_nodes_their_config(tmp_path, monkeypatch,
     output = CliRunner().invoke(app, ["convert", str(tmp_path), "--apply"]).output
     assert "reads client_id from the node config" in output
     assert "flwr run " + str(tmp_path) not in output
-    command = output.partition("To run the app: flwr-gossip ")[2]
+    command = output.partition("To run the app: flwr-gossip ")[2].splitlines()[0]
     assert f"mean {mean}" in CliRunner().invoke(app, shlex.split(command)).output
 
 

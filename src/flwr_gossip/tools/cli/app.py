@@ -65,8 +65,8 @@ def main(
 ) -> None:
     """Decentralized training for Flower: clients exchange models directly, not through a server.
 
-    In your Flower project, run `flwr-gossip convert --apply`, then
-    `flwr-gossip simulate . --nodes 8`. Without a project, begin with `flwr-gossip new my-app`.
+    In your Flower project, run `flwr-gossip convert --apply --strategy teleportation` (or gossip),
+    then the command that it prints. Without a project, begin with `flwr-gossip new my-app`.
     """
 
 

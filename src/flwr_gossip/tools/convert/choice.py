@@ -1,7 +1,8 @@
 """``--strategy``: the choice among ``serverless``, ``Gossip`` and ``Teleportation``.
 
 A project is first converted as without the flag. Then its calls of the three are rewritten, so a
-new conversion and a change of mind take the same steps.
+new conversion and a change of mind take the same steps. Last, Gossip and Teleportation get the
+options with which a project keeps its accuracy.
 """
 
 from __future__ import annotations
@@ -9,14 +10,15 @@ from __future__ import annotations
 import ast
 from contextlib import suppress
 from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 from ...server_free.errors import PlanError
-from ...server_free.options import Place, refuse
+from ...server_free.options import TABLE, Place, refuse
 from .conversion import Conversion
 from .obstacles import judge_plan, strategy_places
 from .scripts.script_project import APP
-from .source.modules import CHOICES, Module, Node, usual_name
+from .source.modules import CHOICES, Module, Node, unpacks, usual_name
 
 SERVERLESS = "serverless"
 
@@ -32,34 +34,21 @@ _OF_FEDAVG = (
 _PROTECTING = ("secure", "robust", "max_epsilon")
 
 _BY_HAND = "--strategy changes only a project's plain calls of one of the three strategies."
-_WEIGHTS = (
-    'With {}, all nodes count alike. To weight them by their examples, add weighting="examples".'
-)
-_OWN_WEIGHTS = (
-    'serverless weights the nodes as your strategy does, unless it has weighting="equal".'
+_NO_AVERAGES = (
+    'average_every="auto" is not added, since it may not go with the other arguments of this call. '
+    "See docs/reference/options.md."
 )
 _ACTIVE = (
     "Teleportation activates as many nodes as your strategy samples. If it does not sample, these "
-    "are 8, or all if there are fewer. num_active=... sets another number."
+    "are 8, or all if there are fewer. num_active=... sets another number. A topology connects "
+    "only the active nodes."
 )
 
 
 def choose(conversion: Conversion, wanted: str | None) -> None:
     """Plan to give a converted project the ``wanted`` strategy, and note which one it then has."""
     app = conversion.folder / f"{APP}.py"
-    paths = [one.path for one in conversion.code.module.values()] if conversion.code else []
-    texts = {
-        path: conversion.text(path)
-        for path in dict.fromkeys([*paths, app])
-        if path in conversion.changes or path.exists()
-    }
-    modules = [Module(path, text) for path, text in texts.items() if "flwr_gossip" in text]
-    uses = {
-        node: (module, name)
-        for module in modules
-        for node in module.nodes
-        if (name := CHOICES.get(module.full_name(node)))
-    }
+    uses = _uses(conversion, app)
     # What a script gives to Flower's function runs as it is.
     own = [name for module, name in uses.values() if module.path != app]
     conversion.strategies = sorted(set(own or (name for _, name in uses.values())))
@@ -69,25 +58,46 @@ def choose(conversion: Conversion, wanted: str | None) -> None:
         advice = f"{_BY_HAND} This project has none, so write {wanted}(strategy=...) by hand."
         conversion.obstacles[advice].append(str(conversion.folder))
     for node, (module, name) in uses.items():
-        call = module.enclosing(node)[0]
         if name == wanted:
             continue
-        if _is_plain(module, call, node, wanted) and not conversion.strategies[1:]:
-            _switch(module, call, name, wanted, conversion)  # type: ignore[arg-type]
+        call = _plain_call(module, node, wanted)
+        if call and not conversion.strategies[1:]:
+            _switch(module, call, name, wanted, conversion)
+            conversion.write(module.path, module.edited())
         else:
             advice = f"{_BY_HAND} Write {wanted} here by hand."
             conversion.obstacles[advice].append(module.place(node, conversion.folder))
-    for module in modules:
-        if (text := module.edited()) != module.text:
-            conversion.write(module.path, text)
-    if wanted != SERVERLESS and conversion.strategies != [wanted] and conversion.code:
-        judge_plan(conversion.code, conversion, wanted)
+    if wanted != SERVERLESS:
+        if conversion.strategies != [wanted] and conversion.code:
+            judge_plan(conversion.code, conversion, wanted)
+        # The code is parsed again, since the edits of a switch would overlap with these.
+        for node, (module, name) in _uses(conversion, app).items():
+            if call := _plain_call(module, node, name):
+                _add_options(module, call, name, conversion)
+                conversion.write(module.path, module.edited())
     conversion.strategies = [wanted]
 
 
-def _is_plain(module: Module, call: ast.AST, function: ast.AST, wanted: str) -> bool:
-    """Return True for a call whose arguments have known names, if the name ``wanted`` is free."""
-    return (
+def _uses(conversion: Conversion, app: Path) -> dict[ast.AST, tuple[Module, str]]:
+    """Return each mention of the three strategies in the planned code, with its module and name."""
+    paths = [one.path for one in conversion.code.module.values()] if conversion.code else []
+    modules = [
+        Module(path, conversion.text(path))
+        for path in dict.fromkeys([*paths, app])
+        if (path in conversion.changes or path.exists()) and "flwr_gossip" in conversion.text(path)
+    ]
+    return {
+        node: (module, name)
+        for module in modules
+        for node in module.nodes
+        if (name := CHOICES.get(module.full_name(node)))
+    }
+
+
+def _plain_call(module: Module, function: ast.AST, wanted: str) -> ast.Call | None:
+    """Return a function's call, if its arguments have known names and ``wanted`` is a free name."""
+    call = module.enclosing(function)[0]
+    if (
         isinstance(call, ast.Call)
         and call.func is function
         and (
@@ -95,14 +105,74 @@ def _is_plain(module: Module, call: ast.AST, function: ast.AST, wanted: str) -> 
         )
         and len(call.args) <= len(_IN_ORDER[CHOICES[module.full_name(function)]])
         and not any(isinstance(one, ast.Starred) for one in call.args)
-    )
+    ):
+        return call
+    return None
+
+
+def _arguments(call: ast.Call, name: str) -> dict[str, Any]:
+    """Return name -> node for the arguments of a call; the name of ``**more`` is that text."""
+    in_order = dict(zip(_IN_ORDER[name], call.args, strict=False))
+    return in_order | {one.arg or ast.unparse(one): one for one in call.keywords}
+
+
+def _chosen(items: dict[str, Any]) -> dict[str, Any]:
+    """Return the values of the arguments that are literals and ask for something."""
+    values = {}
+    for key, item in items.items():
+        with suppress(ValueError, TypeError):
+            value = ast.literal_eval(item.value if isinstance(item, ast.keyword) else item)
+            is_on_by_default = key == "final_average"
+            if bool(value) != is_on_by_default:
+                values[key] = value
+    return values
+
+
+def _add_options(module: Module, call: ast.Call, name: str, conversion: Conversion) -> None:
+    """Add ``num_active`` and ``average_every`` if they are missing and fit; say what changes."""
+    items = _arguments(call, name)
+    place = module.place(call, conversion.folder)
+    say = conversion.differences.append
+    if name == "Gossip":
+        say("Gossip trains all nodes in each round, even if your strategy samples.")
+    elif "num_active" not in items:
+        # A topology may exist for only one number of nodes.
+        if "strategy" in items and "topology" not in items and not unpacks(call):
+            strategy = items["strategy"]
+            module.wrap(strategy, "", f',{module.space_before(strategy)}num_active="sampled"')
+        else:
+            conversion.notes[_ACTIVE].append(place)
+    if "weighting" not in items:
+        say('All nodes count alike, unless you add weighting="examples".')
+    if "average_every" in items:
+        return
+    if unpacks(call) or not _can_average(items):
+        conversion.notes[_NO_AVERAGES].append(place)
+        return
+    module.add_argument(call, 'average_every="auto"')
+    say("At most ten rounds end with the exact mean, and only these are evaluated.")
+    if name == "Gossip" and "momentum" not in items:
+        say("For long runs of SGD, add momentum=0.7.")
+
+
+def _can_average(items: dict[str, Any]) -> bool:
+    """Return True if the arguments go with ``average_every``, whatever a variable may hold."""
+    values = _chosen(items)
+    # The number of rounds is unknown, so evaluate_every may not be a multiple of the period.
+    if "evaluate_every" in items or values.get("num_active") == "auto":
+        return False
+    for rule in TABLE["average_every"]:
+        item = items.get(getattr(rule.where, "name", ""))
+        value = item.value if isinstance(item, ast.keyword) else item
+        if value and not isinstance(value, ast.Constant):
+            return False
+    return not _error(values | {"average_every": "auto"})
 
 
 def _switch(module: Module, call: ast.Call, name: str, wanted: str, conversion: Conversion) -> None:
     """Turn a call of ``name`` into one of ``wanted``, with the arguments that apply to it."""
     place = module.place(call, conversion.folder)
-    items: dict[str, Any] = dict(zip(_IN_ORDER[name], call.args, strict=False))
-    items |= {one.arg or ast.unparse(one): one for one in call.keywords}
+    items = _arguments(call, name)
     gains_strategy = wanted == SERVERLESS and "strategy" not in items
     moved = [key for key in items if key in _OF_FEDAVG and gains_strategy]
     dropped = _refused(items, wanted)
@@ -112,17 +182,15 @@ def _switch(module: Module, call: ast.Call, name: str, wanted: str, conversion: 
             conversion.obstacles[advice].append(place)
         conversion.notes[f"{_text(module, key, items[key])} is removed: {reason}"].append(place)
     kept = {key: one for key, one in items.items() if key not in (*moved, *dropped)}
-    if "weighting" not in items and SERVERLESS in (name, wanted):
-        advice = _OWN_WEIGHTS if wanted == SERVERLESS else _WEIGHTS.format(wanted)
-        conversion.notes[advice].append(place)
-    if wanted == "Teleportation":
-        sizes = " The topology now connects only those." * ("topology" in kept)
-        conversion.notes[_ACTIVE + sizes].append(place)
+    if "weighting" not in items and wanted == SERVERLESS:
+        conversion.differences.append(
+            'The nodes count as in your strategy, unless you add weighting="equal".'
+        )
 
-    first = []
+    first = ""
     if gains_strategy:
         arguments = ", ".join(_text(module, key, items[key]) for key in moved)
-        first = [f"{_fedavg(module, call, conversion)}({arguments})"]
+        first = f"{_fedavg(module, call, conversion)}({arguments})"
     _rename(module, call.func, wanted)
     _keep_arguments(module, call, list(items.values()), list(kept.values()), first)
     for index, (key, item) in enumerate(kept.items()):
@@ -138,15 +206,13 @@ def _refused(items: dict[str, Any], wanted: str) -> dict[str, str]:
 
     Options that are no literals stay, and the run checks them.
     """
-    values = {}
-    for key, item in items.items():
-        with suppress(ValueError, TypeError):
-            if value := ast.literal_eval(item.value if isinstance(item, ast.keyword) else item):
-                values[key] = value
+    values = _chosen(items)
     found = {"num_active": "only Teleportation has it."}
     if values.get("topology") == "auto":
         found["topology"] = "only Gossip has this value."
-    if wanted != SERVERLESS and "strategy" in items:
+    if wanted == SERVERLESS:
+        found["average_every"] = "only Gossip and Teleportation have it."
+    elif "strategy" in items:
         found["wait_for"] = f"{wanted} cannot have it together with your strategy."
     for key, value in values.items() if wanted == "Teleportation" else ():
         if key == "topology":
@@ -197,15 +263,15 @@ def _rename(module: Module, function: ast.expr, wanted: str) -> None:
 
 
 def _keep_arguments(
-    module: Module, call: ast.Call, items: list[Node], kept: list[Node], first: list[str]
+    module: Module, call: ast.Call, items: list[Node], kept: list[Node], first: str
 ) -> None:
     """Remove the ``items`` of a call that are not ``kept``, and put the text ``first`` before."""
     if not kept:
-        module.replace(module.span(call.func)[1], module.span(call)[1], f"({''.join(first)})")
+        module.replace(module.span(call.func)[1], module.span(call)[1], f"({first})")
         return
     start = module.span(items[0])[0]
-    for text in first:
-        module.replace(start, start, f"{text},{module.space_before(items[0])}")
+    if first:
+        module.replace(start, start, f"{first},{module.space_before(items[0])}")
     for item, after in pairwise(items[: items.index(kept[-1]) + 1]):
         if item not in kept:
             module.replace(module.span(item)[0], module.span(after)[0], "")

@@ -13,17 +13,21 @@ import typer
 
 from ...server_free.errors import FlowerVersionError
 from ...server_free.flower_internals.bundles import app_files
-from ...server_free.support.logs import printable
+from ...server_free.support.logs import printable, size_text
 from ..cli.strategy_flag import choice_line
 from .conversion import Conversion
 from .packaging import resolution
 from .packaging.bundle import Bundle, build_bundle, plan_gitignore
-from .packaging.dependency import VENDORED, conflicts
+from .packaging.dependency import COPY, conflicts
 from .planning import plan_conversion
 from .scripts.script_project import has_scripts
 
 _PROJECT = "pyproject.toml"
 _BY_HAND = "To check them yourself: uv sync --dry-run --no-install-project"
+_HAS_COPY = """\
+vendored-flwr-gossip/ is a copy of this package ({}). Commit it, or delete
+it, require "flwr-gossip @ git+URL" in pyproject.toml, and convert again.
+"""
 _SECURE = (
     "Secure aggregation needs three or more nodes in each round, and on real machines peers with "
     "TLS, not --insecure. A site insists on it with gossip-min-group=3 or more in its node-config. "
@@ -58,26 +62,32 @@ def convert_app(
         print(f"Nothing was changed. Once this is solved: {again}")
         return 1
     bundle = None if conversion.is_loose else _plan_bundle(conversion)
+    if bundle and bundle.is_built:
+        print(printable(bundle.summary(), "\n"), end="\n\n")
+    unresolved = "" if conversion.is_loose else _check_requirements(conversion)
+    # A pin that is too old may be among the requirements that uv has left out.
+    is_ready = not (unresolved or conflicts(conversion.own_project))
+    if conversion.strategies:
+        print(choice_line(conversion.strategies), end="\n\n")
+    copy = conversion.folder / COPY
     for path, (old, new) in {} if check else conversion.changes.items():
-        if path.parent.name != VENDORED:
+        if path != copy:
             _print_diff(conversion.name(path), old, new)
     _print_advice("Note", conversion.notes)
-    is_ready = True
     if bundle:
         _print_advice("Note", bundle.notes)
         _print_advice("Stops `flwr run`", bundle.problems)
-        if bundle.is_built:
-            print(printable(bundle.summary(), "\n"), end="\n\n")
-        is_ready = not bundle.problems
-    if not conversion.is_loose:
-        is_ready &= _check_requirements(conversion)
-    if conversion.strategies:
-        print(choice_line(conversion.strategies))
+        is_ready &= not bundle.problems
+    if unresolved:
+        _print_advice("Stops `flwr run`", {unresolved: [_PROJECT]})
+    if conversion.differences:
+        print(*dict.fromkeys(conversion.differences), sep="\n", end="\n\n")
+    if copy in conversion.changes:
+        print(_HAS_COPY.format(size_text(len(conversion.text(copy)))))
     code = 1 if bundle and not bundle.is_built else 0
     if conversion.changes and (check or not apply):
         print(f"Nothing was changed yet. To apply the changes: {again} --apply")
         return code
-    existing = [str(path) for path in conversion.changes if path.exists()]
     conversion.apply()
     state = "The changes are written" if conversion.changes else "The project is converted"
     if conversion.outdated:
@@ -87,9 +97,6 @@ def convert_app(
         print("Done." if conversion.changes else "Nothing is left to do.")
     else:
         print(f"{state}, but `flwr run` needs the corrections above. `simulate` does not.")
-    if existing:
-        files = shlex.join(existing)
-        print(f"In a Git repository, this returns to your last commit: git checkout {files}")
     if conversion.is_secure:
         print(_SECURE)
     if not conversion.is_loose:
@@ -123,8 +130,8 @@ def _plan_bundle(conversion: Conversion) -> Bundle | None:
         return None
 
 
-def _check_requirements(conversion: Conversion) -> bool:
-    """Say whether the sites can install the requirements; return False if they certainly cannot."""
+def _check_requirements(conversion: Conversion) -> str:
+    """Try to resolve the requirements; return advice if the sites certainly cannot install them."""
     print(
         f"Waiting for uv to resolve the requirements (at most {resolution.DEADLINE_S} s; nothing "
         "is installed).",
@@ -134,11 +141,11 @@ def _check_requirements(conversion: Conversion) -> bool:
     if after.is_solved:
         others = f" Left out, since they have no wheel on the index: {', '.join(after.skipped)}."
         print(f"The requirements resolve.{others if after.skipped else ''}\n")
-        return not conflicts(conversion.own_project)  # such a pin may be among those left out
+        return ""
     if after.is_solved is None:
         advice = f"Could not check that the requirements resolve: {after.reason}\n{_BY_HAND}"
         _print_advice("Note", {advice: [_PROJECT]})
-        return not conflicts(conversion.own_project)
+        return ""
     print("They do not. Waiting for uv to try them without flwr-gossip.\n", flush=True)
     before = resolution.resolve(conversion.own_project, with_us=False)
     reason = after.reason
@@ -150,23 +157,24 @@ def _check_requirements(conversion: Conversion) -> bool:
         cause = "The requirements do not resolve, and did not without flwr-gossip either."
         if "flwr-gossip" in reason:  # uv stops at the first conflict, so these are two
             reason += f"\nWithout flwr-gossip, {before.reason}"
-    advice = f"{cause} Change the requirements that uv names, and run this command again. {reason}"
-    _print_advice("Stops `flwr run`", {advice: [_PROJECT]})
-    return False
+    return f"{cause} Change the requirements that uv names, and run this command again. {reason}"
 
 
 def _print_commands(conversion: Conversion) -> None:
     name = shlex.quote(str(conversion.folder))
     nodes = conversion.num_nodes or 8
     flags = "".join(f" --node-config {shlex.quote(one)}" for one in conversion.node_configs)
-    print(printable(f"To run the app: flwr-gossip simulate {name} --nodes {nodes}{flags}"))
+    arguments = printable(f"{name} --nodes {nodes}{flags}")
+    print(printable(conversion.count_source))
+    print(f"To run the app: flwr-gossip simulate {arguments}")
+    print(f"To compare with the original: flwr-gossip compare {arguments} --network sites")
     if flags:
         return  # Flower's simulation has no such option
     command = f"flwr run {name} --stream --federation-config num-supernodes={nodes}"
     if has_scripts(tomllib.loads(conversion.text(_PROJECT))["tool"]["flwr"]["app"]):
         path = tomlkit.string(conversion.folder.resolve().as_posix()).as_string()
         command += f" --run-config {shlex.quote(f'project-dir={path}')}"
-    print(f"With Flower's own simulation: {command}")
+    print(f"To run it in Flower: {command}")
 
 
 def _print_advice(kind: str, advice: Mapping[str, Sequence[str]]) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from ...server_free.errors import PlanError
 from ...server_free.files import read_text, write_whole
 from .old_flower import missing_fields, moved, renamed_keywords
-from .packaging.dependency import VENDORED, conflicts, local_source, raised_limits, with_dependency
+from .packaging.dependency import conflicts, local_source, raised_limits, with_dependency
 from .packaging.project_table import with_project_table
 from .source.configured_code import ConfiguredCode
 from .source.modules import Node, name_in
@@ -40,6 +40,7 @@ class Conversion:
     obstacles: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     notes: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     num_nodes: int | None = None  # if the project expects a certain number
+    count_source: str = ""  # a sentence on where that number comes from
     node_configs: list[str] = field(default_factory=list)  # for `simulate --node-config`
     is_loose: bool = False  # True if scripts start the app, and no pyproject.toml does
     is_secure: bool = False  # True if the project uses secure aggregation
@@ -47,6 +48,7 @@ class Conversion:
     outdated: list[str] = field(default_factory=list)  # places that fail with the installed Flower
     code: ConfiguredCode | None = None  # before the changes, with the project's default settings
     strategies: list[str] = field(default_factory=list)  # "serverless" or the like, after them
+    differences: list[str] = field(default_factory=list)  # from the original, in a line each
 
     def name(self, path: Path) -> str:
         """Return the name under which the user sees a file."""
@@ -109,11 +111,6 @@ class Conversion:
                 f'flwr-gossip comes from "{path}", which other machines lack. Delete that source '
                 "and run this command again to get one that works everywhere."
             ].append(file.name)
-        if self.folder / VENDORED / "setup.py" in self.changes:
-            self.notes[
-                "This installation has no URL that other machines can use, so the app gets a copy "
-                "of flwr-gossip in this file, from which `flwr run` installs it. Commit it too."
-            ].append(f"{VENDORED}/setup.py")
 
     def apply(self) -> None:
         """Write all files, or raise ``PlanError`` and leave them as they were."""

@@ -55,8 +55,10 @@ def settle_count(code: ConfiguredCode, stated: Sequence[Count], default: int) ->
     if least and least.number > 1:
         advice = "Use more if the project has more."
         return least.number, f"The strategy waits for at least {_nodes(least)}. {advice}"
-    advice = f"The command below has {default}; give it the number that the data is divided for."
-    return default, f"The project does not seem to state its number of nodes. {advice}"
+    return (
+        default,
+        f"The project does not seem to state its number of nodes, so {default} is a guess.",
+    )
 
 
 def minimum(code: ConfiguredCode) -> Count | None:

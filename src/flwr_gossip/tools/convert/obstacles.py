@@ -44,7 +44,6 @@ _UNKNOWN = (
 _NOT_KEPT = (
     "{} has {}, which needs one exact average, so {} cannot keep it. --strategy serverless does."
 )
-_SAMPLES = "Gossip trains all nodes in each round. --strategy teleportation keeps this sampling."
 _OWN_METHODS = (
     "{} chooses the nodes and their weights itself. This class keeps its configs, its metrics and "
     "code that reads the mean. If it asks idle nodes, drops or reweights replies or changes the "
@@ -104,9 +103,11 @@ def judge(
 
 def judge_plan(code: ConfiguredCode, conversion: Conversion, name: str) -> None:
     """Add obstacles and notes for what Gossip or Teleportation cannot keep, unlike serverless."""
-    keywords = [node for node in code.live if isinstance(node, ast.keyword)]
-    given = [(one, getattr(code.known(one.value), "value", None)) for one in keywords]
-    has_step = any(_WITHOUT_STEP.get(one.arg or "", value) != value for one, value in given)
+    has_step = any(
+        getattr(code.known(node.value), "value", None) != _WITHOUT_STEP[node.arg]
+        for node in code.live
+        if isinstance(node, ast.keyword) and node.arg in _WITHOUT_STEP
+    )
 
     def why_not(base: str, is_extended: bool) -> str:
         kind = base.rpartition(".")[2]
@@ -121,9 +122,6 @@ def judge_plan(code: ConfiguredCode, conversion: Conversion, name: str) -> None:
         if _methods(kind, "(aggregate|configure)_(fit|train)"):
             place = code.place(kind)
             conversion.notes[_OWN_METHODS.format(name)].append(place)
-    for node, value in given if name == "Gossip" else ():
-        if node.arg in ("fraction_fit", "fraction_train") and value != 1:
-            conversion.notes[_SAMPLES].append(code.place(node))
 
 
 def _judge_strategies(

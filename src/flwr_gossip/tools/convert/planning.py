@@ -217,8 +217,7 @@ def _plan_app(file: Path, stated: dict[str, Any]) -> Conversion:
     if len(conversion.node_configs) > 1:
         conversion.num_nodes = len(conversion.node_configs)
     else:
-        conversion.num_nodes, note = settle_count(configured, counts, 8)
-        conversion.notes[note].append("number of nodes")
+        conversion.num_nodes, conversion.count_source = settle_count(configured, counts, 8)
     _change_apps(code, conversion, components["serverapp"], components["clientapp"])
     conversion.write_project(tomlkit.dumps(document))
     return conversion

@@ -65,7 +65,7 @@ _NOT_SENT = (
     "every site, add its path to fab-include."
 )
 _NOT_CODE = (
-    "The bundle has files that are not code; they are listed below. If one holds data or a "
+    "The bundle has files that are not code; they are listed above. If one holds data or a "
     "password, name it in .gitignore, or list only what the sites need in fab-include of "
     "[tool.flwr.app]."
 )

@@ -13,7 +13,7 @@ names is kept, and a Poetry project also gets the source in its own table.
   ``flwr-gossip @ {root:uri}/vendored-flwr-gossip``.
 - Otherwise ``flwr-gossip==VERSION+vendored``, with that folder in ``[tool.uv.sources]``.
 
-The copy is one generated ``setup.py`` of about 1 MB, since Flower packs no wheels.
+The copy is one generated ``setup.py`` of a few megabytes, since Flower packs no wheels.
 """
 
 from __future__ import annotations
@@ -41,6 +41,8 @@ NAME = "flwr-gossip"
 
 VENDORED = "vendored-flwr-gossip"
 """The app's folder for a copy of this package. No build backend takes this name for a package."""
+
+COPY = f"{VENDORED}/setup.py"
 
 _COPY_URL = f"{{root:uri}}/{VENDORED}"
 
@@ -95,10 +97,13 @@ def with_dependency(text: str) -> dict[str, str]:
         has_copy = _add(document)
         if poetry:  # Poetry 1 reads only its own table, and Poetry 2 wants both to agree
             has_copy |= _add_for_poetry(poetry)
-    copy = {f"{VENDORED}/setup.py": _setup_script()} if has_copy else {}
-    included = table_in(document, "tool", "flwr", "app").get("fab-include")
-    if included and "**/*.py" not in included:
-        included.extend([name for name in copy if name not in included])
+    included = table_in(document, "tool", "flwr", "app").get("fab-include", [])
+    if COPY in included:
+        if not has_copy:
+            included.remove(COPY)  # Flower refuses a pattern without a file
+    elif has_copy and included and "**/*.py" not in included:
+        included.append(COPY)
+    copy = {COPY: _setup_script()} if has_copy else {}
     return {"pyproject.toml": tomlkit.dumps(document), **copy}
 
 
@@ -186,14 +191,16 @@ def _add(document: Any) -> bool:
     is_whole = _has_whole_metadata(project, table_in(tool, "flwr", "app"))
     if ours.url == _COPY_URL and not is_whole:
         ours.url = None
-    if ours.url or (source and not is_copy and place is not None):
-        return VENDORED in (ours.url or "")
+    if ours.url and is_copy:  # uv would prefer the copy to the URL that the user has written
+        del tool["uv"]["sources"][NAME]
     has_hatch = document.get("build-system", {}).get("build-backend") == "hatchling.build"
-    url = "" if source else _public_url()
+    url = ours.url or ("" if source else _public_url())
     if not url and not source and has_hatch and is_whole:
         url = _COPY_URL
     if url and has_hatch:
         table_at(document, "tool", "hatch", "metadata")["allow-direct-references"] = True
+    if ours.url or (source and not is_copy and place is not None):
+        return VENDORED in url
     if not url and not source:
         if "uv" in tool:  # below a dotted key, tomlkit would misplace a table that is not inline
             tool["uv"].setdefault("sources", inline_table())

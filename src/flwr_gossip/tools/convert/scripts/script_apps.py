@@ -190,8 +190,7 @@ def _plan_commands(
         counts = [for_clients.count, stated_count(for_server.commands[0])]
         stated = [count for count in counts if count]
         default = 2 if is_pair else 8  # Flower's strategies wait for two by default
-        conversion.num_nodes, note = settle_count(configured, stated, default)
-        conversion.notes[note].append("number of nodes")
+        conversion.num_nodes, conversion.count_source = settle_count(configured, stated, default)
     directory = _shown_directory(commands, folder)
     if directory is None:
         directory = _working_directory(paths, modules, folder)
