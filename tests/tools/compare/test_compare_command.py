@@ -32,6 +32,7 @@ COMMAND = [sys.executable, "-m", "flwr_gossip.tools.cli"]
 NODES = 6
 DEADLINE_S = 250.0
 SLOW_SERVER = NetworkFlags("home", server_mbits=2.0)  # so that the way of the mean to it shows
+AVERAGED = Mixing(topology="one-peer-exponential", average_every=2)
 ONE_WORKER = partial(LocalRunner, width=1)
 
 PROJECT = """\
@@ -188,6 +189,8 @@ def test_a_trial_has_the_losses_and_the_times_of_flowers_own_run(tmp_path):
         ("serverless", Entrant(mixing=Mixing())),
         ("Gossip", Entrant(mixing=Mixing(topology="base-graph:1", momentum=0.5))),
         ("Teleportation", Entrant(mixing=Mixing(momentum=0.5), active=3)),
+        ("Gossip", Entrant(mixing=AVERAGED)),
+        ("Teleportation", Entrant(mixing=AVERAGED, active=3)),
         ("Teleportation.for_devices", Entrant(mixing=Mixing(for_devices=True), active=3)),
     ],
 )
@@ -199,6 +202,7 @@ def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(
         result = run(entrant, goal=goal, num_rounds=50)
     arrival = result.arrival(goal)
     code = code_of(entrant, result.strategy, NODES, arrival.round)
+    code = [line.replace('"sampled"', '"sampled", seed=0') for line in code]
 
     pasted = simulated(write_app(tmp_path / "pasted", code, arrival.round, is_converted=True))
 
@@ -266,6 +270,21 @@ def test_code_pasted_into_the_old_api_gives_the_run_of_the_trial(tmp_path, style
     assert own.between_clients == 0 < converted.between_clients
     (model,) = load_file(pasted.folder / "model.safetensors").values()
     assert tried.curve[-1].metrics["loss"] == pytest.approx(model[0])  # the clients' "loss"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "active"), [("Gossip", NODES), ("Teleportation", None)])
+def test_a_converted_project_keeps_its_period_and_gets_a_fixed_seed(tmp_path, name, active):
+    code = ["strategy.fraction_train = 0.5", "import random; random.seed()"]
+    project = write_app(tmp_path / "pull", code, rounds=12)
+    plan_conversion(project, strategy=name).apply()
+    limits = {"goal": Goal("loss", 0.15, is_loss=True), "num_rounds": 96}
+    with trials_of(project, tmp_path) as run:
+        converted = run(CONVERTED, **limits)
+        tried = run(Entrant(mixing=AVERAGED, active=active), **limits)
+
+    assert converted.error == tried.error == ""
+    assert [one.metrics for one in converted.curve] == [one.metrics for one in tried.curve]
 
 
 @pytest.mark.slow

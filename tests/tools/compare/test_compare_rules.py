@@ -20,6 +20,7 @@ from flwr_gossip.tools.compare.values import (
     OWN,
     RESULT,
     Entrant,
+    Mixing,
     Point,
     Setup,
     StrategyFacts,
@@ -302,7 +303,26 @@ def test_both_sides_get_momentum_and_lower_minimums():
     assert any(one.server_momentum for one in found)
     assert any(one.mixing and one.mixing.momentum for one in found)
     assert all(one.least for one in found if one not in (OWN, CONVERTED))
-    assert len({name_of(one, FEDAVG, NODES) for one in found}) == len(found) == 9
+    assert len({name_of(one, FEDAVG, NODES) for one in found}) == len(found) == 10
+
+
+@pytest.mark.parametrize(("rounds", "period"), [(25, '"auto"'), (12, "3")])
+def test_the_lines_of_convert_are_tried_and_printed_with_their_period(rounds, period):
+    facts = {"num_active": 4, "num_rounds": 30}
+    strategy = msgspec.structs.replace(FEDAVG, **facts)
+    found = [one for one in entrants(**facts) if one.mixing and one.mixing.average_every]
+
+    sampled, everybody = ("".join(code_of(one, strategy, NODES, rounds)) for one in found)
+
+    assert f'strategy=strategy, num_active="sampled", average_every={period})' in sampled
+    assert f"Gossip(strategy=strategy, average_every={period})" in everybody
+
+
+def test_an_average_in_every_round_is_predicted_like_the_complete_graph():
+    forecast = Predictor(HOME, NODES, FEDAVG, WORK, rounds=10)
+    averaged = Entrant(mixing=Mixing(topology="one-peer-exponential", average_every=1))
+
+    assert forecast.seconds(averaged) == pytest.approx(forecast.seconds(Entrant(mixing=Mixing())))
 
 
 def test_for_devices_is_tried_on_uneven_lines():

@@ -228,7 +228,7 @@ def _cautions(winner: Entrant, protection: Sequence[str]) -> list[str]:
             "seconds. Set it from the times of a real run, or nothing may be trained. The data of "
             "devices that always miss it do not count."
         )
-    if winner.mixing:
+    if winner.mixing and not winner.mixing.average_every:
         found.append("With this evaluate_every, your evaluations run only at the end.")
     return found
 
@@ -279,7 +279,10 @@ def _assumptions(standings: Standings) -> list[str]:
     evaluation = standings.results[OWN][0].result.judge
     found = [
         f"Each round's mean model is judged by {evaluation}, at no cost. A run has arrived when "
-        "the ServerApp holds that model. Runs end there, so their final quality is not compared."
+        "the ServerApp holds that model. Runs end there, so their final quality is not compared.",
+        "Rows with average_every have the lines that `convert --strategy` writes, with a fixed "
+        'seed: Gossip(strategy=strategy, average_every="auto") and '
+        'Teleportation(strategy=strategy, num_active="sampled", average_every="auto").',
     ]
     if strategy.is_stand_in:
         found.append(f"FedAvg stands in for the project's {strategy.written} with a server.")

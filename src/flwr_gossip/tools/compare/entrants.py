@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from functools import partial
 from math import ceil, exp, inf, sqrt
 
 from msgspec.structs import replace
@@ -11,6 +12,7 @@ from ...server_free.algorithms.for_devices import PEER_TIMEOUT_S as DEVICE_TIMEO
 from ...server_free.algorithms.for_devices import TOPOLOGY, ForDevices, num_slots
 from ...server_free.errors import PlanError
 from ...server_free.options import refuse
+from ...server_free.plans import auto_period
 from ...server_free.schedules import SMALLEST_GROUP
 from .predictor import Predictor
 from .values import COMPLETE, CONVERTED, OWN, Entrant, Mixing
@@ -30,7 +32,7 @@ _WORTHWHILE = 0.95
 
 
 def first_entrants(forecast: Predictor) -> list[Entrant]:
-    """Return the project's strategy in both forms, two more with a server, and up to five without.
+    """Return the project's strategy in both forms, two more with a server, and up to seven without.
 
     On each side, the favourite comes first.
     """
@@ -42,13 +44,14 @@ def first_entrants(forecast: Predictor) -> list[Entrant]:
     favourite, second = sorted(deadlines, key=forecast.seconds)
     with_server = [_with_momentum(forecast, favourite), second]
 
+    is_allowed = partial(_is_allowed, forecast)
     plain = Entrant(mixing=Mixing())
     if forecast.has_outages:
         plain = _changed(plain, peer_timeout=PEER_TIMEOUT_S)
     exact = _fastest(forecast, (_sampled(forecast, plain, count) for count in _counts(forecast)))
     everybody = _sampled(forecast, plain, forecast.num_nodes)
     sparse = [_changed(everybody, topology=spec) for spec in _SPARSE if forecast.num_nodes > 4]
-    gossip = sorted((one for one in sparse if _is_allowed(forecast, one)), key=forecast.seconds)
+    gossip = sorted(filter(is_allowed, sparse), key=forecast.seconds)
     tuned = sorted((_tuned(forecast, one) for one in [exact, *gossip[:1]]), key=forecast.seconds)
     without = [
         *(_with_momentum(forecast, one) for one in tuned),
@@ -56,8 +59,14 @@ def first_entrants(forecast: Predictor) -> list[Entrant]:
         *(_tuned(forecast, one) for one in gossip[1:2]),
         exact,
     ]
-    allowed = [one for one in dict.fromkeys(without) if _is_allowed(forecast, one)]
-    without = [*allowed[:1], *_for_devices(forecast), *allowed[1:4]]
+    allowed = list(filter(is_allowed, dict.fromkeys(without)))
+    # The lines of `convert --strategy`. Trials get more rounds, which must not change the period.
+    every = auto_period(forecast.strategy.num_rounds)
+    written = [
+        _changed(one, topology="one-peer-exponential", average_every=every)
+        for one in (_sampled(forecast, plain, forecast.strategy.num_active), everybody)
+    ]
+    without = [*allowed[:1], *_for_devices(forecast), *allowed[1:4], *filter(is_allowed, written)]
     return list(dict.fromkeys([OWN, CONVERTED, *with_server, *without]))
 
 
@@ -136,7 +145,7 @@ def _with_momentum(forecast: Predictor, entrant: Entrant) -> Entrant:
     if entrant.mixing and entrant.mixing.momentum:
         return entrant
     rounds = forecast.own_rounds
-    beta = min(0.9, max(0.5, round(1 - 1 / sqrt(rounds), 1)))
+    beta = min(0.7, max(0.5, round(1 - 1 / sqrt(rounds), 1)))
     if entrant.mixing:
         other = _changed(entrant, momentum=beta)
         return other if _is_allowed(forecast, other) else entrant

@@ -24,7 +24,7 @@ from ...server_free.simulation.network.networks import Network
 from ...server_free.simulation.network.server_clock import TIMEOUT_S, RoundTrip, ServerClock
 from ...server_free.simulation.network.timeline import Timeline
 from ...server_free.topologies import from_spec
-from .values import Entrant, Mixing, StrategyFacts, Work
+from .values import COMPLETE, Entrant, Mixing, StrategyFacts, Work
 
 _REMAINING = 0.05
 """The share of the initial error that is left at the default target."""
@@ -80,7 +80,9 @@ class Predictor:
         mixing, count = entrant.mixing or Mixing(), self.active(entrant)
         if entrant.deadline_s:
             count = max(1, round(count * self.share_in_time(entrant)))
-        variance = theory.noise_variance(from_spec(mixing.topology, count))
+        # Rarer averages count for nothing here: the one-peer graph mixes in a few rounds anyway.
+        spec = COMPLETE if mixing.average_every == 1 else mixing.topology
+        variance = theory.noise_variance(from_spec(spec, count))
         rate = theory.quadratic_rate(variance, self._noise_ratio, self._learning_rate)
         if rate <= 0:
             return inf
@@ -93,6 +95,9 @@ class Predictor:
             seconds, timeout_s = self.server_round_s(entrant, self.server_bytes_per_s), TIMEOUT_S
         else:
             seconds = self._pace_s(mixing.topology, count, mixing.codec, mixing.overlap)
+            if mixing.average_every:
+                exact_s = self._pace_s(COMPLETE, count, mixing.codec, False)
+                seconds += (exact_s - seconds) / mixing.average_every
             timeout_s = mixing.peer_timeout
         if entrant.deadline_s:
             return seconds

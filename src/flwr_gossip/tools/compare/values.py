@@ -26,6 +26,8 @@ class Mixing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     overlap: bool = False
     wait_for: float = 1.0
     peer_timeout: float = 10.0
+    average_every: int = 0
+    """If it is not 0, the call is the one that ``convert`` writes, with its default topology."""
     for_devices: bool = False
     """True for ``Teleportation.for_devices``; the fields above then have its values."""
 
@@ -42,7 +44,8 @@ class Entrant(msgspec.Struct, frozen=True, kw_only=True):
     is_converted : bool
         True for the run that ``convert`` gives, or that a converted project has.
     mixing : Mixing, optional
-        With it, the strategy runs as :func:`call_of` says, and is evaluated only at the end.
+        With it, the strategy runs as :func:`call_of` says, and is evaluated only at the end, or
+        after each average.
     active : int, optional
         The nodes that train in a round, if not as many as the strategy samples.
     least : int, optional
@@ -257,18 +260,24 @@ def call_of(
     The trial and the printed code both come from this. They add the project's ``kept`` options.
     """
     mixing = entrant.mixing or Mixing()
+    active = entrant.active or strategy.num_active
+    arguments = mixing.arguments()
+    if mixing.average_every:
+        del arguments["topology"]
+        if active < num_nodes:
+            return "Teleportation", {"num_active": "sampled"} | arguments
+        return "Gossip", arguments
     if mixing.for_devices:
-        given: dict[str, Any] = {"num_active": entrant.active or strategy.num_active}
-        given |= {"codec": mixing.codec} if mixing.codec != "none" else {}
-        given |= {} if "weighting" in strategy.kept else {"weighting": "equal"}
-        return "Teleportation.for_devices", given
+        arguments = {"num_active": active}
+        arguments |= {"codec": mixing.codec} if mixing.codec != "none" else {}
+        arguments |= {} if "weighting" in strategy.kept else {"weighting": "equal"}
+        return "Teleportation.for_devices", arguments
     is_exact = mixing.topology == COMPLETE and not (mixing.momentum or mixing.overlap)
     if is_exact or strategy.has_central_dp:
-        return "serverless", mixing.arguments()
-    arguments = {"topology": mixing.topology} | mixing.arguments()
+        return "serverless", arguments
+    arguments = {"topology": mixing.topology} | arguments
     if not ("weighting" in strategy.kept or strategy.kept.get("robust")):
         arguments["weighting"] = "examples"  # like the rivals with a server
-    active = entrant.active or strategy.num_active
     if active < num_nodes:
         return "Teleportation", {"num_active": active} | arguments
     return "Gossip", arguments

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from ...server_free.plans import auto_period
 from .values import Entrant, StrategyFacts, call_of, fraction_for, sampling
 
 _WIDTH = 76
 
 
 def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
-    """Return a short name, such as "Gossip (groups:8, momentum 0.9)"."""
+    """Return a short name, such as "Gossip (groups:8, momentum)"."""
     if entrant.is_converted:
         if strategy.written not in ("", "serverless"):
             return f"{strategy.written} (yours)"
@@ -26,6 +27,7 @@ def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
         details = {
             f"{count} active": name != "Gossip",
             mixing.topology: count == num_nodes and "topology" in arguments,
+            "average_every": "average_every" in arguments,
             "momentum": "momentum" in arguments,
             mixing.codec.removeprefix("update:"): mixing.codec != "none",
             "overlap": mixing.overlap,
@@ -56,7 +58,10 @@ def code_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int, rounds: i
     lines += [f"strategy.{name} = {value!r}" for name, value in changed.items()]
     if entrant.mixing:
         name, options = call_of(strategy, entrant, num_nodes)
-        options["evaluate_every"] = rounds
+        if "average_every" not in options:
+            options["evaluate_every"] = rounds
+        elif options["average_every"] == auto_period(rounds):
+            options["average_every"] = "auto"
         arguments = [f"{key}={value!r}".replace("'", '"') for key, value in options.items()]
         own = "strategy" if name == "serverless" else "strategy=strategy"
         text = ", ".join([own, *arguments, *strategy.kept_code])

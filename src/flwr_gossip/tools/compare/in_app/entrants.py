@@ -96,7 +96,8 @@ class Project:
         if entrant.mixing:
             name, arguments = call_of(self.facts, entrant, self._num_nodes)
             arguments |= self._kept
-            return _CALLS[name](strategy=self.plain, evaluate_every=num_rounds, **arguments)
+            every = arguments.get("average_every", num_rounds)
+            return _CALLS[name](strategy=self.plain, evaluate_every=every, seed=0, **arguments)
         if not entrant.is_converted:
             return self.plain
         if planner := self._planner:
@@ -105,7 +106,10 @@ class Project:
                     "a search is several runs, which have no one time to the target. To see your "
                     "Teleportation in the table, give num_active a number."
                 )
-            planner.settings = replace(planner.settings, **_NO_RECORDS)
+            # A trial gets more rounds than the project has, which must not change "auto".
+            period = planner._average_every(self.facts.num_rounds)
+            planner.settings = replace(planner.settings, average_every=period, **_NO_RECORDS)
+            planner._draws_seed = False  # all entrants get the same nodes
             return planner if self._is_stand_in else adapt(planner, self.plain)
         options = {k: value for k, value in self._options.items() if k not in _NO_RECORDS}
         return serverless(self.plain, topology=self._topology, **options)
