@@ -93,6 +93,7 @@ def open_session(request: WorkRequest, msg: Message, ctxt: Context) -> Iterator[
             request.arrived,
             Ordered(run.ordered, from_record(upload) if upload else {}) if run.ordered else None,
             ctxt,
+            run.stored_rounds,
         )
         algorithm = for_clients(plan.algorithm, run.options.roles)
         probed = probe(link, request.routes.probe) if request.routes.probe else Probed()
@@ -182,6 +183,7 @@ def open_exchange(
     arrived: Arrived | None = None,
     ordered: Ordered | None = None,
     context: Context | None = None,
+    stored_rounds: tuple[int, ...] = (),
 ) -> Exchange:
     """Return the exchange of one node during one message, as the ``options`` say.
 
@@ -204,6 +206,8 @@ def open_exchange(
         The model that takes the place of each mixed one.
     context : Context, optional
         The node's, for the user's mixer.
+    stored_rounds : tuple of int (default: ())
+        As in :class:`.RunSetup`.
     """
     given = options
     if ordered and not options.weighted_by:  # the order has the weights, so no metric is read
@@ -301,7 +305,7 @@ def open_exchange(
         publisher=publisher,
         averaging=averaging,
         publishes_start=publishes_start,
-        mean=MeanExchange(plan, link, timeouts, signature, options, fetcher, log),
+        mean=MeanExchange(plan, link, timeouts, signature, options, fetcher, log, stored_rounds),
         ordered=by_order,
         complete=stand_ins.completed if stand_ins else None,
         publish_update=publish_update,

@@ -9,7 +9,7 @@ from pathlib import Path
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 
 from ..server_free.arrays.layouts import ArrayLayout
-from ..server_free.arrays.models import Model
+from ..server_free.arrays.models import Model, content_digest
 from ..server_free.flower_internals import from_record, to_record
 from ..server_free.messages import GIVEN_RECORD, Findings
 from ..server_free.peers.late_models import final_metadata
@@ -100,10 +100,23 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
     return Message(content, reply_to=msg)
 
 
+def _own_mean(session: Session, request: EvaluationRequest) -> Model | None:
+    """Return the average that this node has stored after a complete round, if it is the mean."""
+    if not (request.digest and request.is_offered and session.plan._is_global(request.round)):
+        return None
+    slot = session.plan.slot(request.node, request.round)
+    own = None if slot is None else session.exchange.mean.offered(slot, request.round)
+    if own is None or content_digest(request.run.layout.arranged(own)) != request.digest:
+        return None
+    return own
+
+
 def _fetch(session: Session, request: EvaluationRequest) -> _Fetched:
     """Return the mean model and pass it on if it is final, or else the mixed model of the slot."""
     means, layout = session.exchange.mean, request.run.layout
-    mean = means.fetch(request.holders, request.round, request.digest, layout)
+    mean = _own_mean(session, request)
+    if mean is None:
+        mean = means.fetch(request.holders, request.round, request.digest, layout)
     findings: Findings = frozenset()
     if mean is None and request.is_offered:
         own = means.offered(request.slot, request.round)

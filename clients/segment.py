@@ -162,7 +162,7 @@ def _mix_last_round(
             sketches[last] = session.sketch(model)
         if is_common and mix.slot in mix.average:  # so it is the mean of all
             if mix.offer:
-                exchange.mean.offer_as_mean(mix.slot, last, model)
+                exchange.mean.offer_as_mean(mix.slot, last, model, notes.examples)
             return LastMixing(sketches, [mix.slot], findings, exchange.traffic), dict(model)
         if mix.collect:
             collected = dict(model)

@@ -20,7 +20,7 @@ from .compression.codec import AUTO, CHOICE, Codec
 from .errors import PlanError
 from .sections.secure_sums import UPDATE_BITS
 from .support.logs import log
-from .topologies import Topology, resized
+from .topologies import Topology, num_parts, resized
 
 ChosenOptions = Mapping[str, Any]
 """Name -> value of the options that are not at their defaults."""
@@ -174,6 +174,13 @@ def _cannot_grow(chosen: ChosenOptions) -> bool:
     return topology.spec == "alone" or not all(larger)
 
 
+def _has_islands(chosen: ChosenOptions) -> bool:
+    topology = chosen["topology"]
+    if not isinstance(topology, Topology):
+        return bool(topology == "alone")
+    return num_parts(topology, range(topology.num_nodes)) > 1
+
+
 _TELEPORTATION = (Place.TELEPORTATION,)
 _SEARCH = (Place.SEARCH,)
 _SIMULATE = (Place.SIMULATE,)
@@ -216,7 +223,7 @@ _OWN_RULE = (
     Refused(Option("robust"), f"clipping needs the planned neighbours and weights: {_ONE_OUT}"),
     Refused(Option("max_staleness"), f"nodes would skip the rule's rounds: {_ONE_OUT}"),
     Refused(Option("max_epsilon"), f"the budgets are counted for the built-in rules: {_ONE_OUT}"),
-    Refused(_CORRECTING, f"{_PLANNED} momentum=0.9 works."),
+    Refused(_CORRECTING, f"{_PLANNED} momentum=0.7 works."),
     Refused(_SERVER_STEP, f"{_EXACT}: {_ONE_OUT}"),
     Refused(_CHOCO, f"{_PLANNED} codec='bf16' works."),
     Refused(_UPDATE, f"{_SAME_BASE}: use codec='bf16'."),
@@ -226,8 +233,11 @@ _OWN_RULE = (
 _OWN_NODES = (
     *_OWN_RULE,
     Refused(Option("admit_new_nodes"), f"the rule is for a fixed number of nodes: {_ONE_OUT}"),
+    Refused(Option("average_every"), f"the averages need the built-in rounds: {_ONE_OUT}"),
     Refused(Option("rehearsal"), f"a rehearsal lets all nodes train: {_ONE_OUT}"),
 )
+_OWN_MODELS = f"each node then keeps a model of its own, and never gets the mean: {_ONE_OUT}"
+_ALWAYS_EXACT = "every round then ends with one mean anyway: write evaluate_every in its place."
 _NO_HOOKS = Refused(_SIMULATE, "calls no code of yours in a round. Use an InProcessGrid.")
 
 _NO_CLIENTS = Ignored(_SIMULATE, f"runs no Flower clients. {_USE_GRID}")
@@ -304,7 +314,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         Refused(
             _TELEPORTATION,
             "moves a slot to another node each round, and the algorithm corrects for the data of "
-            "a slot's node; use momentum=0.9, or Gossip.",
+            "a slot's node; use momentum=0.7, or Gossip.",
             Option("algorithm", "for fixed nodes", lambda c: _algorithm(c).needs_same_node),
         ),
         Refused(
@@ -314,12 +324,12 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
         Refused(
             _LOPSIDED,
-            "its corrections need nodes that count alike: use 'push-sum' or momentum=0.9.",
+            "its corrections need nodes that count alike: use 'push-sum' or momentum=0.7.",
             Option("algorithm", "with corrections, except push-sum", _needs_equal_shares),
         ),
         Refused(
             _SPARSE,
-            f"{_EXACT}: use topology='complete', or FedAvg with momentum=0.9.",
+            f"{_EXACT}: use topology='complete', or FedAvg with momentum=0.7.",
             _SERVER_STEP,
         ),
         Refused(
@@ -338,7 +348,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         Refused(_SERVER_STEP, f"{_EXACT} before they train: leave overlap out, or use FedAvg."),
         Refused(
             Option("algorithm"),
-            f"overlap has an update rule of its own: {_ONE_OUT} momentum=0.9 works with overlap.",
+            f"overlap has an update rule of its own: {_ONE_OUT} momentum=0.7 works with overlap.",
         ),
         Refused(Option("robust"), f"its rule is not known to be stable with clipping: {_ONE_OUT}"),
         Refused(Option("max_staleness"), f"its rule is made for a delay of one round: {_ONE_OUT}"),
@@ -362,7 +372,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         Refused(Option("travelling"), f"nothing protects those records from liars: {_ONE_OUT}"),
         Refused(
             _CORRECTING,
-            f"false models can disturb the corrections: {_ONE_OUT} momentum=0.9 works with robust.",
+            f"false models can disturb the corrections: {_ONE_OUT} momentum=0.7 works with robust.",
         ),
         Refused(
             _TELEPORTATION,
@@ -576,6 +586,25 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         *_OWN_RULE,
         Refused(Option("travelling"), f"a mixer gets only the models: {_ONE_OUT}"),
         _NO_HOOKS,
+    ),
+    "average_every": (
+        Refused(Option("mixer"), _OWN_MODELS),
+        Refused(Option("robust"), _OWN_MODELS),
+        Refused(Option("final_average"), _OWN_MODELS),
+        Refused(
+            Option("topology", 'with islands, or "alone"', _has_islands),
+            "a mean would join nodes that it keeps apart: leave average_every out.",
+        ),
+        Refused(Option("secure"), _ALWAYS_EXACT),
+        Refused(Option("wait_for"), _ALWAYS_EXACT),
+        Refused(_UPDATE, _ALWAYS_EXACT),
+        Refused(_CHOCO, f"{_PLANNED} codec='bf16' works."),
+        Refused(Option("algorithm"), f"{_PLANNED} momentum=0.7 works."),
+        Refused(Option("overlap"), f"a node would not train from the mean: {_ONE_OUT}"),
+        Refused(Option("max_staleness"), f"an exact mean waits for all nodes: {_ONE_OUT}"),
+        Refused(Option("travelling"), f"those records cannot be averaged in parts: {_ONE_OUT}"),
+        Refused(Option("fetch_models"), f"the mean is always that of all slots: {_ONE_OUT}"),
+        _ONE_RUN,
     ),
 }
 

@@ -12,6 +12,7 @@ import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from operator import attrgetter, itemgetter, lt
 from typing import Annotated, Any, TypeVar
 
@@ -42,6 +43,8 @@ _WITH_NEWCOMERS = 2
 _WITH_TURNS = 3
 """The first format that has ``turns`` and ``batch_size``."""
 
+_WITH_RULES = 4
+"""The first format that has a user's own rules, and ``speeds``."""
 _MOST_BY_SPEED = 1024
 """Limit on the cached topologies of single rounds."""
 
@@ -160,6 +163,10 @@ class Plan:
     speeds : mapping of node to tuple of (first round, float)
         The models per second that a node uploads, as measured before each of these rounds; sorted.
         Only for an algorithm that ``uses_speeds``.
+    average_every : int, optional
+        W is the complete graph in the multiples of this round; see :meth:`with_averages`.
+    also_averaged : tuple of int
+        The further rounds in which it is: the planned last one, and those of earlier runs.
     """
 
     topology: Topology
@@ -174,6 +181,8 @@ class Plan:
     is_known_ahead: bool = field(default=True, kw_only=True)
     decided: tuple[Decision, ...] = field(default=(), kw_only=True, repr=False)
     speeds: _Speeds = field(default_factory=dict, kw_only=True, repr=False, hash=False)
+    average_every: int | None = field(default=None, kw_only=True)
+    also_averaged: tuple[int, ...] = field(default=(), kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         if self.topology.num_nodes != self.schedule.num_slots:
@@ -189,6 +198,8 @@ class Plan:
         rounds = check_int("num_rounds", self.num_rounds, least=0)
         object.__setattr__(self, "num_rounds", rounds)
         object.__setattr__(self, "robust", check_int("robust", self.robust, least=0))
+        if self.average_every is not None:
+            check_int("average_every", self.average_every)
         firsts = [first for first, _ in self.live]
         if firsts and (firsts[0] != 1 or firsts != sorted(set(firsts))):
             raise PlanError(
@@ -218,13 +229,37 @@ class Plan:
 
     @property
     def _has_complete_graph(self) -> bool:
+        if self.average_every == 1:
+            return True
         topology = self.topology
         return topology.spec == "complete" and self.algorithm.reweighted(topology) is topology
 
+    def with_averages(self, every: int | None) -> Plan:
+        """Return this plan with the complete graph in every ``every``-th round, and in the last.
+
+        This is periodic global averaging (Y. Chen et al., ICML 2021, arXiv:2105.09080). All other
+        rounds keep their phase. The last round is listed, so that cutting a run short changes no
+        round that the nodes have already published or mixed.
+        """
+        if every is None:
+            return self
+        ends = tuple(sorted({*self.also_averaged, self.num_rounds}))
+        return replace(self, average_every=every, also_averaged=ends)
+
+    def _averages(self, round: int) -> bool:
+        """Return whether ``average_every`` makes this round end with the mean of all slots."""
+        if self.average_every is None:
+            return False
+        return round % self.average_every == 0 or round in self.also_averaged
+
+    def _is_global(self, round: int) -> bool:
+        """Return whether this round is complete by the plan, so that its nodes share the work."""
+        return self.is_complete or self._averages(round)
+
     def _is_complete_in(self, round: int) -> bool:
-        """Return whether this round is complete, even if ``configure_round`` has changed others."""
+        """Return whether this round is complete, even if others are not."""
         if self.is_complete or not self.decided:
-            return self.is_complete
+            return self._is_global(round)
         decision = self._decision(round)
         return not (decision and decision.rows) and self._has_complete_graph
 
@@ -366,6 +401,8 @@ class Plan:
         """
         if (decision := self._decision(round)) and decision.rows:
             return decision.topology, 1
+        if self._averages(round):
+            return _complete_over(_members(self, round).slots, self.num_slots), 1
         varies = type(self.schedule) in (Chosen, Batches)  # each round has other vacant slots
         place = 0 if varies else bisect_right(self.live, round, key=itemgetter(0))
         key: Hashable = place
@@ -449,8 +486,9 @@ class Plan:
         """
         topology, own_round = self.topology_in(round)
         # With AllActive and a periodic topology, keys recur.
-        kind = self.active(round)[slot] == VACANT if self._is_complete_in(round) else slot
-        key = (kind, self._active_key(round), topology.phase(own_round))
+        is_complete = self._is_complete_in(round)
+        kind = self.active(round)[slot] == VACANT if is_complete else slot
+        key = (is_complete, kind, self._active_key(round), topology.phase(own_round))
         if (row := self._cache.rows.get(key)) is not None:
             return row
         weights = weights_read(topology, slot, own_round)
@@ -537,8 +575,9 @@ class Plan:
             slot = self.slot(node, round)
             if slot is None:
                 continue
-            # The active sets then determine all sources, weights and readers.
-            if self._is_complete_in(round) and self._is_complete_in(round - 1):
+            # The active sets then determine the sources and readers, of which there may be many.
+            is_complete = self._is_complete_in(round) and self._is_complete_in(round - 1)
+            if is_complete or self._averages(round - 1):
                 near = range(max(1, round - 1), min(self.num_rounds, round + 1) + 1)
                 digests = [_members(self, one).digest for one in near]
                 hasher.update(repr((round, slot, digests)).encode())
@@ -551,8 +590,10 @@ class Plan:
         """Return the plan as JSON; see :class:`PlanContent`."""
         text = to_json(PlanContent.of(self)).decode()
         # Earlier releases can read all other plans. These they would recompute wrongly.
-        if self.mixer or self.speeds or self._has_own_schedule or not self.is_known_ahead:
+        if self.average_every:
             return f'{{"format":{PLAN.number},{text[1:]}'
+        if self.mixer or self.speeds or self._has_own_schedule or not self.is_known_ahead:
+            return f'{{"format":{_WITH_RULES},{text[1:]}'
         if isinstance(self.schedule, Chosen | Batches):
             return f'{{"format":{_WITH_TURNS},{text[1:]}'
         return f'{{"format":{_WITH_NEWCOMERS},{text[1:]}' if self.joined else text
@@ -659,6 +700,13 @@ def _topology_for(plan: Plan, num_slots: int) -> Topology:
     return topology
 
 
+@lru_cache(maxsize=4)
+def _complete_over(held: tuple[int, ...], num_slots: int) -> Topology:
+    """Return the topology in which all slots get the mean of the ``held`` ones."""
+    complete = topologies.complete(num_slots)
+    return topologies.restricted(complete, held) if 0 < len(held) < num_slots else complete
+
+
 def _members(plan: Plan, round: int) -> _Members:
     """Return the members of a round, which all slots of a complete graph have in common."""
     key = plan._active_key(round)
@@ -697,6 +745,8 @@ class PlanContent(msgspec.Struct):
     mixer: MixerSpec | msgspec.UnsetType = msgspec.UNSET
     decided: tuple[Decision, ...] | msgspec.UnsetType = msgspec.UNSET
     speeds: dict[int, tuple[tuple[int, _Speed], ...]] | msgspec.UnsetType = msgspec.UNSET
+    average_every: int | msgspec.UnsetType = msgspec.UNSET
+    also_averaged: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
 
     @staticmethod
     def of(plan: Plan, rounds: range | None = None) -> PlanContent:
@@ -722,6 +772,8 @@ class PlanContent(msgspec.Struct):
             mixer=plan.mixer or msgspec.UNSET,
             decided=msgspec.UNSET if plan.is_known_ahead else plan.decided,
             speeds=_speeds_for(plan, rounds) if plan.speeds else msgspec.UNSET,
+            average_every=plan.average_every or msgspec.UNSET,
+            also_averaged=plan.also_averaged or msgspec.UNSET,
         )
 
     def to_plan(self, algorithm: Algorithm | None = None) -> Plan:
@@ -759,6 +811,8 @@ class PlanContent(msgspec.Struct):
             is_known_ahead=self.decided is msgspec.UNSET,
             decided=tuple(sorted(decided, key=attrgetter("round"))),
             speeds={} if self.speeds is msgspec.UNSET else self.speeds,
+            average_every=None if self.average_every is msgspec.UNSET else self.average_every,
+            also_averaged=() if self.also_averaged is msgspec.UNSET else self.also_averaged,
         )
 
     def _chosen(self, turns: Turns) -> Chosen:
@@ -778,6 +832,20 @@ def _complement(nodes: Collection[int], num_nodes: int) -> list[int]:
 def holders(plan: Plan, round: int) -> dict[int, int]:
     """Return node -> slot for the nodes that are active in ``round``."""
     return {node: slot for slot, node in enumerate(plan.active(round)) if node != VACANT}
+
+
+def auto_period(num_rounds: int) -> int:
+    """Return the rounds between two evaluations or averages if a run is to have at most ten."""
+    return max(1, math.ceil(num_rounds / 10))
+
+
+def stored_slots(plan: Plan, round: int) -> dict[int, int]:
+    """Return node -> the slot whose stored average of a complete round it has, or needs next.
+
+    With ``average_every``, all slots have the same bits, so a node takes its own copy.
+    """
+    own, following = holders(plan, round), holders(plan, round + 1)
+    return following | own if plan._averages(round) else own | following
 
 
 def num_first_nodes(plan: Plan) -> int:

@@ -158,7 +158,7 @@ def targets(plan: Plan, node: int, everyone: bool = False) -> tuple[int, ...]:
     """
     period = plan.topology.period
     stays = isinstance(plan.schedule, AllActive) and not plan.has_idle_nodes
-    if everyone or not stays or period is None or period > _MAX_PHASES:
+    if everyone or plan.average_every or not stays or period is None or period > _MAX_PHASES:
         holders = set(range(plan.num_nodes))
     else:
         rows = (plan.topology.weights(node, round) for round in range(1, period + 1))

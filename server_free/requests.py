@@ -100,6 +100,9 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         The model to train, evaluate or return, in place of the one that the plan would mix.
     evaluators : tuple of int
         The nodes that sum their metrics, in the evaluation of a secure run.
+    stored_rounds : tuple of int
+        The rounds whose offered models the next training starts from, instead of mixing again.
+        These can be the last round of this order, and the one before its first.
     """
 
     training: str
@@ -115,6 +118,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     layout: ArrayLayout = ArrayLayout()
     ordered: ModelOrder | None = None
     evaluators: tuple[int, ...] = ()
+    stored_rounds: tuple[int, ...] = ()
 
     @cached_property
     def plan(self) -> Plan:

@@ -89,6 +89,7 @@ def default_policy(strategy: SegmentStrategy, arguments: StartArguments) -> Poli
     waits = (
         arguments.should_stop is not None
         or strategy.settings.secure  # the evaluators of an order sum their metrics together
+        or strategy.settings.average_every is not None  # idle nodes evaluate the mean too
         or overrides(strategy, "configure_evaluate")
         # The next config may depend on the metrics of the evaluation.
         or (by_round and (reads_evaluations(strategy) or arguments.on_round is not None))
@@ -142,7 +143,8 @@ def open_run(
         log(INFO, "%s, runtime: %s", counted(len(roster.members), "node"), runtime.kind)
         addons = _addons(strategy, spec, state, roster, kind, arguments.warned)
         evaluations = _evaluations(spec, plan, roster, policy, kind)
-        config = run_config(description_of(strategy, kind), spec, plan, roster, runtime)
+        description = description_of(strategy, kind) | {"evaluates_mean": policy.evaluates_mean}
+        config = run_config(description, spec, plan, roster, runtime)
         recording = arguments.recording.record(
             config,
             spec,
@@ -391,7 +393,7 @@ def _evaluations(
     # An idle node would have no group with which to sum its metrics.
     counts_idle = kind.counts_idle and not spec.settings.pools_metrics
     # A node evaluates in its last turn before an evaluation, which takes knowing the later turns.
-    counts_idle = counts_idle and plan.is_known_ahead
+    counts_idle = counts_idle and plan.is_known_ahead and not plan.average_every
     if counts_idle and plan.has_idle_nodes and policy.evaluate_every:
         idle = IdleNodes(evaluators, policy.evaluate_every, spec.wants_evaluate_records)
     return Evaluations(evaluators, idle, kind.asks_for_sketches)

@@ -40,11 +40,13 @@ class Gossip(Decentralized):
         A strategy of the project, of either of Flower's APIs, such as ``FedAvg(...)``. The result
         then goes where that strategy went, and has its attributes. It keeps the initial parameters,
         the configs, the aggregation of metrics, ``evaluate_fn`` and code that reads the mean, and
-        evaluates in every round. A server optimizer is refused, and code that drops or reweights
-        replies or changes the mean stops the run; :func:`serverless` keeps those.
-        All nodes train, with a warning if the strategy samples fewer.
+        evaluates in every round, or in those of ``average_every``. A server optimizer is refused,
+        and code that drops or reweights replies or changes the mean stops the run;
+        :func:`serverless` keeps those.
+        All nodes train; the log says so if the strategy samples fewer.
     **options
-        The common ones are ``evaluate_every`` (rounds between evaluations), ``secure`` (secure
+        The common ones are ``average_every`` (rounds between exact means of all models),
+        ``evaluate_every`` (rounds between evaluations), ``secure`` (secure
         aggregation), ``relay`` (for sites without an open port), ``codec`` (compression),
         ``wait_for`` (go on without the slowest nodes), ``checkpoint`` (for resuming), ``weighting``
         (equal, or by examples) and ``momentum`` (for nodes whose data differ).
@@ -112,7 +114,8 @@ class Gossip(Decentralized):
             _check_degrees(topology, robust)
         schedule = Chosen(num_nodes, num_nodes) if self._is_ordered else AllActive(num_nodes)
         mixer = self.settings._mixer_spec
-        return Plan(topology, schedule, num_rounds, algorithm=algorithm, robust=robust, mixer=mixer)
+        plan = Plan(topology, schedule, num_rounds, algorithm=algorithm, robust=robust, mixer=mixer)
+        return self._with_averages(plan)
 
     def describe(self) -> str:
         """Return one line about the active nodes and the topology."""

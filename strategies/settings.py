@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Any, TypedDict, TypeVar
+from typing import Any, Literal, TypedDict, TypeVar
 
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
@@ -151,6 +151,7 @@ class Options(TypedDict, total=False):
     train_metrics_aggr_fn: MetricsFn | None
     evaluate_metrics_aggr_fn: MetricsFn | None
     mixer: Mixer | None
+    average_every: int | Literal["auto"] | None
 
 
 @with_later_fields
@@ -158,14 +159,22 @@ class Options(TypedDict, total=False):
 class Settings:
     """Options of a decentralized strategy.
 
-    The first eight are the common ones. docs/reference/options.md also shows which of them work
+    The first nine are the common ones. docs/reference/options.md also shows which of them work
     with which strategy, runtime and other option.
 
     Parameters
     ----------
     evaluate_every : int, optional
         Evaluate after every multiple of this number of rounds, and after the last round. Default:
-        about ten evaluations per run, and with :func:`serverless` one in every round.
+        the rounds of ``average_every``. Without that, about ten evaluations per run, and with
+        ``strategy=`` or :func:`serverless` one in every round.
+    average_every : int or "auto", optional
+        Every multiple of this number of rounds, and the last round, ends with the exact mean of all
+        slots instead of the sparse mixing. Training goes on from that global model, and the nodes
+        and ``evaluate_fn`` evaluate it. "auto" is a tenth of the rounds, rounded up, so a run of up
+        to ten rounds averages in each. A resumed run keeps the number of its checkpoint. With
+        ``strategy=``, ``evaluate_every`` must be a multiple of it. Each node must be able to reach
+        all others, directly or through a relay.
     secure : bool (default: False)
         Secure aggregation: the nodes add up masked updates and metrics, so that others see only
         their mean. It needs three or more nodes in a round, the topology "complete", and
@@ -224,7 +233,8 @@ class Settings:
         With "equal", a node with 12 examples counts as much as one with 2,000. With "examples",
         each model counts by the metric ``weighted_by_key`` of the training that made it, in the
         rounds and in the final model. That is the default of :func:`serverless`. If the option is
-        left out elsewhere, and the sizes differ by more than a factor of three, the run warns once.
+        left out elsewhere, and the sizes differ by more than a factor of three, the run warns once;
+        with ``strategy=``, above a factor of two.
 
         With "examples":
 
@@ -243,15 +253,17 @@ class Settings:
           those of node 0. That matters for BatchNorm with ``momentum=None``.
         - The vectorized simulation weights by the number of samples that a node has.
     momentum : float (default: 0.0)
-        Quasi-global momentum, from 0 to 0.999, in addition to that of your optimizer. Try 0.9 if
+        Quasi-global momentum, from 0 to 0.999, in addition to that of your optimizer. Try 0.7 if
         the nodes' data differ. It follows the movement of the averaged models, and works with any
         topology. Only for "d-sgd".
     seed : int (default: 0)
         Seed of the active nodes, evaluation samples and sketches. A random topology has its own,
-        as in "random-regular:4,seed=7".
+        as in "random-regular:4,seed=7". With ``num_active="sampled"``, each run draws one by
+        default.
     fraction_evaluate : float (default: 1.0)
         Fraction of the nodes that evaluate; 0 turns evaluation at the nodes off. During a run, a
-        node evaluates the newest mixed model that it has. Idle nodes have older ones.
+        node evaluates the newest mixed model that it has, and idle nodes have older ones. With
+        ``average_every``, all evaluate the global model.
     min_available_nodes : int, optional
         Number of nodes to wait for. Default: ``num-partitions`` in the nodes' config if it is set,
         else 2.
@@ -439,6 +451,7 @@ class Settings:
     train_metrics_aggr_fn: MetricsFn | None = None
     evaluate_metrics_aggr_fn: MetricsFn | None = None
     mixer: Mixer | None = None
+    average_every: int | Literal["auto"] | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "seed", check_seed(self.seed))
@@ -446,6 +459,9 @@ class Settings:
             if (value := getattr(self, name)) is not None:
                 count = check_int(name, value, advice=", or None")
                 object.__setattr__(self, name, count)
+        if self.average_every not in (None, "auto"):
+            count = check_int("average_every", self.average_every, advice=", 'auto', or None")
+            object.__setattr__(self, "average_every", count)
         check_number("fraction_evaluate", self.fraction_evaluate, 0.0, 1.0)
         check_number("wait_for", self.wait_for, most=1.0, above=0.0)
         for name in ("peer_timeout", "join_timeout"):

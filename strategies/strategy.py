@@ -6,7 +6,6 @@ methods of :mod:`.loop.contract`. The search and the rehearsal use these three a
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -28,7 +27,7 @@ from ..server_free.errors import GossipError, PlanError
 from ..server_free.flower_internals import from_record
 from ..server_free.options import Place, check_run, refuse
 from ..server_free.own_plans import as_data, check_graph, warn_of_dropped
-from ..server_free.plans import Plan
+from ..server_free.plans import Plan, auto_period
 from ..server_free.schedules import Chosen
 from ..server_free.support.logs import log
 from ..server_free.support.tracebacks import is_of_project
@@ -54,7 +53,7 @@ from .loop.training_run import TrainingRun
 from .nodes.roster import Roster
 from .planning.site_names import by_name, warn_of_names
 from .records.recording import Recording
-from .records.run_log import RunLog
+from .records.run_log import RunLog, log_averages
 from .results import GossipResult
 from .settings import Options, Settings, check_arguments
 from .values.initial import InitialModel
@@ -74,11 +73,20 @@ class Decentralized(SegmentStrategy):
     _replaces_server = False
     """True if the strategy promises the numbers of one of Flower's."""
 
-    _of_run = ("_warnings", "_addressees", "_training", "gossip_result")
+    _is_sampled = False
+    """True with ``num_active="sampled"``."""
+
+    _draws_seed = False
+    """True if each run has another seed."""
+
+    _of_run = ("_warnings", "_addressees", "_training", "_resumed_plan", "gossip_result")
     """The attributes that a checkpoint does not take for the state of a subclass."""
 
     _adapter: ClassVar[Callable[[Decentralized, Any], Any]]
     """Returns what runs a project's strategy, or Flower's old loop, with this object's plan."""
+
+    _resumed_plan: Plan | None = None
+    """The plan in the checkpoint from which the current run goes on."""
 
     gossip_result: GossipResult | None = None
     """The result of the latest run under Flower's old server, which returns only a History."""
@@ -230,7 +238,6 @@ class Decentralized(SegmentStrategy):
             with np.errstate(all="ignore"):  # masks have infinities
                 check_algorithm(self.settings.algorithm, Tensors(from_record(initial.shared)))
         evaluating = self.settings.fraction_evaluate > 0 or evaluate_fn is not None
-        every = self._evaluate_every(num_rounds) if evaluating else None
         run_log = RunLog(num_rounds)
         settings = self.settings
         if settings.rehearsal:
@@ -246,7 +253,10 @@ class Decentralized(SegmentStrategy):
                 open_channel(grid),
             ):
                 model = initial
-                if state := resuming.state:
+                state = resuming.state
+                self._begin(state.plan if state else None)
+                every = self._evaluate_every(num_rounds) if evaluating else None
+                if state:
                     self._follow(state.plan)
                     if state.reshaped:
                         model = initial.reshaped(state.reshaped.shapes, settings)
@@ -301,11 +311,15 @@ class Decentralized(SegmentStrategy):
         return None
 
     def _sampling(self, count: int) -> Decentralized:
-        """Return the planner for a project that samples ``count`` nodes in a round."""
+        """Return the planner for a project that trains ``count`` nodes in a round."""
         return self
 
     def _log_plan(self, plan: Plan) -> None:
         """Say what the options have left open until the nodes were known."""
+
+    def _begin(self, resumed: Plan | None) -> None:
+        """Begin a run, perhaps from a checkpoint with this plan."""
+        self._resumed_plan = resumed
 
     def _follow(self, earlier: Plan) -> None:
         """Take what the user has left open from the plan of the run to resume."""
@@ -349,7 +363,16 @@ class Decentralized(SegmentStrategy):
         plan = replace(plan, mixer=self.settings._mixer_spec, is_known_ahead=not self._own_rounds)
         if plan._has_own_schedule:
             refuse({**self._chosen(plan), "Teleportation's topology": plan.topology})
-        return plan
+        return self._with_averages(plan)
+
+    def _with_averages(self, plan: Plan) -> Plan:
+        """Return the plan with the rounds of ``average_every``."""
+        every = self._average_every(plan.num_rounds) or plan.average_every
+        if every:
+            refuse({"average_every": every, **self._chosen(plan), "topology": plan.topology})
+        if self._resumed_plan:
+            plan = replace(plan, also_averaged=self._resumed_plan.also_averaged)
+        return plan.with_averages(every)
 
     def _plan_of(self, roster: Roster, arguments: StartArguments) -> Plan:
         """Return the plan for these nodes, with the absences of the run to resume."""
@@ -363,6 +386,7 @@ class Decentralized(SegmentStrategy):
         if is_replaced(type(self), "plan"):
             warn_of_dropped(plan, self.settings.method, self.settings.robust)
         self._log_plan(plan)
+        log_averages(plan)
         if self.settings.compare != "none" and plan.num_rounds == 0 and not self.settings.rehearsal:
             raise PlanError("compare needs a run with 1 or more rounds; num_rounds is 0.")
         if resumed is None:
@@ -384,4 +408,14 @@ class Decentralized(SegmentStrategy):
             run.state.apply(*train_alone(run, arguments))
 
     def _evaluate_every(self, num_rounds: int) -> int:
-        return self.settings.evaluate_every or max(1, math.ceil(num_rounds / 10))
+        return (
+            self.settings.evaluate_every
+            or self._average_every(num_rounds)
+            or auto_period(num_rounds)
+        )
+
+    def _average_every(self, num_rounds: int) -> int | None:
+        if self.settings.average_every != "auto":
+            return self.settings.average_every
+        earlier = self._resumed_plan.average_every if self._resumed_plan else None
+        return earlier or auto_period(num_rounds)

@@ -48,10 +48,12 @@ class Teleportation(Decentralized):
 
     Parameters
     ----------
-    num_active : int or "auto" (default: 8)
+    num_active : int, "sampled" or "auto" (default: 8)
         The number k of slots, from 1 to the number of nodes n. With k = 1 a single model moves
         from node to node. By default it is as many as ``strategy`` samples, else 8, or n if that is
-        less. With "auto", ``start`` runs a :class:`TeleportationSearch` with the
+        less. "sampled" is as many as ``strategy`` would train, also if that is all of them. Unless
+        ``seed`` is given, each such run draws one from Python's ``random``, and logs it.
+        With "auto", ``start`` runs a :class:`TeleportationSearch` with the
         same topology and options: it trains for up to twice ``num_rounds`` and returns the models
         of the best candidate. A search needs an evaluation, at the nodes or with ``evaluate_fn``,
         and a spec that exists for any number of slots. It refuses ``should_stop`` and ``on_round``.
@@ -65,12 +67,14 @@ class Teleportation(Decentralized):
         A strategy of the project, of either of Flower's APIs, such as ``FedAvg(...)``. The result
         then goes where that strategy went, and has its attributes. It keeps the initial parameters,
         the configs, the aggregation of metrics, ``evaluate_fn`` and code that reads the mean, and
-        evaluates in every round. A server optimizer is refused, and code that drops or reweights
-        replies or changes the mean stops the run; :func:`serverless` keeps those.
+        evaluates in every round, or in those of ``average_every``. A server optimizer is refused,
+        and code that drops or reweights replies or changes the mean stops the run;
+        :func:`serverless` keeps those.
         Flower's ``client_manager.sample`` and ``sample_nodes`` give it the active nodes. If it
         writes to all nodes, only the active ones answer. Another choice of idle nodes stops it.
     **options
-        The common ones are ``evaluate_every`` (rounds between evaluations), ``secure`` (secure
+        The common ones are ``average_every`` (rounds between exact means of all models),
+        ``evaluate_every`` (rounds between evaluations), ``secure`` (secure
         aggregation), ``relay`` (for sites without an open port), ``codec`` (compression),
         ``wait_for`` (go on without the slowest nodes), ``checkpoint`` (for resuming), ``weighting``
         (equal, or by examples) and ``momentum`` (for nodes whose data differ).
@@ -89,7 +93,7 @@ class Teleportation(Decentralized):
 
     def __init__(
         self,
-        num_active: int | Literal["auto"] = _EIGHT,
+        num_active: int | Literal["auto", "sampled"] = _EIGHT,
         topology: str | Topology = ONE_PEER,
         *,
         strategy: Any = None,
@@ -102,10 +106,14 @@ class Teleportation(Decentralized):
         count = as_int(num_active)
         if num_active == "auto":
             self._search = TeleportationSearch(check_spec(topology), **options)
+        elif num_active == "sampled":
+            self._is_sampled = True
+            self._draws_seed = "seed" not in options
         elif count is None or count < 1:
             raise PlanError(
-                f"num_active is {num_active!r}, allowed is 1..n, the number of nodes, or 'auto'; "
-                "the topology is the second argument, and a strategy goes into strategy=..."
+                f"num_active is {num_active!r}, allowed is 1..n, the number of nodes, or 'auto', "
+                "or 'sampled'; the topology is the second argument, and a strategy goes into "
+                "strategy=..."
             )
         elif count < SMALLEST_GROUP and self.settings.secure:
             raise PlanError(
@@ -157,6 +165,11 @@ class Teleportation(Decentralized):
             raise PlanError(
                 "num_active is 'auto', which has one plan per pass; see search(num_nodes)."
             )
+        if self.num_active == "sampled":
+            raise PlanError(
+                "num_active is 'sampled', but there is no strategy whose sampling it could follow: "
+                "add strategy=FedAvg(fraction_train=...), or give num_active a number."
+            )
         count = int(self.num_active)
         if self._is_default and self._is_for_devices:
             count = min(count, num_slots(num_nodes))
@@ -181,7 +194,8 @@ class Teleportation(Decentralized):
         if schedule.num_slots > count:  # batches need the complete graph
             topology = from_spec(topology.spec, schedule.num_slots)
         mixer = self.settings._mixer_spec
-        return Plan(algorithm.fit(topology), schedule, num_rounds, algorithm=algorithm, mixer=mixer)
+        plan = Plan(algorithm.fit(topology), schedule, num_rounds, algorithm=algorithm, mixer=mixer)
+        return self._with_averages(plan)
 
     def rehearsal_plan(self, num_nodes: int, num_rounds: int) -> Plan:
         """Return a plan in which all nodes swap their slots in every round.
@@ -208,7 +222,7 @@ class Teleportation(Decentralized):
         return self._search
 
     def _sampling(self, count: int) -> Decentralized:
-        if not self._is_default:
+        if not (self._is_default or self._is_sampled):
             return self
         planner = copy(self)
         planner._is_left_open = False

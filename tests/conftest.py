@@ -85,6 +85,7 @@ EVERY_CASE = (
     "compatibility/test_old_results.py",
     "compatibility/test_stored_data.py",
     "integration/",
+    "strategies/test_average_every.py",
     "strategies/test_own_rounds.py",
     "strategies/test_own_rules.py",
     "test_awkward_federations.py",

@@ -43,6 +43,7 @@ class Federation:
     failures: frozenset  # (site, round)
     slowness: float  # of the largest site
     segment: int
+    average_every: int | None
 
 
 def draw(seed):
@@ -57,6 +58,7 @@ def draw(seed):
         failures=frozenset(),
         slowness=1.0,
         segment=(3, 4, ROUNDS)[rng.integers(3)],
+        average_every=(None, RESUMED_AFTER, 1)[seed // len(KINDS) % 3],
     )
     if seed % 3 == 2:
         return ordinary
@@ -128,12 +130,12 @@ def strategy_of(federation, folder, **options):
         return serverless(FedAvg(evaluate_metrics_aggr_fn=pooled), folder="", **options)
     options = {"folder": "", "evaluate_every": ROUNDS, **options}
     if federation.kind == "teleportation":
-        return Teleportation(4, **options)
+        return Teleportation(4, average_every=federation.average_every, **options)
     if federation.kind == "complete":
         return Gossip("complete", weighting="examples", **options)
     ring = zip(federation.names, np.roll(federation.names, 1), strict=True)
     (folder / "ring.csv").write_text("".join(f"{one},{other}\n" for one, other in ring))
-    return Gossip(f"edges:{folder / 'ring.csv'}", **options)
+    return Gossip(f"edges:{folder / 'ring.csv'}", average_every=federation.average_every, **options)
 
 
 @dataclass
@@ -194,7 +196,7 @@ def test_the_plain_run_is_flowers(seed, run):
 
 @seeds_of("graph file")
 def test_a_site_mixes_with_its_neighbours_by_name(seed, run):
-    federation = replace(draw(seed), failures=frozenset())
+    federation = replace(draw(seed), failures=frozenset(), average_every=None)
     first = federation.targets[0] / 4
     trained = first + RATE * (federation.targets - first) * (federation.sizes > 0)[:, None]
     mixed = sum(np.roll(trained, shift, axis=0) for shift in (-1, 0, 1)) / 3

@@ -91,6 +91,7 @@ CASES: list[tuple[str, Any]] = [
     ("train_metrics_aggr_fn", counted),
     ("evaluate_metrics_aggr_fn", counted),
     ("mixer", Bent(0.5)),
+    ("average_every", 2),
 ]
 """A value of each option that is not its default."""
 

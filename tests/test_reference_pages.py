@@ -17,7 +17,8 @@ from source_tree import ROOT
 
 REFERENCE = ROOT / "docs" / "reference"
 COMMON = (
-    "topology num_active evaluate_every secure relay codec wait_for checkpoint weighting momentum"
+    "topology num_active evaluate_every average_every "
+    "secure relay codec wait_for checkpoint weighting momentum"
 )
 
 
@@ -40,7 +41,7 @@ def test_no_page_is_stale(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_each_option_has_a_heading_and_all_its_rules() -> None:
     parts = re.split(r"(?m)^### `(\w+)`$", text_of("options.md"))
     sections = dict(zip(parts[1::2], parts[2::2], strict=True))
-    assert list(sections)[:10] == COMMON.split()
+    assert list(sections)[:11] == COMMON.split()
     hooks = {"configure_round": "mixer", "schedule": "configure_round"}
     settings = [one.name for one in fields(Settings)]
     assert set(sections) == {"topology", "num_active", *hooks, *settings}

@@ -77,7 +77,7 @@ def by_examples(
         active = plan.active(round)
         q = np.asarray(sizes, np.float64)[list(active)]
         h = np.array([train(z[slot].copy(), node, round) for slot, node in enumerate(active)])
-        w = plan.topology.matrix(round)
+        w = weights(plan, round)
         for slot, row in enumerate(w.copy()):
             seen = np.array([(slot, round, r) not in missing for r in range(len(q))]) * q
             is_exact = np.allclose(row @ w, row) and np.allclose(w[row > 0], row)
@@ -432,7 +432,7 @@ def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
     divided by their sum. Nodes that join later are no part of the topology. Each starts from its
     neighbours in round 1 of the topology that it joins, or else from the last two live nodes.
     A vacant slot without live neighbours starts from the nearest live one. The rows that
-    ``configure_round`` has changed take the place of all this.
+    ``configure_round`` has changed take the place of all this, and so does a global average.
     """
     live = np.array(plan.active(round)) != VACANT
     begins = max([1, *(first for first, _ in plan.live if first <= round)])
@@ -450,6 +450,8 @@ def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
         w[slot, :count] = from_spec(spec, count).matrix(1)[slot]
         if not w[slot, live].any():
             w[slot, np.flatnonzero(live)[-2:]] = 1.0
+    if plan.average_every and (round % plan.average_every == 0 or round in plan.also_averaged):
+        w[:] = live / max(1, live.sum())
     lost = np.tile(~live, (plan.num_slots, 1))
     for reader, when, slot in missing:
         lost[reader, slot] |= when == round

@@ -173,6 +173,14 @@ class Fetcher:
             model_id = ModelId(round, source.slot, source.node)
             yield self._validator.accept(model_id, own[id] if id in own else next(remote), part)
 
+    def with_counters(self, id: ModelId) -> ValidModel | Missing:
+        """Return the smallest message that has the bools and integers of a half-step model."""
+        if not self._parts.group(id.slot, id.round):
+            return self.fetch(id)
+        part_slot = self._parts.with_rest(id.slot, id.round)
+        (answer,) = self.fetch_parts([(Source(id.slot, id.node, 0.0), part_slot)], id.round)
+        return answer
+
     def fetch_sums(
         self,
         wanted: Sequence[ModelId],

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from msgspec import Struct
@@ -14,13 +14,13 @@ from ...server_free.compression import Direct
 from ...server_free.errors import PeerError
 from ...server_free.messages import ExchangeOptions, MeanTeam
 from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId, final_id
-from ...server_free.plans import Plan
+from ...server_free.plans import VACANT, Plan, stored_slots
 from ...server_free.sections.ordered_models import ModelOrder
 from ...server_free.support.logs import RateLimitedLog, brief
 from .averaging import Company, Mixed
 from .fetcher import Fetcher, free_memory
 from .mean_sums import Mean, MeanSums
-from .notes import Notes
+from .notes import Heard, Notes
 from .offers import Offers
 from .omissions import OmittingLink
 from .validator import ModelValidator, ValidModel
@@ -39,27 +39,60 @@ class MeanExchange(Struct, frozen=True):
     options: ExchangeOptions
     fetcher: Fetcher
     log: RateLimitedLog
+    stored_rounds: Collection[int] = ()
 
     def offer(self, slot: int, round: int, model: Model, notes: Notes) -> None:
         """Store the mixed model of ``slot`` for a mean or an evaluation."""
         self.fetcher.remember(None)  # the own peer has it too
-        self._offers(round).offer(slot, model, notes)
+        self._offers(round).offer(slot, model, notes, self._trainers(slot, round))
 
-    def offer_as_mean(self, slot: int | None, round: int, model: Model) -> None:
+    def offer_as_mean(
+        self, slot: int | None, round: int, model: Model, examples: float | None = None
+    ) -> None:
         """Store a model that all slots have, in the place of the result of :meth:`compute`.
 
         It also takes the place of the offer for ``slot``, if this node has yet to make one.
         """
         self.fetcher.remember(None)
-        self._store(round, model)
+        readers = () if slot is None else self._trainers(slot, round)
+        self._store(round, Notes(examples=examples).attached_to(model, self.signature), readers)
         if slot is not None:
             offers = self._offers(round)
-            offers.decline([offers.id(slot, place) for place in offers.places])
+            offers.decline([offers.id(slot, place) for place in offers.places], readers)
 
     def offered(self, slot: int, round: int) -> Model | None:
-        """Return the mixed model that the holder of ``slot`` has stored, if it arrives."""
-        answer = self._offers(round).model(slot)
-        return None if isinstance(answer, Missing) else answer
+        """Return the mixed model that the holder of ``slot`` has stored, if it arrives.
+
+        A node that trains from it next keeps a copy.
+        """
+        offers, node = self._offers(round), self.link.context.node
+        answer = offers.model(slot)
+        if isinstance(answer, Missing):
+            return None
+        if answer.id.node != node and node in self._trainers(slot, round):
+            offers.offer(slot, answer.model, answer.notes, [node])
+        return answer.model
+
+    def stored(self, slot: int, round: int) -> Mixed | None:
+        """Return the start of ``slot`` from the stored average of a round, if that arrives."""
+        offers, node = self._offers(round), self.link.context.node
+        source = stored_slots(self.plan, round)[node]
+        answer = offers.model(source, node)
+        if isinstance(answer, Missing):
+            source, answer = slot, offers.model(slot)
+        if isinstance(answer, Missing):
+            return None
+        id = ModelId(round, slot, self.plan.active(round)[slot])
+        model = dict(answer.model)
+        is_averaged = self.options.roles.is_averaged
+        counters = [name for name, one in model.items() if not is_averaged(name, one)]
+        if counters and source != slot:
+            own = self.fetcher.with_counters(id)
+            if isinstance(own, Missing):
+                return None
+            model |= {name: own.model[name].copy() for name in counters}
+        private = self.fetcher.private(slot, round, model)
+        return Mixed({**private, **model}, round + 1, heard=Heard({id: answer.notes}))
 
     def add_up(self, team: MeanTeam, round: int, is_common: bool) -> None:
         """Do this node's share of a mean that another one computes.
@@ -128,6 +161,12 @@ class MeanExchange(Struct, frozen=True):
         except PeerError as error:  # this node has the model, and others may get it elsewhere
             self.log.warning(f"gossip: the final model is not passed on: {error}")
 
+    def _trainers(self, slot: int, round: int) -> set[int]:
+        """Return the node that is planned to train from a slot's stored average, if any is."""
+        if round not in self.stored_rounds:
+            return set()
+        return {self.plan.next_holder(slot, round)} - {VACANT}
+
     def _offers(self, round: int) -> Offers:
         options, is_weighted = self.options, bool(self.options.weighted_by)
         # They are never compressed, and a codec with feedback would keep a copy of each.
@@ -135,10 +174,10 @@ class MeanExchange(Struct, frozen=True):
         in_parts, cutting = options.mean_in_parts, cutting_in(options.cuttings, round)
         return Offers(self.plan, round, in_parts, cutting, self.link, self.timeouts, validator)
 
-    def _store(self, round: int, message: Model) -> None:
+    def _store(self, round: int, message: Model, readers: Collection[int] = ()) -> None:
         free_memory(self.link, self.signature)  # the own peer is about to hold the most models
         id = ModelId(round, 0, self.link.context.node, Kind.MEAN)
-        self.link.publish(id, message, (), keep=True)
+        self.link.publish(id, message, readers, keep=not readers)
 
 
 class Ordered(NamedTuple):

@@ -1,11 +1,13 @@
 """The mixed models that the holders of a round store for others, after they have mixed together.
 
-A mean is added up from them, and an evaluation reads one instead of mixing its row again.
+A mean is added up from them, and an evaluation reads one instead of mixing its row again. After
+a complete round, so does the next training. A peer drops kept offers when a segment begins, so
+those are published for their reader instead, like any other model.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -57,37 +59,42 @@ class Offers:
         """The places of the messages of one model."""
         return range(max(1, self.num_parts))
 
-    def id(self, slot: int, place: int) -> ModelId:
-        """Return the id of a part of a slot's mixed model."""
+    def id(self, slot: int, place: int, node: int | None = None) -> ModelId:
+        """Return the id of a part of a slot's mixed model, at its holder or at another ``node``."""
+        node = self.plan.active(self.round)[slot] if node is None else node
         number = _FIRST_PART + slot * MOST_IN_CELL + place if self.num_parts else slot
-        return ModelId(self.round, number, self.plan.active(self.round)[slot], Kind.MIXED)
+        return ModelId(self.round, number, node, Kind.MIXED)
 
-    def offer(self, slot: int, model: Model, notes: Notes) -> None:
-        """Store the mixed model of ``slot``."""
+    def offer(self, slot: int, model: Model, notes: Notes, readers: Collection[int]) -> None:
+        """Store the mixed model of ``slot``; the ``readers`` train from it in the next segment."""
         free_memory(self.link, self._signature)  # the own peer is about to hold the most models
         notes = Notes(examples=notes.examples, frozen=notes.frozen)
-        if not self.num_parts:
-            self.store(0, ValidModel(self.id(slot, 0), model, notes))
-            return
-        model = self.link.shared(model)  # unchanged arrays cannot be recognized by their slices
-        tied = ties.notable(self.validator.roles.handling(model).tied, self._signature)
-        notes = replace(notes, tied=tied)
+        if self.num_parts:
+            model = self.link.shared(model)  # unchanged arrays cannot be recognized by their slices
+            tied = ties.notable(self.validator.roles.handling(model).tied, self._signature)
+            notes = replace(notes, tied=tied)
         publications = []
         for place in self.places:
-            message = notes.attached_to(self._part(place).of(model), self._signature)
-            publications.append(Publication(self.id(slot, place), message, ()))
-        self.link.publish_parts(publications, [self._slices(place) for place in self.places])
+            content = self._part(place).of(model) if self.num_parts else model
+            id = self.id(slot, place, self.link.context.node)
+            publications.append(
+                Publication(id, notes.attached_to(content, self._signature), readers)
+            )
+        slices = [self._slices(place) for place in self.places]
+        self.link.publish_parts(publications, slices, keep=not readers)
 
     def store(self, place: int, one: ValidModel) -> None:
         """Store a part with its notes."""
         publication = Publication(one.id, one.notes.attached_to(one.model, self._signature), ())
         self.link.publish_parts([publication], [self._slices(place)])
 
-    def decline(self, ids: Sequence[ModelId]) -> None:
+    def decline(self, ids: Sequence[ModelId], readers: Collection[int] = ()) -> None:
         """Tell readers that these messages do not come, as this node has the average of all."""
         notice = _IS_COMMON.attached_to({}, self._signature)
         if ids:
-            self.link.publish_all([Publication(id, notice, ()) for id in ids], keep=True)
+            self.link.publish_all(
+                [Publication(id, notice, readers) for id in ids], keep=not readers
+            )
 
     def fetch(
         self, wanted: Sequence[tuple[ModelId, int]], waits: bool = True
@@ -99,15 +106,16 @@ class Offers:
             signature = self._part(place).signature() if self.num_parts else None
             yield self.validator.accept(id, next(answers), signature)
 
-    def model(self, slot: int) -> Model | Missing:
+    def model(self, slot: int, node: int | None = None) -> ValidModel | Missing:
         """Return the whole mixed model of ``slot``, which was stored in an earlier order."""
-        wanted = [(self.id(slot, place), place) for place in self.places]
+        wanted = [(self.id(slot, place, node), place) for place in self.places]
         found = []
         for answer in self.fetch(wanted, waits=False):
             if isinstance(answer, Missing):
                 return self._mean_of(answer.id.node) if answer.kind == FAILED else answer
             found.append(answer)
-        return self.joined(found)
+        id, notes = found[0].id, found[0].notes
+        return ValidModel(id, self.joined(found), notes)
 
     def joined(self, found: list[ValidModel]) -> Model:
         """Return the model that has these parts. The list is emptied, which frees them in turn."""
@@ -131,9 +139,8 @@ class Offers:
     def _slices(self, place: int) -> dict[str, slice]:
         return dict(self._part(place).slices()) if self.num_parts else {}
 
-    def _mean_of(self, node: int) -> Model | Missing:
+    def _mean_of(self, node: int) -> ValidModel | Missing:
         """Return the model of a node that has stored it only once, as the mean."""
         id = ModelId(self.round, 0, node, Kind.MEAN)
         (message,) = self.link.fetch([id], without_waiting(self.timeouts))
-        answer = self.validator.accept(id, message)
-        return answer if isinstance(answer, Missing) else answer.model
+        return self.validator.accept(id, message)

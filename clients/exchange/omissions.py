@@ -160,14 +160,17 @@ class OmittingLink:
         self._link.publish_all(short, keep=keep)
 
     def publish_parts(
-        self, publications: Sequence[Publication], slices: Sequence[Mapping[str, slice]]
+        self,
+        publications: Sequence[Publication],
+        slices: Sequence[Mapping[str, slice]],
+        keep: bool = True,
     ) -> None:
-        """Publish and keep messages whose ids do not tell which ``slices`` of arrays they have."""
+        """Publish messages whose ids do not tell which ``slices`` of arrays they have."""
         short = [
             one._replace(message=self._shortened(one.message, its))
             for one, its in zip(publications, slices, strict=True)
         ]
-        self._link.publish_all(short, keep=True)
+        self._link.publish_all(short, keep=keep)
 
     def fetch(self, wants: Sequence[ModelId], timeouts: FetchTimeouts) -> list[Model | Missing]:
         """Return the messages with all their arrays."""

@@ -93,7 +93,7 @@ class SharedMean:
     def average(self, slot: int, round: int, company: Company) -> Mixed:
         """Return what :meth:`.WholeModels.average` does, except for rounding."""
         summed = self.whole.summed_slot(slot, round)
-        size = len(self.plan.row(summed, round)) if self.plan.is_complete else 0
+        size = len(self.plan.row(summed, round)) if self.plan._is_global(round) else 0
         if size < MIN_SLOTS or self._has_own_terms():
             return self.whole.sum_of(summed, round, reader_slot=slot)
         context, active = self.link.context, self.plan.active(round)
@@ -102,7 +102,11 @@ class SharedMean:
         key = (context.key, context.training, round, active, withheld)
         mean = _latest.get(key)
         is_weighted = bool(self.options.weighted_by)
-        if mean is None and size <= MOST_READERS and not is_weighted:
+        if (
+            mean is None
+            and size <= MOST_READERS
+            and not (is_weighted or self.plan._averages(round))
+        ):
             mixed = self.whole.sum_of(summed, round, reader_slot=slot)
             if self._can_add_for_all(mixed, size) and key not in _latest:
                 _keep(key, _PENDING, 1)
@@ -115,7 +119,8 @@ class SharedMean:
         _keep(key, mean, _KEPT_MEANS if withheld else 1)
         id = ModelId(round, summed, active[summed])
         model = mean.by_slot.get(summed, mean.model)
-        if not (model or (mean.all_failed and id.node != VACANT)):
+        reports_alone = mean.missing and size <= MOST_READERS and not is_weighted
+        if reports_alone or not (model or (mean.all_failed and id.node != VACANT)):
             return self.whole.sum_of(summed, round, reader_slot=slot)
         own = self._own(id, mean)
         if mean.all_failed:
@@ -179,7 +184,7 @@ class SharedMean:
     ) -> tuple[_Mean, NotArrived, Heard]:
         """Fetch and add all models; also return what this node reports on behalf of all readers."""
         sources, before = self.plan.row(slot, round), self.link.traffic
-        adds_alike = self.compressor.needs_same_sums
+        adds_alike = self.compressor.needs_same_sums or self.plan._averages(round)
         terms = Sum(new_mixture(self.options, VACANT, is_exact=True, in_parts=adds_alike))
         sizes = {}
         names = set()  # of the arrays of each model

@@ -82,7 +82,7 @@ class WholeModels(Averaging):
         """Return the sum over the row of ``slot``; reports name ``reader_slot`` as its reader."""
         plan, node = self.plan, self.link.context.node
         # As in parts, an array then keeps its bits if it has the same ones in all models.
-        adds_alike = self.compressor.needs_same_sums
+        adds_alike = self.compressor.needs_same_sums or plan._averages(round)
         is_exact = bool(self.options.weighted_by and plan.group(slot, round, least=1))
         sources = plan.row(slot, round)
         if not (adds_alike or (self.is_ordered and is_exact)):
@@ -104,6 +104,7 @@ class WholeModels(Averaging):
             stale=[StaleModel(node, round, *one, next_round) for one in sorted(rounds.items())],
             missing=missing_models(terms.missing, node, reader_slot, used),
             heard=terms.heard,
+            is_common=plan._averages(round) and not terms.missing,
         )
 
     def completed(
@@ -116,7 +117,7 @@ class WholeModels(Averaging):
         mixed = self.compressor.corrected(mixed, private, own.model, self.options.roles)
         mixed = dict(private) | mixed
         # Sums that differ in the last bits of a frozen array would do so for ever.
-        if not self.compressor.needs_same_sums:
+        if not (self.compressor.needs_same_sums or self.plan._averages(round)):
             mixed |= only_rounded(frozen_in(own), mixed)
         return mixed
 

@@ -68,7 +68,7 @@ class ExactDiffusion(Algorithm):
             raise PlanError(
                 "algorithm 'exact-diffusion' needs neighbours that stay the same and weigh each "
                 f"other equally, which topology {topology.spec!r} does not have; use 'ring' or "
-                "another static undirected one, or momentum=0.9, which works with all."
+                "another static undirected one, or momentum=0.7, which works with all."
             )
         is_low = _smallest_eigenvalue(topology) < LOWEST_EIGENVALUE - ROUNDING
         return lazy(topology) if is_low else topology

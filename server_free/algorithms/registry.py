@@ -121,7 +121,7 @@ def warn_of_bias(algorithm: Algorithm) -> None:
     advice = f", or algorithm={type(algorithm).__name__}(keep=0.99)" if lasts else ""
     text = (
         "Models were missing, or nodes were away. With algorithm %r, this shifts the common model "
-        "%s. If nodes or links are unreliable, use momentum=0.9 instead%s."
+        "%s. If nodes or links are unreliable, use momentum=0.7 instead%s."
     )
     log(WARNING, text, algorithm.name, effect, advice)
 

@@ -31,9 +31,6 @@ WEIGHTINGS = (EQUAL, EXAMPLES)
 
 MAX_EXAMPLES = 1e15
 
-_UNEVEN = 3
-"""Nodes whose sizes differ by more than this factor get a warning if they count alike."""
-
 
 def is_examples(value: object) -> bool:
     """Return whether ``value`` can be a number of examples."""
@@ -105,10 +102,11 @@ class WeightedMixture:
 
 @dataclass(slots=True)
 class SizeCheck:
-    """Warns once if nodes of very different sizes count alike."""
+    """Warns once if nodes whose sizes differ by more than ``factor`` count alike."""
 
     is_due: bool
     remedy: str = "weighting='examples'"
+    factor: float = 3
     _sizes: dict[int, float] = field(default_factory=dict)
 
     def add(self, sizes: Iterable[tuple[int, object]]) -> None:
@@ -121,7 +119,7 @@ class SizeCheck:
         if not has_changed:
             return
         least, most = min(self._sizes.values()), max(self._sizes.values())
-        if most > _UNEVEN * least:
+        if most > self.factor * least:
             self.is_due = False
             text = (
                 "Nodes have from %s to %s examples, but their models count alike. To weight them "

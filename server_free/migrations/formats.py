@@ -119,6 +119,10 @@ INVITATION = Format("invitation", 1, RunError)
 # users' own programs, and checkpoints identify a topology by the digest of its bytes.
 HISTORY = Format("history", 1, PlanError, unnumbered=_first)
 PLAN = Format(
-    "plan", 4, PlanError, {0: fields.plan_0_to_1, 1: dict, 2: dict, 3: dict}, fields.plan_number
+    "plan",
+    5,
+    PlanError,
+    {0: fields.plan_0_to_1, 1: dict, 2: dict, 3: dict, 4: dict},
+    fields.plan_number,
 )
 TOPOLOGY = Format("topology", 1, PlanError, unnumbered=_first)

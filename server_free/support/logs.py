@@ -52,11 +52,13 @@ def is_from_packages(record: logging.LogRecord) -> bool:
     return bool(_OF_THE_PACKAGES.search(record.pathname))
 
 
-def warn_once(logged: set[str], topic: str, text: str, *args: object) -> None:
-    """Log a warning unless its ``topic`` is in ``logged``, and add the topic to that set."""
+def warn_once(
+    logged: set[str], topic: str, text: str, *args: object, level: int = logging.WARNING
+) -> None:
+    """Log a line unless its ``topic`` is in ``logged``, and add the topic to that set."""
     if topic not in logged:
         logged.add(topic)
-        log(logging.WARNING, text, *args)
+        log(level, text, *args)
 
 
 def brief(text: str, most: int = 64) -> str:

@@ -35,7 +35,7 @@ _QUADRATICS = (
     "many rounds your model needs."
 )
 _MOMENTUM = (
-    "The predictions are for plain averaging. momentum=0.9 makes Gossip more accurate if the "
+    "The predictions are for plain averaging. momentum=0.7 makes Gossip more accurate if the "
     "nodes' data differ, and sends nothing more."
 )
 _EXACT_DIFFUSION = (
@@ -92,7 +92,7 @@ class Recommendation:
     def code(self) -> str:
         """The best strategy as a line of Python, for Gossip with momentum if the data differ."""
         if self.best.strategy == "Gossip" and self.heterogeneity and self.num_nodes > 1:
-            return f"{self.best.code[:-1]}, momentum=0.9)"
+            return f"{self.best.code[:-1]}, momentum=0.7)"
         return self.best.code
 
 

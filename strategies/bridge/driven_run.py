@@ -16,7 +16,7 @@ from flwr.serverapp import Grid
 from ...server_free.errors import GossipError, PlanError
 from ...server_free.flower_internals import QuietRounds
 from ...server_free.plans import VACANT
-from ...server_free.schedules import Teleport
+from ...server_free.schedules import AllActive, Teleport
 from ...server_free.support.logs import counted, log, size_text, warn_once
 from ..assembly import RunKind, open_run, secure_rounds, secure_sampling
 from ..control.grid import Hooks, intercepting
@@ -300,10 +300,14 @@ class DrivenRun:
         return [run.roster.members[node].node_id for node in active if node != VACANT]
 
     def _warn_of_sample(self, count: int, active: int) -> None:
-        if count not in (active, self.run.state.plan.num_slots, len(self._offered or ())):
-            text = "%s samples %s, but %s decides who trains, and activates %d."
-            details = self.strategy.traits.name, counted(count, "node"), self.strategy.label, active
-            warn_once(self.arguments.warned, "sample", text, *details)
+        plan = self.run.state.plan
+        if count in (active, plan.num_slots, len(self._offered or ())):
+            return
+        # That is ordinary for the Gossip that convert writes, which has told the user of it.
+        level = INFO if plan.average_every and isinstance(plan.schedule, AllActive) else WARNING
+        text = "%s samples %s, but %s decides who trains, and activates %d."
+        details = self.strategy.traits.name, counted(count, "node"), self.strategy.label, active
+        warn_once(self.arguments.warned, "sample", text, *details, level=level)
 
     def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Return the replies to the messages of a round."""
@@ -351,6 +355,8 @@ class DrivenRun:
 
 
 def _log_fetches(name: str, run: TrainingRun, rounds: set[int]) -> None:
+    if run.state.plan.average_every:  # those means cost nothing more, and others were announced
+        return
     if count := len(rounds - {0, run.state.last}):
         size = size_text(count * run.spec.model_bytes)
         text = "The code of %s needed the mean model after %s before the last: %s to the server."

@@ -6,9 +6,10 @@ choose the nodes or the weights.
 
 from __future__ import annotations
 
+import random
 from copy import copy
 from dataclasses import fields, replace
-from logging import WARNING
+from logging import INFO, WARNING
 from typing import Any
 
 from ...server_free.arrays.weighting import EQUAL, SizeCheck
@@ -45,15 +46,14 @@ class KeptStrategy(ProjectStrategy):
         self._planner = copy(planner)  # a resume or a search settles what the user has left open
         self._written = planner  # the object whose attributes its configure_round may change
         self._found: SearchResult | None = None
-        self._names_weights = "weighting" not in options and "mixer" not in options
         given: Options = {"weighting": EQUAL, "admit_new_nodes": False, **options}
         super().__init__(traits, self._completed(traits, given))
         self.planned_by = self.label
         self.topology: str | Topology = vars(planner).get("topology", "auto")
         self.searches = planner._own_search() is not None
-        self._sizes = SizeCheck(
-            planner._sizes.is_due and not self._names_weights, planner._sizes.remedy
-        )
+        # Sooner than otherwise, since the project has weighted its nodes so far.
+        self._sizes = SizeCheck(planner._sizes.is_due, planner._sizes.remedy, factor=2)
+        self._is_sampled = planner._is_sampled
 
     @property
     def _own_rounds(self) -> ConfigureRound | None:
@@ -63,9 +63,12 @@ class KeptStrategy(ProjectStrategy):
         return self.traits.strategy, {PLANNER: self._written} if self._own_rounds else {}
 
     def _inner(self, num_nodes: int) -> Decentralized:
-        if not self.traits.samples:
+        if not (self.traits.samples or self._is_sampled):
             return self._planner
-        return self._planner._sampling(min(max(1, self.traits.num_trained(num_nodes)), num_nodes))
+        count = self.traits.num_trained(num_nodes)
+        if self._is_sampled and "num_fit_clients" in self.traits.overridden:
+            count = int(self.traits.strategy.num_fit_clients(num_nodes)[0])
+        return self._planner._sampling(min(max(1, count), num_nodes))
 
     def plan(self, num_nodes: int, num_rounds: int) -> Plan:
         """Return the planner's plan."""
@@ -74,23 +77,42 @@ class KeptStrategy(ProjectStrategy):
     def describe(self) -> str:
         """Return one line about the active nodes, the topology and the project's strategy."""
         name = self.traits.name
-        if self.traits.samples and self._planner._sampling(1) is not self._planner:
+        if self._is_sampled or (self.traits.samples and self._inner(1) is not self._planner):
             return f"as many active nodes as {name} samples, topology: {self.topology}"
         return f"{self._planner.describe()}, with {name}"
 
     def log_plan(self, plan: Plan) -> None:
         """Say what the planner makes of the nodes."""
         self._inner(plan.num_nodes)._log_plan(plan)
-
-    def summary(self) -> None:
-        """Log the options, and warn that the project's weights are not kept."""
-        super().summary()
-        if self._names_weights:
+        if not self._is_sampled:
+            return
+        text = "%d of %d nodes are active in each round, drawn with seed=%d."
+        log(INFO, text, plan.num_slots, plan.num_nodes, self.settings.seed)
+        if not self.traits.extends_fedavg:
             text = (
-                "With %s, all nodes count alike. To weight them by their examples, as FedAvg does, "
-                "write %s; weighting='equal' ends this warning."
+                "num_active is 'sampled', but %s does not extend FedAvg, so the size of its sample "
+                "cannot be observed in advance. If it trains fewer than all nodes, set num_active."
             )
-            log(WARNING, text, self.label, self._sizes.remedy)
+            log(WARNING, text, self.traits.name)
+
+    def _begin(self, resumed: Plan | None) -> None:
+        super()._begin(resumed)
+        if not self._planner._draws_seed:
+            return
+        # From the generator with which Flower samples, so that random.seed repeats a run.
+        seed = getattr(resumed.schedule, "seed", 0) if resumed else random.getrandbits(31)
+        self.settings = replace(self.settings, seed=seed)
+        self._planner.settings = replace(self._planner.settings, seed=seed)
+
+    def _evaluate_every(self, num_rounds: int) -> int:
+        period = self._average_every(num_rounds) or 1
+        every = self.settings.evaluate_every or period
+        if every % period:
+            raise PlanError(
+                f"evaluate_every is {every}, but with average_every the global model exists only "
+                f"every {period} rounds: give a multiple of {period}, or leave evaluate_every out."
+            )
+        return every
 
     def _follow(self, earlier: Plan) -> None:
         self._planner._follow(earlier)
@@ -147,7 +169,7 @@ def _check(project: Any, traits: Traits, planner: Decentralized) -> None:
     if traits.has_optimizer:
         raise PlanError(
             f"{traits.name} has a server optimizer, which needs one exact average, so {name} "
-            f"cannot keep it. {_INSTEAD} Or give {name} a FedAvg, and momentum=0.9."
+            f"cannot keep it. {_INSTEAD} Or give {name} a FedAvg, and momentum=0.7."
         )
     if is_central_dp(project):
         raise PlanError(

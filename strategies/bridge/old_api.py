@@ -171,7 +171,7 @@ def take_place_of(planner: Decentralized) -> OldApiStrategy:
         )
     options: Any = {**planner.settings.changed(), "weighting": planner.settings.weighting}
     share = options.pop("fraction_evaluate", 1.0)
-    if share:
+    if share and not planner.settings.average_every:
         options["evaluate_every"] = planner._evaluate_every(caller.config.num_rounds)
     for option in options.keys() & OF_THE_STRATEGY:
         raise PlanError(

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from logging import WARNING
+from logging import INFO, WARNING
 from math import isclose
 from typing import Any, NoReturn
 
@@ -21,8 +21,8 @@ from ...server_free.arrays.weighting import EQUAL
 from ...server_free.errors import PeerError
 from ...server_free.flower_internals import metrics_of
 from ...server_free.messages import ReplyForm
-from ...server_free.plans import VACANT, Plan, with_turn
-from ...server_free.schedules import Chosen
+from ...server_free.plans import VACANT, Plan, holders, with_turn
+from ...server_free.schedules import AllActive, Chosen
 from ...server_free.support.logs import log, warn_once
 from ..loop.evaluating import Evaluated, add_evaluation, evaluate_at_nodes, evaluation_order
 from ..loop.fetching import mix_again
@@ -30,6 +30,7 @@ from ..loop.preparation import readmit
 from ..loop.segments import SegmentLoop
 from ..loop.start_arguments import StartArguments
 from ..loop.training_run import TrainingRun
+from ..planning.mean_model import may_evaluate_mean
 from ..values.order import Policy, UserRecords
 from ..values.outcome import ProgressChange
 from .arrays.deferred import content_in, deferred, has_numbers_of, is_unread, record_of
@@ -37,6 +38,16 @@ from .arrays.sealed import TrainedModels, Weights
 from .project_strategy import ProjectStrategy
 from .refusals import Refusals
 from .rounds import Reply, Rounds, Sent, records_of
+
+_FURTHER_MEAN = (
+    "The code of %s reads the global model after round %d, between two averages. Each time, the "
+    "nodes wait and send about two more models each. Read it only every %d rounds to avoid that."
+)
+_EVALUATES_MEAN = (
+    "The nodes compute the global model for each evaluation, but do not train from it. "
+    "average_every='auto' is cheaper."
+)
+_EVALUATES_SLOTS = "Before the last round, each node evaluates a local model, not the global one."
 
 
 class PlannedMeans:
@@ -48,6 +59,7 @@ class PlannedMeans:
         self._refusals = refusals
         self.round = run.state.last  # the last one whose replies the strategy has got
         self.fetched: set[int] = set()
+        self._logged: set[str] = set()
         self._handed: list[weakref.ref[Any]] = []
         self._read: list[tuple[Any, ArrayRecord]] = []  # each with what it was
 
@@ -117,6 +129,10 @@ class PlannedMeans:
                 f"{self._strategy.traits.name} needs the mean model of round {round}, but no node "
                 f"has delivered it. The newest one is from round {result.served_round}."
             )
+        plan = run.state.plan
+        if plan.average_every and round < plan.num_rounds and not plan._is_complete_in(round):
+            details = self._strategy.traits.name, round, plan.average_every
+            warn_once(self._logged, "cost", _FURTHER_MEAN, *details, level=INFO)
         self.fetched.add(round)
         is_old = self._strategy.traits.is_old
         return record_of(content_in(result.arrays, is_old)) if is_old else result.arrays
@@ -179,6 +195,7 @@ class PlannedRounds(Rounds):
         """Return the replies of an evaluation after the current round."""
         run, state, round = self._run, self._run.state, self._means.round
         written = self._by_node(sent)
+        of_mean = self._evaluates_mean()
         if not self._policy.waits_for_metrics:
             if round == state.last and not state.is_over:
                 self.complete()
@@ -194,7 +211,7 @@ class PlannedRounds(Rounds):
             state.plan, round, range(state.plan.num_slots)
         )
         able = sorted(slots.keys() & run.roster.evaluating & written.keys())
-        evaluated = _evaluate(run, {node: slots[node] for node in able}, written)
+        evaluated = _evaluate(run, {node: slots[node] for node in able}, written, of_mean)
         self._is_saved = state.is_over
         if able:
             add_evaluation(self._strategy, run, evaluated)
@@ -249,6 +266,18 @@ class PlannedRounds(Rounds):
         """Fetch the mean if code of the project has kept it, before its error ends the run."""
         self._means.fetch_kept()
 
+    def _evaluates_mean(self) -> bool:
+        """Return whether the nodes evaluate the mean model, and say so where it matters."""
+        settings, plan = self._run.spec.settings, self._run.state.plan
+        # Code that only writes the train messages shows by reading it that it needs the mean.
+        is_read = self._strategy.imposes_nodes and bool(self.fetched - {0})
+        of_mean = self._policy.evaluates_mean or (is_read and may_evaluate_mean(settings, plan))
+        is_exact = plan.is_complete and plan._is_linear
+        if not (is_exact or plan.average_every or self._means.round == plan.num_rounds):
+            text = _EVALUATES_MEAN if of_mean else _EVALUATES_SLOTS
+            warn_once(self._warned, text, text, level=INFO)
+        return of_mean
+
     def _by_node(self, sent: Sequence[Sent]) -> dict[int, Sent]:
         for model in {id(one.model): one.model for one in sent}.values():
             self._means.check(model)
@@ -272,6 +301,14 @@ class PlannedRounds(Rounds):
     def _choose(self, round: int, written: Mapping[int, Sent]) -> None:
         """Make the plan of a round fit the nodes that the strategy has written to."""
         run, plan = self._run, self._run.state.plan
+        if self._strategy._is_sampled and len(written) < len(holders(plan, round)):
+            text = (
+                "num_active is 'sampled', but the code of %s trains only %d of the %d active nodes "
+                "in round %d, which could not be observed in advance. Give num_active a number, "
+                "and leave the choice of nodes to Flower's code."
+            )
+            counts = len(written), len(holders(plan, round)), round
+            warn_once(self._warned, "sampled", text, self._strategy.traits.name, *counts)
         if isinstance(plan.schedule, Chosen):
             live = plan.live_in(round) or range(plan.num_nodes)
             nodes = [node for node in written if node in live]
@@ -294,9 +331,10 @@ class PlannedRounds(Rounds):
         run, last = self._run, self._run.state.last
         every = 1 if self._policy.by_round else self._policy.evaluate_every or 1
         is_needed = last > 0 and {last, last - every} - {0} <= self.fetched
+        is_needed = is_needed or self._policy.fetches_mean
         policy = replace(self._policy, fetches_mean=is_needed and not run.runtime.sequential)
         if policy.by_round:
-            policy = replace(policy, pauses=policy.fetches_mean)
+            policy = replace(policy, pauses=policy.pauses or policy.fetches_mean)
         if self._loop.arguments.on_round and _loses_only_round_trips(run):
             policy = replace(policy, length=policy.length or 1)  # it runs in Flower's loop
         evaluations = self._loop.train(policy, lambda _: self._records(written))
@@ -333,17 +371,26 @@ class PlannedRounds(Rounds):
 def policy_for(strategy: ProjectStrategy, plan: Plan, arguments: StartArguments) -> Policy:
     """Return the policy with the longest segments in which no code of the project runs."""
     traits, settings = strategy.traits, strategy.settings
+    is_read = traits.reads_results or arguments.on_round is not None
+    # In Gossip, the mean would cost more than the rounds, so it is computed only for a reader.
+    is_wanted = plan.average_every or is_read or not isinstance(plan.schedule, AllActive)
+    of_mean = bool(is_wanted and strategy.imposes_nodes and may_evaluate_mean(settings, plan))
+    pauses = of_mean and (traits.evaluates or arguments.evaluate_fn is not None)
+    needs_holder = not (plan.average_every or plan.is_complete) or arguments.evaluate_fn is not None
+    policy = Policy(evaluates_mean=of_mean, fetches_mean=pauses and needs_holder)
     if traits.steers_training or isinstance(plan.schedule, Chosen) or not plan.is_known_ahead:
         if settings.max_staleness:
             text = "max_staleness gains nothing, since %s has a say in each round."
             log(WARNING, text, traits.name)
         # That code may also begin to evaluate in a later round.
-        return Policy(evaluate_every=settings.evaluate_every or 1).round_by_round()
+        every = strategy._evaluate_every(plan.num_rounds)
+        return replace(policy.round_by_round(), evaluate_every=every, pauses=pauses)
     # Within a segment, all nodes evaluate, and only those that train next have the model.
     # A secure sum of metrics needs an order of its own, too.
     needs_order = plan.has_idle_nodes or settings.secure
-    waits = traits.steers_evaluation or (traits.evaluates and needs_order)
-    return Policy(
+    waits = pauses or traits.steers_evaluation or (traits.evaluates and needs_order)
+    return replace(
+        policy,
         length=settings.rounds_per_message,
         evaluate_every=arguments.evaluate_every,
         pauses=waits,
@@ -377,10 +424,13 @@ def _replies_to(
 
 
 def _evaluate(
-    run: TrainingRun, evaluators: Mapping[int, int], written: Mapping[int, Sent]
+    run: TrainingRun,
+    evaluators: Mapping[int, int],
+    written: Mapping[int, Sent],
+    of_mean: bool = False,
 ) -> Evaluated:
     """Let the ``evaluators``, node -> slot, evaluate; after the last round, nodes also save."""
-    order = evaluation_order(run, evaluators)
+    order = evaluation_order(run, evaluators, of_mean)
     return evaluate_at_nodes(run, order, records_of({node: written[node] for node in evaluators}))
 
 

@@ -142,6 +142,13 @@ class Traits:
         return self.samples_evaluators
 
     @property
+    def reads_results(self) -> bool:
+        """True if code of the project is handed the mean or the evaluations after a round."""
+        if self.overridden - _SAMPLING or self.setting.has_own_server:
+            return True
+        return self.setting.has_callbacks or self._has_any((*_EVALUATE_METRICS, "evaluate_fn"))
+
+    @property
     def may_average(self) -> bool:
         """True if code of the project may give the replies their weights."""
         # A subclass without a method of its own may still have a property.

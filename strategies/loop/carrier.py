@@ -49,6 +49,7 @@ from ..nodes.interims import Interims
 from ..nodes.messenger import Answers, Meanwhile, Messenger
 from ..nodes.retries import Failing
 from ..nodes.roster import Roster
+from ..planning.mean_model import is_reusable
 from ..runtimes.runtime import Runtime
 from ..values.order import EvaluationOrder, Header, Order, SegmentOrder, Task, UserRecords
 from ..values.spec import RunSpec
@@ -134,6 +135,8 @@ class MessageCarrier:
         run = self._setup(briefing, order.first, order.last, order.model, records, nodes)
         if order.sharing:
             run = replace(run, options=replace(run.options, sharing=order.sharing))
+        if order.from_stored:
+            run = replace(run, stored_rounds=(order.first - 1, *run.stored_rounds))
         segment = order.segment_in(spec.run_no) or secrets.token_hex(4)
         final_key = b""
         if order.signs_final_model:
@@ -251,6 +254,7 @@ class MessageCarrier:
         late = dict.fromkeys(records.late, "it has not replied in time")
         # These become absent only by this order, when the others already wait for them to start.
         unreached = dict.fromkeys(self.runtime.unreached(), "the ServerApp does not reach it")
+        stores = self.runtime.deployed and is_reusable(spec, briefing.plan, last)
         return RunSetup(
             training=spec.training,
             attempt=RunAttempt(
@@ -282,6 +286,7 @@ class MessageCarrier:
             ),
             layout=layout,
             ordered=ordered,
+            stored_rounds=(last,) if stores else (),
         )
 
     def _message(self, request: WorkRequest, records: UserRecords, briefing: Briefing) -> Message:

@@ -13,15 +13,20 @@ from msgspec.structs import replace
 
 from ...server_free.flower_internals import metrics_of
 from ...server_free.messages import RECORD
+from ...server_free.plans import stored_slots
 from ...server_free.runs.rows import Metrics
-from ...server_free.support.logs import log
+from ...server_free.support.logs import log, node_list
 from ..nodes.replies import ByRound
-from ..planning.mean_model import is_shared
+from ..planning.mean_model import is_reusable, is_shared
 from ..values.order import EvaluationOrder, EvaluationTask, UserRecords
 from ..values.outcome import MetricChange, NodeChange
+from .fetching import all_have_mean, mix_again
 from .training_run import TrainingRun
 
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
+
+
+_WITHOUT_MEAN = "The global model of round %d has not arrived, so %s evaluated a slot's model."
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,14 +39,40 @@ class Evaluated:
     metrics: dict[int, Metrics]
 
 
-def evaluation_order(run: TrainingRun, evaluators: Mapping[int, int]) -> EvaluationOrder:
+def _provide_mean(run: TrainingRun) -> bool:
+    """Have the mean of the last round computed for its evaluation, unless that was done.
+
+    Returns True if the evaluators must get it from its holder, since the slots have other models.
+    """
+    state = run.state
+    if state.plan._is_complete_in(state.last) and state.last not in run.collected.sketches:
+        mix_again(run, with_mean=bool(run.runtime.network))
+    if all_have_mean(run):
+        return False
+    if run.collected.holder is None:
+        mix_again(run, with_mean=True)
+    if run.collected.holder is None:
+        log(WARNING, _WITHOUT_MEAN, state.last, "all nodes")
+    return True
+
+
+def evaluation_order(
+    run: TrainingRun, evaluators: Mapping[int, int], of_mean: bool = False
+) -> EvaluationOrder:
     """Return the order for the ``evaluators``, node -> slot, after the last round so far.
 
-    At the end of the run, they evaluate the mean model if all are to get it. Nodes that save final
-    models then do so. In a deployment, nobody mixes again for the slots whose models were offered.
+    They evaluate the mean model with ``of_mean``, after a global average, and at the end of the run
+    if all are to get it. Nodes that save final models then do so. In a deployment, nobody mixes
+    again for the slots whose models were offered.
     """
     spec, state, plan, round = run.spec, run.state, run.state.plan, run.state.last
-    tasks = {node: EvaluationTask(slot=slot) for node, slot in evaluators.items()}
+    from_holder = state.is_over and is_shared(spec, plan)
+    slots = dict(evaluators)
+    if evaluators and round and not state.is_over:
+        from_holder = (of_mean or plan._averages(round)) and _provide_mean(run)
+        if is_reusable(spec, plan, round) and all_have_mean(run):
+            slots |= stored_slots(plan, round)
+    tasks = {node: EvaluationTask(slot=slots[node]) for node in evaluators}
     save_as = run.carrier.strategy if state.is_over and spec.has_final_model else ""
     for node in run.planner.saving(spec) if save_as else ():
         tasks.setdefault(node, EvaluationTask(slot=node % plan.num_slots, evaluate=False))
@@ -51,8 +82,11 @@ def evaluation_order(run: TrainingRun, evaluators: Mapping[int, int]) -> Evaluat
         stored = {slot for slot in run.collected.offered if active[slot] in run.roster.live}
         tasks = {node: replace(one, is_offered=one.slot in stored) for node, one in tasks.items()}
     holder = run.collected.holder
-    if holder is None or not (state.is_over and is_shared(spec, plan)):
+    if holder is None or not from_holder:
         return EvaluationOrder(round=round, tasks=tasks, save_as=save_as)
+    if not state.is_over:  # the nodes pass on only the final model
+        tasks = {node: replace(task, holders=[holder]) for node, task in tasks.items()}
+        return EvaluationOrder(round=round, tasks=tasks, digest=state.result.digest)
     sources = run.planner.mean_sources(spec, state, list(tasks), holder)
     for node, task in tasks.items():
         tasks[node] = replace(task, holders=list(dict.fromkeys([sources[node], holder])))
@@ -64,6 +98,9 @@ def evaluation_order(run: TrainingRun, evaluators: Mapping[int, int]) -> Evaluat
 def evaluate_at_nodes(run: TrainingRun, order: EvaluationOrder, records: UserRecords) -> Evaluated:
     """Have an order for an evaluation carried out."""
     answers = run.carry_out(order.only(records.by_node), records)
+    lacking = [node for node, one in answers.reports.items() if one.report.evaluations.lacks_mean]
+    if lacking and not run.state.is_over:  # the verdict names those without the final model
+        log(WARNING, _WITHOUT_MEAN, order.round, node_list(lacking))
     replies = dict(answers.replies)
     contents: dict[int, RecordDict] = {}
     metrics: dict[int, Metrics] = {}

@@ -10,6 +10,8 @@ from functools import partial
 from itertools import islice
 from logging import DEBUG, INFO, WARNING
 
+from msgspec import structs
+
 from ...server_free.algorithms.registry import warn_of_bias
 from ...server_free.errors import CheckpointError, NoNodesLeft, PeerUnreachable
 from ...server_free.messages import FROM_SCRATCH, MIXER_FAILED
@@ -39,7 +41,7 @@ from .evaluating import (
     evaluate_at_server,
     evaluation_order,
 )
-from .fetching import holder_leaves, mix_again
+from .fetching import can_start_from_stored, holder_leaves, mix_again
 from .hooks import Hooks
 from .minimum import Minimum
 from .preparation import connect, leave_out_unreached, readmit
@@ -196,6 +198,7 @@ class SegmentLoop:
         unfinished = run.checkpointer.unfinished
         if unfinished and not policy.by_round:  # its length came from a measured time
             order = unfinished.with_all()
+        order = structs.replace(order, from_stored=can_start_from_stored(run))
         records = configure(order)  # what the user's code writes for each node
         order = order.only(records.by_node)
         metrics = SegmentMetrics(self.strategy, run, order)

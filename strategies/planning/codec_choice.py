@@ -123,7 +123,7 @@ def _safe_codecs(settings: Settings, plan: Plan) -> tuple[str, ...]:
         return CHOICE[:2]
     # A node that was idle lacks the last average, and would have to fetch it.
     may_differ = plan.has_idle_nodes or not plan._is_linear or settings.max_staleness
-    return EXACT_CHOICE if plan.is_complete and not may_differ else CHOICE
+    return EXACT_CHOICE if plan.is_complete and not (may_differ or plan.average_every) else CHOICE
 
 
 def _usual_times(measured: Measured) -> tuple[float, float]:

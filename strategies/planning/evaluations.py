@@ -57,7 +57,7 @@ class Evaluators:
     def sample(self, plan: Plan, round: int, slots: Sequence[int] = ()) -> dict[int, int]:
         """Return the sample of :meth:`candidates` that evaluates after ``round``."""
         settings = self.settings
-        if settings.pools_metrics and plan.has_idle_nodes:
+        if (settings.pools_metrics or plan.average_every) and plan.has_idle_nodes:
             slots = slots or range(plan.num_slots)
         holders = self.candidates(plan, round, slots)
         if settings.pools_metrics and settings.fraction_evaluate < 1:

@@ -6,8 +6,11 @@ from collections.abc import Callable, Iterable, Mapping
 
 from msgspec.structs import replace
 
+from ...server_free.algorithms import DSGD, Momentum
+from ...server_free.compression.codec import NONE
 from ...server_free.messages import MeanTeam
 from ...server_free.plans import VACANT, Plan
+from ...server_free.schedules import AllActive, Teleport
 from ...server_free.topologies import num_parts
 from ..settings import Settings
 from ..values.order import Task
@@ -23,13 +26,39 @@ def is_shared(spec: RunSpec, plan: Plan) -> bool:
     Nodes that exchange no models, as with the topology "alone", do not do so at the end either.
     Nor is a mean forced on nodes that mix by the user's rule.
     """
-    if not spec.has_common_model or not spec.settings.final_average or plan.mixer:
+    return spec.has_common_model and _may_share(spec.settings, plan)
+
+
+def may_evaluate_mean(settings: Settings, plan: Plan) -> bool:
+    """Return whether nodes may be sent the mean to evaluate; those of a secure run all have it."""
+    return not (plan.robust or settings.secure) and _may_share(settings, plan)
+
+
+def _may_share(settings: Settings, plan: Plan) -> bool:
+    if not settings.final_average or plan.mixer:
         return False
     return plan._has_decided_rows or num_parts(plan.topology, range(plan.num_slots)) == 1
 
 
-def is_common(plan: Plan, in_parts: bool) -> bool:
+def is_reusable(spec: RunSpec, plan: Plan, round: int) -> bool:
+    """Return whether the next round can start from the average that a pause has computed.
+
+    It must have the bits that the next holders would compute, and be all that they mix.
+    """
+    if plan._averages(round):
+        return True
+    settings = spec.settings
+    if settings.codec != NONE or settings.secure or settings.travelling or settings.max_staleness:
+        return False
+    is_planned = type(plan.schedule) in (AllActive, Teleport) and plan.is_known_ahead
+    is_plain = plan._is_linear and type(plan.algorithm) in (DSGD, Momentum)
+    return plan.is_complete and is_planned and is_plain
+
+
+def is_common(plan: Plan, round: int, in_parts: bool) -> bool:
     """Return whether a holder that mixes all models of a round has their mean, and knows it."""
+    if plan._averages(round):
+        return True
     algorithm = plan.algorithm
     has_own_state = algorithm.own and not algorithm.steps_after_mixing
     return in_parts and plan.is_complete and not has_own_state

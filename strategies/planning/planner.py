@@ -122,7 +122,7 @@ class OrderPlanner:
         if not serving or plan.robust or self.runtime.sequential:
             return tasks
         active = plan.active(round)
-        holder = self.averagers([active[slot] for slot in serving])[0]
+        holder = self.averagers([active[slot] for slot in serving], plan._averages(round))[0]
         team = self.mean_team(spec, plan, round, serving, cutting)
         return mean_model.with_mean(tasks, team, holder)
 
@@ -141,13 +141,15 @@ class OrderPlanner:
         """Return those of ``slots`` whose models go into their mean."""
         return mean_model.spread(slots, spec.settings, self.runtime.time.is_online)
 
-    def averagers(self, nodes: Iterable[int]) -> list[int]:
+    def averagers(self, nodes: Iterable[int], by_slot: bool = False) -> list[int]:
         """Return the nodes in the order in which they are asked to compute a mean.
 
-        Those come first that stay, and can connect with most others.
+        Those come first that stay, and can connect with most others. Nodes that are given
+        ``by_slot`` otherwise keep their order: a mean has the counters of the lowest slot.
         """
         leaving, lacking = self.arrivals.leaving(), self.roster.connections.num_unreachable()
-        return sorted(nodes, key=lambda node: (node in leaving, lacking[node], node))
+        given = nodes if by_slot else sorted(nodes)
+        return sorted(given, key=lambda node: (node in leaving, lacking[node]))
 
     def saving(self, spec: RunSpec) -> set[int]:
         """Return the live nodes that save a final model."""

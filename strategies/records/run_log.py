@@ -50,6 +50,18 @@ SILENCE_S = 60.0
 _FEWEST_ROWS = 4
 
 
+def log_averages(plan: Plan) -> None:
+    """Say which rounds end with a global average, if ``average_every`` asks for any."""
+    if not plan.average_every:
+        return
+    if plan.is_complete:
+        text = "Every round ends with the exact mean, as with FedAvg (average_every=%d)."
+        log(INFO, text, plan.average_every)
+    else:
+        text = "The nodes gossip, and take the exact mean every %d rounds and in the last (%s)."
+        log(INFO, text, plan.average_every, f"average_every={plan.average_every}")
+
+
 class RunLog:
     """The log of one call of ``start``, through Flower's logger.
 

@@ -273,7 +273,7 @@ class _Trace:
     def _as_planned(self, turn: Lineup, mixed: Floats, unread: Collection[int]) -> Floats:
         """Return ``mixed @ W`` for readers that have got all models but the ``unread`` ones."""
         plan, size = self._plan, self._plan.num_slots
-        if plan.is_complete and (turn.examples.any() or not self._is_weighted):
+        if plan._is_global(turn.round) and (turn.examples.any() or not self._is_weighted):
             # All rows are the same, and with thousands of slots W would not fit into memory.
             weights = turn.examples if self._is_weighted else 1.0 * (turn.nodes != VACANT)
             rest = 0.0 if self._is_weighted else len(unread) / (weights.sum() or 1.0)

@@ -8,6 +8,7 @@ codec and without missing models. Only their number is that of a deployment:
   then fetch 2 (g - 1) models (:mod:`.trees`), which count in equal shares.
 - The nodes mix a round at most once more, for the mean and all evaluations. If the ServerApp does
   not wait for an evaluation, that takes the model of the next training and has no order.
+- After a complete round, the next one starts from that mixing, unless a model was missing in it.
 - The trainers compute the mean that a project's strategy has ordered, and a node keeps it.
 - Each node gets the initial model with its first order that needs it, and one order for each
   segment. The segments are those of quick rounds.
@@ -20,16 +21,16 @@ with each order, and the final model for a site that only saves it.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from ...server_free.arrays import parts
 from ...server_free.arrays.mean_trees import num_parts
 from ...server_free.arrays.sketches import NUM_BUCKETS
-from ...server_free.plans import has_repeats, holders
+from ...server_free.plans import Plan, has_repeats, holders, stored_slots
 from ...server_free.sections.ordered_models import COPIES, ModelAtNodes
 from ..nodes.messenger import Answers
-from ..planning.mean_model import is_common
+from ..planning.mean_model import is_common, is_reusable
 from ..planning.scheduler import SegmentScheduler
 from ..values.order import EvaluationOrder, Order, Policy, SegmentOrder
 from ..values.spec import RunSpec
@@ -49,6 +50,7 @@ class DeployedTraffic:
     _segment_end: int = 0
     _needs_initial: bool = True  # as at the beginning of the deployment's latest order
     _mixed_again: int = 0  # the latest round that its own holders have mixed
+    _evaluators: Collection[int] = ()  # the nodes that have evaluated it since
     _having: tuple[int, set[int]] = (-1, set())  # the latest ordered model, and who has it
 
     def moved(self, state: RunState, order: Order, answers: Answers, simulated: Moved) -> Moved:
@@ -111,39 +113,76 @@ class DeployedTraffic:
         """Return node -> its bytes for an order that mixes by the plan, up to round ``last``."""
         plan = state.plan
         whole, real = Counter[int](), Counter[int]()  # the models of each node, here and there
+        exact = Counter[int]()  # further ones there, which no codec shortens
+        cutting = parts.cutting_in(state.cuttings, last)
         again = {node: task.slot for node, task in order.tasks.items() if task.slot >= 0}
         if isinstance(order, EvaluationOrder):
             pauses = self.policy.pauses_after(last, plan.num_rounds)
             if not (pauses or self.policy.waits_for_metrics):
                 return {}
             if not plan._is_linear or any(task.holders for task in order.tasks.values()):
-                return fetched
+                having = holders(plan, last) if self._is_common(state, last) else ()
+                return {node: size for node, size in fetched.items() if node not in having}
             if not pauses and self._mixed_again != last:  # no models are stored, so each node mixes
                 self._mixed_again = last
                 return fetched
-            real.update(node for node, slot in again.items() if plan.slot(node, last) != slot)
+            exact.update(node for node, slot in again.items() if plan.slot(node, last) != slot)
         else:
             for round in range(max(1, order.first - 1), last):
                 readers = holders(plan, round + 1)
                 whole.update(self._models(state, readers, round, together=False))
-                real.update(self._models(state, readers, round, together=True))
+                if self._is_stored(state, round):
+                    exact.update(self._handed_over(plan, round))
+                else:
+                    real.update(self._models(state, readers, round, together=True))
             for node, task in order.tasks.items():
-                if task.average:
+                if len(task.average) > 1:
                     whole[node] += len(task.average) - 1
-                    if not is_common(plan, bool(self._group(state, task.average[0], last))):
+                    if not self._is_common(state, last):
                         # In parts, it also fetches the sums that the others own.
-                        cutting = parts.cutting_in(state.cuttings, last)
                         count = num_parts(plan, last, self.spec.model_bytes, cutting)
                         real.update({node: len(task.average) - 1 / max(1, count)})
+
         if again and last:
             whole.update(self._models(state, again, last, together=False))
             if self._mixed_again != last:
-                self._mixed_again = last
-                real.update(self._models(state, holders(plan, last), last, plan.is_complete))
-        if whole == real or not whole.total():
+                self._mixed_again, self._evaluators = last, ()
+                real.update(self._models(state, holders(plan, last), last, plan._is_global(last)))
+                if plan._averages(last) and self._group(state, min(again.values()), last):
+                    averages = {node: 1 - 1 / len(again) for node in again}
+                    real.subtract(averages)
+                    exact.update(averages)
+            if isinstance(order, EvaluationOrder):
+                self._evaluators = again
+        if (whole == real and not exact) or not whole.total():
             return fetched
-        size = sum(fetched.values()) / whole.total()
-        return {node: size * number for node, number in real.items()}
+        size, exact_size = (
+            sum(fetched.values()) / whole.total(),
+            cutting.size(self.spec.model_bytes),
+        )
+        return {node: size * real[node] + exact_size * exact[node] for node in {*real, *exact}}
+
+    def _is_common(self, state: RunState, round: int) -> bool:
+        """Return whether all holders of a round have its mean after they have mixed."""
+        slot = min(holders(state.plan, round).values(), default=0)
+        in_parts = bool(self._group(state, slot, round))
+        return is_common(state.plan, round, in_parts) and not state.lacks_models(round)
+
+    def _is_stored(self, state: RunState, round: int) -> bool:
+        """Return whether the next round starts from the average that a pause has stored."""
+        pauses = self.policy.pauses_after(round, state.plan.num_rounds)
+        if not (pauses and self._mixed_again == round):
+            return False
+        return is_reusable(self.spec, state.plan, round) and not state.lacks_models(round)
+
+    def _handed_over(self, plan: Plan, round: int) -> dict[int, int]:
+        """Return node -> the models that it then fetches: the average, and the slot's state."""
+        found, stored = {}, stored_slots(plan, round)
+        for node, slot in holders(plan, round + 1).items():
+            if plan.slot(node, round) != slot:
+                lacks_average = stored[node] == slot and node not in self._evaluators
+                found[node] = lacks_average + len(plan.algorithm.own)
+        return found
 
     def _models(
         self, state: RunState, readers: Mapping[int, int], round: int, together: bool

@@ -34,6 +34,8 @@ class Policy:
     """True if an evaluation has an order of its own, and is not part of the next segment."""
     fetches_mean: bool = False
     """True if the ServerApp gets the mean model in each pause, and not only at the end."""
+    evaluates_mean: bool = False
+    """True if the nodes evaluate the mean model also after rounds that end with sparse mixing."""
 
     def round_by_round(self) -> Policy:
         """Return the policy with an order for each training and each evaluation."""
@@ -87,6 +89,8 @@ class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """The rounds whose mixed models the nodes evaluate within the segment."""
     pauses: bool = False
     """True if the ServerApp needs models or metrics of the last round before the next order."""
+    from_stored: bool = False
+    """True if the first round starts from the average that the holders before it have stored."""
     signs_final_model: bool = False
     """True if nodes that are away at the end can get the final model from others later."""
     probed: frozenset[int] = frozenset()

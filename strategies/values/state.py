@@ -79,6 +79,10 @@ class RunState:
         """The latest round that the nodes have reported, also in the middle of a segment."""
         return max(self.last, self.reached)
 
+    def lacks_models(self, round: int) -> bool:
+        """Return whether any node has done without a model of this round."""
+        return any(one.round == round for one in reversed(self.result.missing_models))
+
     def exchanged(self, fetched: Mapping[int, int]) -> dict[int, int]:
         """Return round -> bytes since the start of the run, given those of the running segment."""
         before = self.result.traffic.bytes_between_clients

@@ -1,6 +1,7 @@
 """Converted projects of Flower's old API, with Gossip and Teleportation on real SuperNodes."""
 
 import json
+import re
 
 import numpy as np
 import pytest
@@ -94,7 +95,6 @@ client = Client(parser.parse_args().partition_id).to_client()
 fl.client.start_client(server_address="127.0.0.1:8080", client=client)
 """,
 }
-PLANNERS = {"gossip": Gossip(), "teleportation": Teleportation(2)}
 
 
 def train(z, node, round):
@@ -117,7 +117,11 @@ def test_it_saves_the_means_of_the_reference(link, files, strategy, tmp_path):
     run_command(["convert", str(project), "--apply", "--strategy", strategy])
     text = run_app(project, link).text
     saved = [json.loads(line[5:]) for line in text.splitlines() if line.startswith("mean:")]
-    plan = PLANNERS[strategy].plan(NODES, ROUNDS)
+    planner = Gossip("complete")  # so short a run averages in every round
+    if strategy == "teleportation":
+        seed = int(re.search(r"drawn with seed=(\d+)", text)[1])
+        planner = Teleportation(2, "complete", seed=seed)
+    plan = planner.plan(NODES, ROUNDS)
     wanted = [dense(plan, [1.0, -2.0], train, t + 1).mean(axis=0) for t in range(ROUNDS)]
     np.testing.assert_allclose(saved, wanted, rtol=1e-9)
     assert "runtime: deployment" in text

@@ -74,8 +74,7 @@ def test_a_simulation_counts_the_bytes_of_real_peers(strategy, size, reads_mean)
 
 @pytest.mark.parametrize(
     ("kind", "nodes", "models"),
-    # The last run's nodes also fetch the final model to evaluate it, from the one that has sent it.
-    [(Subclass, 4, ROUNDS * 12), (Subclass, 8, ROUNDS * 14), (FedAvg, 8, ROUNDS * 14 + 7)],
+    [(Subclass, 4, ROUNDS * 12), (Subclass, 8, ROUNDS * 14), (FedAvg, 8, ROUNDS * 14)],
 )
 def test_many_nodes_count_as_if_they_averaged_in_parts(kind, nodes, models, tmp_path) -> None:
     traffic = run(fedavg(kind, nodes, folder=tmp_path), SMALL, nodes).traffic

@@ -111,7 +111,7 @@ class AllReduce:
         """Return the nodes that average the models of a slot's row in parts now, if any do."""
         is_closing = company == Company.HOLDERS
         row = self.plan.row(slot, round)
-        if company == Company.ALONE or not row or (is_closing and not self.plan.is_complete):
+        if company == Company.ALONE or not row or (is_closing and not self.plan._is_global(round)):
             return None
         if self.parts.group(slot, round):
             return self.parts.team(slot, round, is_closing)
@@ -166,12 +166,13 @@ class AllReduce:
         listed = missing_models(self._reasons(walk, missing), self.link.context.node, slot, used)
         # A failed training is missing at all nodes, but any other model perhaps only at this one.
         lacks_only_failed = is_weighted and all(one.kind == FAILED for one in listed)
+        is_all = not private or self.plan._averages(round)  # momentum is no part of the model
         return Mixed(
             dict(private) | average,
             round + 1,
             missing=listed,
             heard=self._heard(walk),
-            is_common=not private and (lacks_only_failed or not missing),
+            is_common=is_all and (lacks_only_failed or not missing),
         )
 
     def _reasons(self, walk: Walk, missing: frozenset[int]) -> NotArrived:

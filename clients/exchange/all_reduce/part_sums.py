@@ -7,7 +7,7 @@ read few of the models themselves, what a typical one has noted.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import mode
 
@@ -130,12 +130,12 @@ class PartSums:
         if slot == self.slot and self._rest is not None:
             return self._rest
         round = self.team.round
-        source = Source(slot, self.parts.plan.active(round)[slot], 0.0)
-        (answer,) = self.fetcher.fetch_parts([(source, self.parts.with_rest(slot, round))], round)
+        id = ModelId(round, slot, self.parts.plan.active(round)[slot])
+        answer = self.fetcher.with_counters(id)
         self.heard |= heard_in(answer)
         if isinstance(answer, Missing):
             return None
-        self.transfers[source.node] += 1
+        self.transfers[id.node] += 1
         return _without_floats(answer.model)
 
     def _child_owners(self, cell: Cell, place: int, attempt: Attempt) -> dict[Cell, int]:
@@ -187,8 +187,11 @@ class PartSums:
         terms = self._new_terms()
         terms.missing.update(attempt.without.intersection(slots))
         not_arrived = []
-        for source in self._sources(cell, place, attempt):
-            answer = next(answers)
+        found: Iterable[tuple[Source, ValidModel | Missing]]
+        found = zip(self._sources(cell, place, attempt), answers, strict=False)
+        if self.parts.plan._averages(team.round):  # for the same bits as with whole models
+            found = sorted(found, key=lambda pair: pair[0].slot)
+        for source, answer in found:
             self.heard |= heard_in(answer)
             terms.add_model(source, answer)
             if isinstance(answer, Missing):

@@ -171,7 +171,9 @@ class Walk:
         exact = frozenset(floats)
         # An algorithm with state would keep this error, which the other nodes cannot know. The
         # result of a closing team is not trained again, so nothing would make up for it.
-        if not (self.sums.parts.plan.algorithm.keeps_errors or team.is_closing):
+        # A global average must not depend on whether the run has paused for it.
+        plan = self.sums.parts.plan
+        if not (plan.algorithm.keeps_errors or team.is_closing or plan._averages(team.round)):
             exact -= average.rounded
         fragile = self.compressor.handling(floats, self.sums.options.roles).fragile
         encoded = self.compressor.encode(

@@ -422,11 +422,12 @@ class TrainingState:
 
         The next segment names them, and the models are then like any other, unless several nodes
         share this peer. Mixed models, means and the kept sums of an average serve only between two
-        segments, so they are dropped; returns their ids.
+        segments, so they are dropped; returns their ids. An average from which the segment starts
+        was not published as kept, and stays for its reader.
         """
         # The rounds of faster nodes on this peer would push them out before their node reads them.
         is_shared = any(one.newest for other, one in self._nodes.items() if other != node)
-        between = set(filter(self._is_between, self.ids()))
+        between = {id for id in self.ids() if self._is_between(id, round)}
         for id, held in self._rounds.get(round, {}).items():
             # If the strategy discards the next round, the nodes need an ordered model again.
             is_ordered = id.kind in (Kind.ORDERED, Kind.BESIDE)
@@ -435,10 +436,12 @@ class TrainingState:
                 held.readers = set(readers) - {node}
         return self.drop(lambda id: id.node == node and id.round <= round and id in between)
 
-    def _is_between(self, id: ModelId) -> bool:
-        """Return whether a model serves only between two segments."""
-        is_closing_sum = id.kind == Kind.AVERAGE and self._rounds[id.round][id].keep
-        return is_closing_sum or id.kind in (Kind.MIXED, Kind.MEAN)
+    def _is_between(self, id: ModelId, last: int) -> bool:
+        """Return whether a model has served its purpose when the segment after ``last`` begins."""
+        is_kept = self._rounds[id.round][id].keep
+        if id.kind in (Kind.MIXED, Kind.MEAN):
+            return is_kept or id.round < last
+        return id.kind == Kind.AVERAGE and is_kept
 
     def free(self, ids: Iterable[ModelId], new: ModelId) -> list[ModelId]:
         """Free the parts and sums that ``new`` replaces; return the ids of those that are dropped.

@@ -15,7 +15,7 @@ import numpy as np
 from ....addons.secure.sizes import SumSizes
 from ...arrays import mean_trees, speeds
 from ...errors import NoNodesLeft
-from ...plans import VACANT, Plan
+from ...plans import VACANT, Plan, stored_slots
 from ...runs.devices import DeviceStates
 from ...uplinks import with_speeds
 from .clock import Clock
@@ -98,6 +98,8 @@ class Segment(NamedTuple):
         Returns the nodes whose mean the server gets then, given that exchange.
     sends_initial : bool
         Whether its nodes need the initial model.
+    reuses : bool
+        Whether they can start from the result of that exchange, if no model was missing in it.
     """
 
     last: int
@@ -105,6 +107,7 @@ class Segment(NamedTuple):
     mixes: bool = False
     serving: Callable[[Step], Sequence[int]] | None = None
     sends_initial: bool = True
+    reuses: bool = False
 
 
 Segments = Callable[[int, float], Segment]
@@ -126,6 +129,7 @@ class Pause(NamedTuple):
     between: int = 0
     through: int = 0
     summed: SumEnd | None = None
+    s_per_byte: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,6 +281,8 @@ class AppTimeline(Timeline):
         ]
         training_s, transfer_s = max(times, key=sum, default=(0.0, 0.0))
         s_per_byte = transfer_s / (self._model_bytes.pop(current.number - 1, 0.0) or 1.0)
+        if pause and self._segment.reuses:
+            s_per_byte = pause.s_per_byte
         server_bytes, self._server_bytes = self._server_bytes, 0
         summed = self._averages.sum_end(current.number)
         return Played(step, server_bytes, training_s, s_per_byte, pause, summed)
@@ -465,11 +471,12 @@ class AppTimeline(Timeline):
         played = self._ending(before, self._averages.speeds)
         exchange, summed = played.step, played.summed
         if segment.serving is None:
-            return Pause(exchange.mixed_s + latency_s, exchange, summed=summed)
+            return Pause(exchange.mixed_s + latency_s, exchange, 0, 0, summed, played.s_per_byte)
         sizes = self._costs.of(before.round, before.plan.active(before.round))[:, 3]
         holders = segment.serving(exchange)
         back_s, between, through = self.way_back(holders, before.round, round(sizes.max()))
-        return Pause(exchange.mixed_s + max(back_s, latency_s), exchange, between, through, summed)
+        end_s = exchange.mixed_s + max(back_s, latency_s)
+        return Pause(end_s, exchange, between, through, summed, played.s_per_byte)
 
     def _segment_end(self, first: int) -> int:
         if first > self._plan.num_rounds:
@@ -522,6 +529,30 @@ class AppTimeline(Timeline):
         pause = self._pause if self._pause and self._pause.exchange.round == round.number else None
         played = pause.summed if pause else None
         return self._averages.add_secure(self._clock, before, round, sizes, self._secure, played)
+
+    def _starts_from_pause(self, round: RoundJobs) -> bool:
+        """Return whether the pause before a round has left the same average at all its slots."""
+        if not (self._pause and self._segment.reuses):
+            return False
+        exchange = self._pause.exchange
+        if exchange.round != round.number or exchange.missing.by_reader:
+            return False
+        before = self._rounds[round.number - 1].jobs
+        nodes = {job.node.node for job in before.values()}
+        staying = set(exchange.active).intersection(self._plan.live_in(round.number) or nodes)
+        return nodes <= staying and round.jobs.keys() <= before.keys()
+
+    def _connect_all(self, before: RoundJobs, round: RoundJobs, sizes: SlotBytes) -> None:
+        if not self._starts_from_pause(round):
+            super()._connect_all(before, round, sizes)
+            return
+        # A slot's new holder fetches its state, and the average unless it has a copy.
+        sizes = sizes._replace(model=sizes.exact)
+        without_models = sizes._replace(model=[0] * len(sizes.model))
+        stored = stored_slots(self._plan, before.number)
+        for slot, job in round.jobs.items():
+            has_copy = stored[job.node.node] != slot
+            self._connect(before.jobs, [slot], job, without_models if has_copy else sizes)
 
     def _add_inputs(self, round: RoundJobs) -> None:
         super()._add_inputs(round)

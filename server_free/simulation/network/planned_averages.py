@@ -49,7 +49,8 @@ class PlannedAverages:
     ) -> dict[int, Exchange]:
         """Create the exchanges whose readers are the jobs of ``round``, and return them by slot."""
         averages = self._by_round[round.number] = {}
-        if not self.whole_bytes or (before.number == plan.num_rounds and not plan.is_complete):
+        is_last = before.number == plan.num_rounds
+        if not self.whole_bytes or (is_last and not plan._is_global(before.number)):
             return averages
         holders = [job.node.node for job in before.jobs.values()]
         cutting = cutting_on(clock.network, holders, max(sizes.exact))
@@ -150,11 +151,12 @@ class PlannedAverages:
         sent = ceil(fmean([one.model_bytes for one in members if one.model_bytes] or [0]))
         # An algorithm with state would keep a codec's error, and so would the final model.
         is_exact = plan.algorithm.keeps_errors or round.number > plan.num_rounds
+        is_exact = is_exact or plan._averages(before.number)
         group = Group(members, num_parts, exact, average_bytes=exact if is_exact else sent)
         top = self.speeds.tree(group, min(round.number, plan.num_rounds))
         # Nodes that return fetch the averages too, unless peers keep those only for the owners.
         readers = {place for place, member in enumerate(members) if member.reader}
-        if plan.is_complete and (top.children or not readers <= set(top.owners)):
+        if plan._is_global(before.number) and (top.children or not readers <= set(top.owners)):
             returned = (job for slot, job in round.jobs.items() if slot not in before.jobs)
             group = group._replace(guests=[GroupMember(job.slot, None, job, 0) for job in returned])
         average = TreeAverage(clock, group, top, before.number, clock.count_down)

@@ -179,6 +179,8 @@ class Compression:
 
         Each part is compressed by the node that averages it, and all of the group see the result.
         """
+        if plan._averages(round):  # a global average is passed on as it is
+            return
         slots = range(plan.num_slots)
         cutting = self._cutting(plan, round)
         found = {parts.group(plan, slot, round, self._whole_bytes, cutting) for slot in slots}

@@ -32,7 +32,7 @@ from ...compression import coded_bytes
 from ...compression.codec import NONE, Codec
 from ...errors import PlanError
 from ...options import Place, refuse
-from ...plans import Plan
+from ...plans import Plan, auto_period
 from ...runs.devices import DeviceStates
 from ...runs.verdict import Verdict, few_trainers
 from ...support.logs import log
@@ -273,7 +273,7 @@ def simulate(
             "network, or leave max_seconds out."
         )
     if evaluate_every is None:
-        evaluate_every = options.evaluate_every or max(1, math.ceil(num_rounds / 10))
+        evaluate_every = options.evaluate_every or plan.average_every or auto_period(num_rounds)
     evaluate_every = check_int("evaluate_every", evaluate_every)
     training = Trainer(
         plan,

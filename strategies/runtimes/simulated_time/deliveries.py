@@ -62,7 +62,7 @@ class Deliveries:
             return None
         round = self.step.round - 1
         row = self.plan.row(reader, round)
-        if self.plan.is_complete and not self.allows_stale:
+        if self.plan._is_global(round) and not self.allows_stale:
             missing, older = self._missing_in_complete(reader), dict[int, int]()
         else:
             missing, older = self._gaps_in(row, reader)
@@ -148,8 +148,9 @@ class Deliveries:
 
     def _alike(self, gaps: Mapping[int, Arrived]) -> list[int]:
         """Return the readers of a large exact average that lack the usual models, but not all."""
-        size = len(self.plan.row(0, self.step.round - 1))
-        if not (gaps and self.plan.is_complete and size > MOST_READERS) or self.allows_stale:
+        round = self.step.round - 1
+        size = len(self.plan.row(0, round))
+        if not (gaps and self.plan._is_global(round) and size > MOST_READERS) or self.allows_stale:
             return []
         distinct = {id(one.missing): one.missing for one in gaps.values()}
         usual = distinct[mode(id(one.missing) for one in gaps.values())].keys()

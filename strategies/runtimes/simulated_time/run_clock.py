@@ -29,7 +29,8 @@ What is charged:
   also if the round is repeated.
 - With ``evaluate_fn``, ``should_stop`` or an overridden ``configure_evaluate``, each evaluation
   ends a segment, and the nodes exchange their models once more. For ``evaluate_fn``, their mean
-  then goes to the server like the final one.
+  then goes to the server like the final one. After a complete round in which no model was missing,
+  the next round starts from that exchange. The transfers to nodes that only evaluate are free.
 - A node that needs the first model gets it at the start of a segment in which it is active. In the
   end, the nodes add up their models (:mod:`.mean_trees`), and one uploads the mean. Each level of
   the trees begins when the one before has ended. After an average in parts on a complete graph,
@@ -119,7 +120,7 @@ from ...control.machine.terms import LEASE_S
 from ...nodes.messenger import Answers
 from ...planning.codec_choice import CodecChoice
 from ...planning.initial_model import is_needed_after
-from ...planning.mean_model import held_slots, is_common, spread
+from ...planning.mean_model import held_slots, is_common, is_reusable, spread
 from ...planning.scheduler import SegmentScheduler
 from ...results import TrafficTotal
 from ...values.order import Policy
@@ -165,6 +166,7 @@ class DeploymentSegments:
         self.begun: dict[int, Segment] = {}
         self.needs_initial = True
         self._spec = spec
+        self._plan = plan
         self._scheduler = SegmentScheduler.of(plan, spec.timeout_s)
         self._network = network
         policy = replace(options.policy, length=spec.settings.rounds_per_message)
@@ -205,7 +207,8 @@ class DeploymentSegments:
         self._message_s = renews * self._network.message_s
         mixes = first > 1 and policy.pauses_after(first - 1, num_rounds)
         serving = partial(_serving, self._spec) if mixes and policy.fetches_mean else None
-        self.begun[first] = Segment(last, renews, mixes, serving, self.needs_initial)
+        reuses = mixes and is_reusable(self._spec, self._plan, first - 1)
+        self.begun[first] = Segment(last, renews, mixes, serving, self.needs_initial, reuses)
         return self.begun[first]
 
     def _renew(self, first: int, now_s: float) -> bool:
@@ -646,7 +649,7 @@ def _adding(spec: RunSpec, exchange: Step, slots: Sequence[int]) -> list[int]:
     holders = plan.active(round)
     if spec.settings.secure:
         slots = slots[:1]
-    elif slots and is_common(plan, exchange.in_parts):
+    elif slots and is_common(plan, round, exchange.in_parts):
         slots = slots if slots[0] in exchange.missing.by_reader else slots[:1]
     return [holders[slot] for slot in slots]
 

@@ -108,7 +108,7 @@ def test_missing_models_at_clients(
     assert {(one.reader_slot, one.round, one.slot) for one in result.missing_models} == missing
     check_clients(result, calls)
     is_biased = plan.algorithm.name in ("exact-diffusion", "gradient-tracking")
-    assert caplog.text.count("use momentum=0.9 instead") == is_biased
+    assert caplog.text.count("use momentum=0.7 instead") == is_biased
 
 
 @pytest.mark.parametrize("make", GOSSIP.values(), ids=GOSSIP)
@@ -155,4 +155,4 @@ def test_simulate_warns_once_if_missing_models_bias_an_algorithm(
 ) -> None:
     for network in (Network(), LOSSY):
         vectorized(GOSSIP[name]().plan(NODES, ROUNDS), network=network)
-    assert caplog.text.count("use momentum=0.9 instead") == (name != "momentum")
+    assert caplog.text.count("use momentum=0.7 instead") == (name != "momentum")

@@ -488,4 +488,4 @@ def test_the_algorithms_that_help_are_named(
     found = recommend(8, candidates=[spec], heterogeneity=heterogeneity, num_active=[])
     notes = " ".join(found.notes)
     assert [name for name in ("momentum", "exact-diffusion") if name in notes] == advised
-    assert ("momentum=0.9" in found.code) == bool(advised)
+    assert ("momentum=0.7" in found.code) == bool(advised)

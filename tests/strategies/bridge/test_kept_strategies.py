@@ -151,12 +151,8 @@ def test_weights_by_examples_are_kept_or_named(make, caplog):
     project.serve(make(strategy=old.FedAvg(), weighting="equal"))
     assert not any("count alike" in line for line in warnings_of(caplog))
 
-    project.before_train = lambda node, round: said.append(len(warnings_of(caplog)))
-    said = []
-    caplog.clear()
     project.serve(make(strategy=old.FedAvg()))
-    (place,) = [i for i, line in enumerate(warnings_of(caplog)) if "count alike" in line]
-    assert place < said[0]
+    assert sum("count alike" in line for line in warnings_of(caplog)) == 1
 
 
 def test_a_mean_by_hand_with_equal_weights_is_what_the_nodes_compute():

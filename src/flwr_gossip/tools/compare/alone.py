@@ -36,6 +36,7 @@ _NO_EXCHANGE: dict[str, Any] = {
     "admit_new_nodes": False,
     "overlap": False,
     "wait_for": 1.0,
+    "average_every": None,
 }
 """No model is sent, clipped or compared."""
 

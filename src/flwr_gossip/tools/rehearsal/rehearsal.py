@@ -112,6 +112,8 @@ def rehearse(
     short = replace(arguments, evaluate_every=None, should_stop=None, on_round=None)
     whole = strategy.rehearsal_plan(plan.num_nodes, MOST_ROUNDS + 1)
     whole = by_name(whole, [member.join_reply.name for member in roster.members])
+    if plan.average_every:  # it times the usual rounds; an average costs about as much as the end
+        whole = whole.with_averages(1 if plan.is_complete else MOST_ROUNDS + 1)
     usual = default_policy(strategy, short)
     policy = replace(usual, length=1, pauses=False)
     measurements = Measurements()
@@ -511,7 +513,7 @@ class Rehearsal:
             found[f'topology="{topology.spec}"'] = course._replace(
                 plan=replace(plan, topology=topology)
             )
-        if every and every < plan.num_rounds:
+        if every and every < plan.num_rounds and not plan.average_every:
             policy = replace(course.policy, evaluate_every=plan.num_rounds)
             found[f"evaluate_every={plan.num_rounds}"] = course._replace(policy=policy)
         return found

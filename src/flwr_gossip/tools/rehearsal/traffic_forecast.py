@@ -15,11 +15,11 @@ from ...server_free.arrays import mean_trees, parts, trees
 from ...server_free.arrays.serialization import encoded_bytes
 from ...server_free.arrays.trees import edges
 from ...server_free.forecast import fetches
-from ...server_free.plans import VACANT, Plan, holders
+from ...server_free.plans import VACANT, Plan, holders, stored_slots
 from ...server_free.run_forecast import Pair
 from ...strategies.loop.start_arguments import StartArguments
 from ...strategies.loop.training_run import TrainingRun
-from ...strategies.planning.mean_model import is_common, is_shared
+from ...strategies.planning.mean_model import is_common, is_reusable, is_shared
 
 Transfers = tuple[Counter[Pair], float]
 """(reader, holder) -> the number of their transfers, and the bytes of each."""
@@ -86,18 +86,20 @@ class TrafficForecast:
         plan, arguments, run = self.plan, self.arguments, self.run
         last, every = plan.num_rounds, arguments.evaluate_every
         share = self._share
-        evaluations = run.evaluations
+        waits = arguments.should_stop or plan.average_every
         for t in range(1, self.num_computed):
-            yield from _times(share, self._mixing(t, half_step, closes=False))
-            if not every or t % every:
+            if not every or t % every or not (waits or arguments.evaluate_fn):
+                yield from _times(share, self._mixing(t, half_step, closes=False))
                 continue
-            if arguments.evaluate_fn or arguments.should_stop:
-                yield from _times(share, self._mixing(t, half_step, closes=True))
+            yield from _times(share, self._mixing(t, half_step, closes=True))
             if arguments.evaluate_fn:
                 yield from _times(share, self._averaged(t)[1])
-            if arguments.should_stop:
-                evaluators = evaluations.evaluators.sample(plan, t)
-                yield from _times(share, [self._evaluated(t, evaluators, half_step)])
+            readers = dict(self._evaluators(t)) if waits else {}
+            if is_reusable(run.spec, plan, t):
+                readers |= stored_slots(plan, t)
+            else:
+                yield from _times(share, self._mixing(t, half_step, closes=False))
+            yield from _times(share, [self._evaluated(t, readers, half_step)])
         yield from self._mixing(last, half_step, closes=True)
         mean_holder, averaged = self._averaged(last)
         yield from averaged
@@ -139,7 +141,8 @@ class TrafficForecast:
             nodes = list(dict.fromkeys([*evaluators, *run.roster.saving]))
             sources = run.planner.mean_sources(run.spec, run.state, nodes, mean_holder)
             whole = encoded_bytes(run.spec.signature)
-            for node in sources.keys() - {mean_holder}:
+            is_at_all = is_common(plan, last, bool(self._group(plan, 0, last)))
+            for node in sources.keys() - (holders(plan, last) if is_at_all else {mean_holder}):
                 source = sources[node]
                 yield Counter([(node, source)]), mean if source == mean_holder else whole
         else:
@@ -159,7 +162,7 @@ class TrafficForecast:
         readers = {slot: node for node, slot in slots.items()}
         is_exact = closes or plan.algorithm.keeps_errors
         # Only on a complete graph do the round's own holders share the work.
-        left = set(readers) if plan.is_complete or not closes else set()
+        left = set(readers) if plan._is_global(round) or not closes else set()
         while left:
             group = self._group(plan, left.pop(), round)
             if group:
@@ -200,7 +203,7 @@ class TrafficForecast:
         able = list(run.roster.live) if run.runtime.sequential else serving
         reader = run.planner.averagers(able)[0]
         in_parts = bool(self._group(plan, slots[0], round))
-        if plan.robust or is_common(plan, in_parts):  # robust: the server gets all
+        if plan.robust or is_common(plan, round, in_parts):  # robust: the server gets all
             return reader, []
         if not run.planner.mean_team(run.spec, plan, round, slots, self._cutting).adders:
             whole = Counter((reader, holder) for holder in serving if holder != reader)

@@ -116,7 +116,9 @@ def _count_models(reading: Reading, activity: Activity) -> tuple[Counter[Edge], 
     """
     plan = activity.plan
     alike: defaultdict[tuple[object, ...], list[int]] = defaultdict(list)
-    for round in activity.rounds:
+    # The global averages between sparse rounds would hide the topology.
+    averaged = set(() if plan.is_complete else filter(plan._averages, activity.rounds))
+    for round in sorted(set(activity.rounds) - averaged):
         topology, own_round = plan.topology_in(round)
         if len(alike) * plan.num_slots * (topology.max_degree + 1) > _MAX_TERMS:
             break
@@ -124,7 +126,7 @@ def _count_models(reading: Reading, activity: Activity) -> tuple[Counter[Edge], 
         alike[holders, id(topology), topology.phase(own_round)].append(round)
 
     models: Counter[Edge] = Counter()
-    is_known = True
+    is_known = not averaged
     for rounds in alike.values():
         for slot, reader in enumerate(activity.readers(rounds[0])):
             if reader != VACANT:
@@ -143,4 +145,8 @@ def _count_models(reading: Reading, activity: Activity) -> tuple[Counter[Edge], 
         # A simulation counts equal shares even if the model has fewer parts than that.
         has_few_parts = 2 <= reading.run.config.model_bytes // MIN_PART_BYTES < plan.num_slots - 1
         is_known = not (activity.has_slots or has_few_parts) and received[1] > 0.8 * received[-1]
-    return models, len(counted) < activity.last, is_known and not reading.lacks_missing_models
+    return (
+        models,
+        len(counted | averaged) < activity.last,
+        is_known and not reading.lacks_missing_models,
+    )

@@ -129,6 +129,9 @@ class Reading:
         if plan.topology.spec.startswith(SIDE_BY_SIDE):  # each candidate of a search has its mean
             averages = self.settings.get("final_average") == "True"
             return averages and self.run.config.status == "finished"
+        is_averaged = all(plan._averages(row.round) for row in rows)
+        if is_averaged or self.run.config.strategy.get("evaluates_mean"):
+            return False
         is_exact = plan.is_complete or len(plan.group(0, 1, least=1)) == plan.num_slots
         return self.has_one_model and (not is_exact or any(row.idle for row in rows))
 

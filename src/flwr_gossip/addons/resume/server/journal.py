@@ -321,6 +321,7 @@ def run_identity(
         "algorithm": name_of(plan.algorithm),
         "options of the algorithm": options_of(plan.algorithm),
         "robust": plan.robust,
+        "average_every": plan.average_every,
         "mixer": plan.mixer and [plan.mixer.name, plan.mixer.options],
         "configure_round": not plan.is_known_ahead,
         "weighting": settings.weighting,

@@ -158,6 +158,8 @@ def contents_of(plan: Plan, order: SegmentOrder, records: UserRecords, arrays_ke
     digest.update(repr(fields).encode())
     if decision := plan._decision(order.first):  # its rows decide whether models are sent in parts
         digest.update(repr(decision.rows).encode())
+    if plan._averages(order.last):  # it may be so only because this run has fewer rounds
+        digest.update(b"averaged")
     if records.by_node is None:
         # The clients set the round themselves, and the config may be that of an earlier one.
         config = {name: one for name, one in records.config.items() if name != "server-round"}

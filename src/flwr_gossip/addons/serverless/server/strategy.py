@@ -54,6 +54,11 @@ class Serverless(ProjectStrategy):
     def __init__(
         self, project: Any, setting: Setting, topology: str | Topology, options: Options
     ) -> None:
+        if options.get("average_every") is not None:
+            raise PlanError(
+                "serverless(...) got average_every, which is an option of Gossip(strategy=...) and "
+                "Teleportation(strategy=...): use one of these, or leave it out."
+            )
         traits = Traits.of(unwrapped(project), setting)
         self.central_dp = CentralDp.of(project, traits) if is_central_dp(project) else None
         if self.central_dp:

@@ -1,0 +1,392 @@
+"""Periodic global averaging, against the dense reference and Flower's FedAvg.
+
+For more drawn cases, set ``FLWR_GOSSIP_TEST_SEEDS=200``.
+"""
+
+import logging
+import os
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+
+import numpy as np
+import pytest
+from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.serverapp.strategy import FedAvg
+
+from common import reference
+from common.apps import (
+    Calls,
+    Crash,
+    CrashingApp,
+    by_flower,
+    local_update,
+    over_grpc,
+    peers,
+    play,
+)
+from flwr_gossip import Gossip, Teleportation, gossip_mod, serverless
+from flwr_gossip.clients.exchange.mean import MeanExchange
+from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.errors import CheckpointError, PlanError
+from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.plans import Plan, holders
+from flwr_gossip.server_free.simulation import Network
+
+pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
+
+SEEDS = range(int(os.environ.get("FLWR_GOSSIP_TEST_SEEDS", "12")))
+IN_PARTS = 80_000  # numbers of a model that three or more nodes average in parts
+
+
+class Deciding(FedAvg):
+    """Has a say in each round."""
+
+    def aggregate_train(self, server_round, replies):
+        return super().aggregate_train(server_round, replies)
+
+
+@dataclass(frozen=True)
+class Case:
+    every: object = 3
+    nodes: int = 5
+    active: int = 0  # 0 is Gossip
+    rounds: int = 7
+    size: int = 6
+    project: type | None = FedAvg
+    options: tuple = ()
+    failures: tuple = ()  # (node, round)
+    error: type = RuntimeError
+    has_counter: bool = False
+    at_server: bool = True
+
+    def strategy(self, **options):
+        options = {"average_every": self.every, "folder": "", **dict(self.options), **options}
+        if self.project:
+            options["strategy"] = self.project()
+        return Teleportation(self.active, **options) if self.active else Gossip(**options)
+
+    @property
+    def sizes(self):
+        is_weighted = "weighting" in dict(self.options)
+        return 10 + 20 * is_weighted * np.arange(self.nodes)
+
+
+def draw(seed):
+    rng = np.random.default_rng(seed)
+    nodes, rounds = int(rng.integers(4, 7)), int(rng.integers(6, 13))
+    active = int(rng.integers(3, nodes + 1)) * (seed % 2)
+    weighted = {"weighting": "examples", "topology": "complete" if active else "ring"}
+    failing = rng.choice(range(2, rounds + 1), rng.choice([0, 2]), replace=False)
+    return Case(
+        every=(1, 2, 3, 4, "auto")[rng.integers(5)],
+        nodes=nodes,
+        active=active,
+        rounds=rounds,
+        size=(6, IN_PARTS)[rng.integers(2)],
+        project=(None, FedAvg, Deciding)[rng.integers(3)],
+        options=tuple(({}, {"momentum": 0.7}, weighted)[seed % 3].items()),
+        failures=tuple((node, int(round)) for node, round in enumerate(failing)),
+        has_counter=bool(rng.integers(2)),
+        at_server=bool(rng.integers(2)),
+    )
+
+
+def record_of(model):
+    return ArrayRecord({name: Array(np.asarray(array)) for name, array in model.items()})
+
+
+def run(case, strategy=None, grid=None, calls=None, **start):
+    """Return the result, and the models that the nodes and the "server" have got."""
+    app, calls = CrashingApp(mods=[gossip_mod]), calls or Calls()
+
+    def unpack(message, context):
+        node, round = context.node_config["partition-id"], message.content["config"]["server-round"]
+        model = dict(from_record(message.content["arrays"]))
+        metrics = {"first": float(model["w"][0]) + node, "num-examples": int(case.sizes[node])}
+        return node, round, model, RecordDict({"metrics": MetricRecord(metrics)})
+
+    @app.train()
+    def train(message, context):
+        node, round, model, content = unpack(message, context)
+        if (node, round) in case.failures:
+            raise case.error("the site is down")
+        calls.given[node, round] = model["w"].copy()
+        model["w"] = local_update(model["w"], node, round)
+        if case.has_counter:
+            model["bn.num_batches_tracked"] = model["bn.num_batches_tracked"] + 1 + node
+        content["arrays"] = record_of(model)
+        return Message(content, reply_to=message)
+
+    @app.evaluate()
+    def evaluate(message, context):
+        node, round, model, content = unpack(message, context)
+        calls.evaluated[node, round] = model["w"].copy()
+        return Message(content, reply_to=message)
+
+    def evaluate_fn(round, arrays):
+        calls.evaluated["server", round] = model = from_record(arrays)["w"].copy()
+        return MetricRecord({"first": float(model[0])})
+
+    model = {"w": np.linspace(1, 2, case.size)}
+    if case.has_counter:
+        model["bn.num_batches_tracked"] = np.array(0)
+    start |= {"grid": grid, "evaluate_fn": evaluate_fn if case.at_server else None}
+    strategy = strategy or case.strategy()
+    return play(strategy, app, case.nodes, case.rounds, record_of(model), **start), calls
+
+
+def deployed(case, strategy=None):
+    with peers(case.nodes) as hosts:
+        return run(case, strategy, over_grpc(hosts))
+
+
+def dense(case, plan, round):
+    """Return the mixed models after a round, and their mean."""
+    slots, start = range(plan.num_slots), np.linspace(1, 2, case.size)
+    failed = [(t, plan.slot(node, t)) for node, t in case.failures]
+    missing = {(reader, t, slot) for t, slot in failed if slot is not None for reader in slots}
+    if "weighting" in dict(case.options):
+        plan = replace(plan, num_rounds=round)
+        return reference.by_examples(plan, start, local_update, case.sizes, missing)
+    z = reference.with_algorithm(plan, start, local_update, round, missing)
+    return z, z.mean(axis=0)
+
+
+def assert_as_the_reference(case, result, calls, every=None, ends=()):
+    every = every or (-(-case.rounds // 10) if case.every == "auto" else case.every)
+    ends = (*ends, case.rounds)
+    plan = replace(result.plan, average_every=every, also_averaged=ends)
+    evaluated = {*range(every, case.rounds, every), *ends}
+    assert {round for _, round in calls.evaluated} - {0} == evaluated
+    for round in range(1, case.rounds + 1):
+        z, mean = dense(case, plan, round)
+        for node, slot in holders(plan, round + 1).items():
+            if round < case.rounds and (node, round + 1) not in case.failures:
+                np.testing.assert_allclose(calls.given[node, round + 1], z[slot], atol=1e-12)
+        for node in [*range(case.nodes), *["server"] * case.at_server] * (round in evaluated):
+            np.testing.assert_allclose(calls.evaluated[node, round], mean, atol=1e-12)
+    np.testing.assert_allclose(result.arrays["w"].numpy(), mean, atol=1e-12)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_drawn_run_is_the_reference(seed):
+    case = replace(draw(seed), size=6)
+    assert_as_the_reference(case, *run(case))
+
+
+@pytest.mark.parametrize("seed", SEEDS[:6])
+def test_also_on_the_clock_and_with_many_slots(seed):
+    case = replace(draw(seed), size=6, nodes=18, active=10 * (seed % 2), rounds=5)
+    assert_as_the_reference(case, *run(case, grid={"network": Network.sites()}))
+
+
+@pytest.mark.slow_but_first
+@pytest.mark.parametrize("seed", SEEDS)
+def test_real_peers_get_the_reference_and_the_bits_of_the_simulation(seed):
+    case = draw(seed)
+    with by_flower() if seed % 5 == 4 else nullcontext():
+        result, calls = deployed(case)
+    assert_as_the_reference(case, result, calls)
+    # Other rounds on "complete" are added in another order if they travel in parts.
+    if not case.failures and dict(case.options).get("topology") != "complete":
+        assert result.digest == run(case)[0].digest
+
+
+@pytest.mark.slow_but_first
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_resume_keeps_the_period_and_the_former_last_average(seed, tmp_path):
+    case = draw(seed)
+    with peers(case.nodes * (seed % 4 > 1)) as hosts:
+        grid = over_grpc(hosts) if hosts else None
+        _, calls = run(replace(case, rounds=5), case.strategy(checkpoint=tmp_path), grid)
+        result, _ = run(case, case.strategy(resume=tmp_path), grid, calls)
+    assert_as_the_reference(case, result, calls, 1 if case.every == "auto" else None, ends=[5])
+
+
+def test_a_resume_refuses_another_period(tmp_path):
+    run(Case(rounds=3), Case().strategy(checkpoint=tmp_path))
+    with pytest.raises(CheckpointError, match=r"average_every is 2, .* a run with 3"):
+        run(Case(), Case(every=2).strategy(resume=tmp_path))
+
+
+@pytest.mark.parametrize("active", [0, "sampled"])
+def test_averaging_in_every_round_is_fedavg(active, caplog):
+    case = Case(every=1, active=active, rounds=4)
+    flowers, _ = run(case, FedAvg())
+    caplog.clear()
+    ours, _ = run(case)
+    assert not [one for one in caplog.records if one.levelno >= logging.WARNING]
+    np.testing.assert_allclose(ours.arrays["w"].numpy(), flowers.arrays["w"].numpy())
+    for name in (
+        "train_metrics_clientapp",
+        "evaluate_metrics_clientapp",
+        "evaluate_metrics_serverapp",
+    ):
+        expected = {t: pytest.approx(dict(one)) for t, one in getattr(flowers, name).items()}
+        assert {t: dict(one) for t, one in getattr(ours, name).items()} == expected
+
+
+COMPLETE = (("topology", "complete"),)
+AVERAGE = 2 * (5 - 1)  # the models that five nodes send for one mean
+
+
+@pytest.mark.slow_but_first
+@pytest.mark.parametrize(
+    ("case", "models"),
+    [
+        (Case(), 3 * AVERAGE + 4 * 5),
+        (Case(project=Deciding, options=(("momentum", 0.7),)), 3 * AVERAGE + 4 * 5),
+        (Case(project=None, at_server=False), 3 * AVERAGE + 4 * 5),
+        (Case(every=1, active=5), 7 * AVERAGE),
+        (Case(every=1, active=5, nodes=7), 7 * (AVERAGE + 2)),
+        (Case(every=None, options=COMPLETE), 7 * AVERAGE),
+        (Case(every=None, options=COMPLETE, project=None), 7 * AVERAGE),
+        (Case(every=1, options=(("codec", "bf16"),)), 7 * AVERAGE * (1 / 4 + 1) / 2),
+    ],
+)
+def test_each_mean_is_paid_for_once(case, models):
+    case = replace(case, size=IN_PARTS)
+    results = [deployed(case)[0], run(case)[0]]
+    if case.nodes == 5:  # the clock does not charge nodes that only evaluate
+        results.append(run(case, grid={"network": Network.sites(server_bytes_per_s=1e7)})[0])
+    sent = [one.traffic.bytes_between_clients / (8 * IN_PARTS) for one in results]
+    assert sent == pytest.approx([models] * len(sent), rel=0.02)
+
+
+@pytest.mark.slow
+def test_with_a_codec_all_train_from_the_model_that_was_evaluated():
+    case = Case(size=IN_PARTS, options=(("codec", "bf16"),))
+    result, calls = deployed(case)
+    for node in range(5):
+        np.testing.assert_array_equal(calls.given[node, 4], calls.evaluated["server", 3])
+    assert deployed(case, case.strategy(evaluate_every=6))[0].digest == result.digest
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("active", [0, 4])
+def test_a_node_that_lacks_the_stored_average_computes_it_alone(active, monkeypatch):
+    stored = MeanExchange.stored
+    monkeypatch.setattr(
+        MeanExchange, "stored", lambda self, slot, t: stored(self, slot, t) if slot else None
+    )
+    case = Case(size=IN_PARTS, active=active)
+    assert_as_the_reference(case, *deployed(case))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("round", [3, 4])
+def test_the_others_evaluate_the_global_model_after_a_crash(round):
+    case = Case(size=IN_PARTS, failures=((0, round),), error=Crash)
+    result, calls = deployed(case)
+    missing = {(one.reader_slot, one.round, one.slot) for one in result.missing_models}
+    z = reference.dense(result.plan, np.linspace(1, 2, IN_PARTS), local_update, 7, missing)
+    np.testing.assert_allclose(result.arrays["w"].numpy(), z[1], atol=1e-12)
+    for node in range(1, 5):
+        for t in (3, 6, 7):
+            np.testing.assert_array_equal(calls.evaluated[node, t], calls.evaluated["server", t])
+
+
+def test_a_stop_between_two_averages_ends_with_the_mean():
+    case = Case(project=None)
+    result, calls = run(case, should_stop=lambda round, _: round == 4)
+    _, mean = dense(case, result.plan, 4)
+    np.testing.assert_allclose(result.arrays["w"].numpy(), mean)
+    np.testing.assert_allclose(calls.evaluated[2, 4], mean)
+
+
+def test_the_other_rounds_keep_their_phase_also_in_a_stored_plan():
+    plan = Plan.from_json(Gossip(average_every="auto").plan(8, 23).to_json())
+    plain = Gossip().plan(8, 23)
+    for round in range(1, 24):
+        is_averaged = round % 3 == 0 or round == 23
+        expected = Gossip("complete").plan(8, 23) if is_averaged else plain
+        assert [plan.row(s, round) for s in range(8)] == [expected.row(s, round) for s in range(8)]
+
+
+@pytest.mark.parametrize(
+    ("rounds", "says"), [(10, "Every round ends"), (11, "mean every 2 rounds")]
+)
+def test_the_log_says_what_auto_means(rounds, says, caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    run(Case(every="auto", rounds=rounds))
+    assert caplog.text.count(says) == 1
+
+
+def test_code_that_reads_the_mean_between_two_averages_gets_it(caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    read = {}
+
+    class Saving(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            read[server_round] = arrays["w"].numpy()
+            return arrays, metrics
+
+    case = Case(project=Saving, at_server=False)
+    result, calls = run(case)
+    assert_as_the_reference(case, result, calls)
+    for round in range(1, 8):
+        np.testing.assert_allclose(read[round], dense(case, result.plan, round)[1])
+    assert caplog.text.count("between two averages") == 1
+
+
+ISLANDS = topologies.from_matrix(np.kron(np.eye(2), np.full((2, 2), 0.5)))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"average_every": 0},
+        {"average_every": True},
+        {"average_every": "often"},
+        {"evaluate_every": 4},
+        {"final_average": False},
+        {"robust": 1},
+        {"topology": "alone"},
+        {"topology": ISLANDS},
+        {"codec": "choco:bf16"},
+    ],
+)
+def test_refusals(options):
+    with pytest.raises(PlanError, match="average_every"):
+        run(Case(nodes=4), Case().strategy(**options))
+
+
+def test_serverless_and_a_search_refuse_it():
+    with pytest.raises(PlanError, match="average_every"):
+        serverless(FedAvg(), average_every=2)
+    with pytest.raises(PlanError, match="average_every"):
+        run(Case(active="auto"))
+
+
+@pytest.mark.parametrize("carry_out", [run, pytest.param(deployed, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "case",
+    [Case(), Case(active=3, at_server=False), Case(project=Deciding, at_server=False)],
+)
+def test_without_the_option_nodes_evaluate_what_the_strategy_sends(case, carry_out, caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    case = replace(case, every=None, rounds=3)
+    result, calls = carry_out(case)
+    assert caplog.text.count("average_every='auto' is cheaper") == 1
+    for round in (1, 2, 3):
+        _, mean = dense(case, result.plan, round)
+        np.testing.assert_allclose([calls.evaluated[node, round] for node in range(5)], [mean] * 5)
+    assert result.digest == run(replace(case, project=None))[0].digest
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        Case(at_server=False),
+        Case(options=(("final_average", False),)),
+        Case(options=(("robust", 1),)),
+        Case(options=(("topology", ISLANDS),), nodes=4),
+    ],
+)
+def test_other_runs_say_that_nodes_evaluate_their_own_models(case, caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    _, calls = run(replace(case, every=None, rounds=3))
+    assert caplog.text.count("not the global") == 1
+    for node in range(4):
+        np.testing.assert_array_equal(calls.evaluated[node, 2], calls.given[node, 3])
