@@ -3,7 +3,8 @@
 Twelve nodes learn handwritten digits. Each is a thread with its own ``flwr-gossip peer``, a
 process with a gRPC server on 127.0.0.1, from which the others fetch its models. Flower's FedAvg
 calls the same clients directly, and its messages are counted. All methods have the same data,
-initial model, learning rate and number of local updates.
+initial model, learning rate and number of local updates. Gossip and Teleportation have the options
+that ``flwr-gossip convert`` writes, and each has the same evaluations as the FedAvg beside it.
 
 The runs and their report go to a new folder in runs/. ``make deploy-demo`` trains on a real
 SuperLink and SuperNodes instead.
@@ -22,6 +23,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from flwr.serverapp.strategy import FedAvg
 from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
@@ -38,12 +40,12 @@ from harness.local_processes import LocalError, program_path
 NUM_NODES = 12
 NUM_ACTIVE = 4
 LOCAL_UPDATES = 192
-EVALUATIONS = 4
 SEED = 0
 
 NOTES = """\
 The fetches were counted by the nodes' gRPC servers. With Gossip and
-Teleportation, only the first and the last model pass the server. FedAvg runs
+Teleportation, the server only sends the first model and gets those that it
+evaluates. Each FedAvg evaluates as often as the method above it. It runs
 without a network here, so the times say nothing about which is faster.
 Fewer active nodes get more rounds out of the same updates. That helps FedAvg
 too: what Teleportation saves is traffic at the server."""
@@ -98,16 +100,16 @@ def compare(folder: Path, output: Console) -> list[Outcome]:
         say(output, f"{time.monotonic() - began:4.0f} s  {text}")
 
     few, many = LOCAL_UPDATES // NUM_NODES, LOCAL_UPDATES // NUM_ACTIVE
-    options = {"seed": SEED, "folder": folder / "gossip", "evaluate_every": few // EVALUATIONS}
-    gossip = Gossip(**options)
-    options |= {"folder": folder / "teleportation", "evaluate_every": many // EVALUATIONS}
-    teleportation = Teleportation(NUM_ACTIVE, **options)
-    config = {
-        "active": NUM_ACTIVE,
-        "updates": LOCAL_UPDATES,
-        "evaluations": EVALUATIONS,
-        "seed": SEED,
-    }
+    share = NUM_ACTIVE / NUM_NODES
+    gossip = Gossip(strategy=FedAvg(), average_every="auto", seed=SEED, folder=folder / "gossip")
+    teleportation = Teleportation(
+        strategy=FedAvg(fraction_train=share, fraction_evaluate=share),
+        num_active="sampled",
+        average_every="auto",
+        seed=SEED,
+        folder=folder / "teleportation",
+    )
+    config = {"active": NUM_ACTIVE, "updates": LOCAL_UPDATES, "seed": SEED}
 
     step("Starting a gRPC server for each node, and FedAvg in the background")
     with demo_fedavg.in_background(NUM_NODES, config, folder), peers(NUM_NODES) as running:

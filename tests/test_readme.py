@@ -34,7 +34,6 @@ BY_TESTS = {
     "flwr-gossip convert --apply --strategy teleportation": (
         "tools/convert/test_convert_strategy.py"
     ),
-    "flwr-gossip simulate . --nodes 16": "tools/cli/test_new_command.py",
 }
 """Commands that other tests run, on small apps and with few nodes -> the file of the test."""
 

@@ -5,6 +5,7 @@ It is an ordinary ClientApp. The data come with scikit-learn, so nothing is down
 
 from __future__ import annotations
 
+import math
 import threading
 from functools import cache
 
@@ -33,12 +34,26 @@ _reading = threading.Lock()
 
 def start(strategy: Strategy, grid: Grid, rounds: int, seed: int) -> None:
     """Do the ServerApp's job, which is the same for every strategy."""
+
+    def evaluate_at_server(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
+        if not is_evaluated(server_round, rounds):
+            return None
+        with _reading:
+            weights = arrays.to_numpy_ndarrays()
+        return MetricRecord({"accuracy": accuracy(weights)})
+
     strategy.start(
         grid=grid,
         initial_arrays=ArrayRecord(initial_weights(seed)),
         num_rounds=rounds,
         train_config=ConfigRecord({"learning-rate": LEARNING_RATE}),
+        evaluate_fn=evaluate_at_server,
     )
+
+
+def is_evaluated(server_round: int, rounds: int) -> bool:
+    """Return whether ``average_every="auto"`` evaluates this round, so that FedAvg does too."""
+    return server_round % math.ceil(rounds / 10) == 0 or server_round == rounds
 
 
 def client_app(mods: list[Mod]) -> ClientApp:
@@ -64,7 +79,7 @@ def train(msg: Message, context: Context) -> Message:
 
 
 def evaluate(msg: Message, context: Context) -> Message:
-    """Test this node's model on the common test set."""
+    """Test the global model on the common test set."""
     metrics = MetricRecord({"accuracy": accuracy(_weights(msg)), "num-examples": TEST_IMAGES})
     return Message(RecordDict({"metrics": metrics}), reply_to=msg)
 

@@ -30,19 +30,15 @@ server_app = ServerApp()
 class FedAvg(strategy.FedAvg):
     """Flower's FedAvg, with as few evaluations as the others, so that its traffic is comparable."""
 
-    def __init__(self, num_nodes: int, num_active: int, evaluate_every: int) -> None:
-        super().__init__(
-            fraction_train=num_active / num_nodes,
-            fraction_evaluate=1 / num_nodes,  # all have the same model and the same test set
-            min_evaluate_nodes=1,
-        )
-        self.evaluate_every = evaluate_every
+    def __init__(self, share: float, rounds: int) -> None:
+        super().__init__(fraction_train=share, fraction_evaluate=share)
+        self.rounds = rounds
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
         """Request an evaluation only in the rounds that are due."""
-        if server_round % self.evaluate_every:
+        if not demo_app.is_evaluated(server_round, self.rounds):
             return []
         return super().configure_evaluate(server_round, arrays, config, grid)
 
@@ -55,7 +51,7 @@ def main(grid: Grid, context: Context) -> None:
     for num_active in (num_nodes, config["active"]):
         random.seed(config["seed"])  # FedAvg samples its nodes with it
         rounds = config["updates"] // num_active
-        fedavg = FedAvg(num_nodes, num_active, rounds // config["evaluations"])
+        fedavg = FedAvg(num_active / num_nodes, rounds)
         demo_app.start(fedavg, grid, rounds, config["seed"])
 
 

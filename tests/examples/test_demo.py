@@ -18,6 +18,7 @@ from harness import demo_app
 from source_tree import ROOT
 
 NODES, ACTIVE, UPDATES = 4, 2, 32
+EVALUATIONS = 8  # each of 8 rounds, or every second of 16
 MODEL_MB = 4 * 19_210 / 1e6
 
 SMALL_DEMO = f"""
@@ -58,16 +59,25 @@ def test_the_demo_shows_where_the_models_go(tmp_path: Path) -> None:
         assert rounds * active == UPDATES
         assert accuracy > 30  # a guess gets 10
         if label.startswith("FedAvg"):
-            assert server == pytest.approx((2 * UPDATES + 4) * MODEL_MB, rel=0.03)
+            models = 2 * UPDATES + EVALUATIONS * active
+            assert server == pytest.approx(models * MODEL_MB, rel=0.03)
             assert (clients, fetches) == (0, "-")
         else:
-            assert server < UPDATES * MODEL_MB / 2
+            assert server < (UPDATES / 2 + EVALUATIONS) * MODEL_MB
             assert int(fetches) >= clients / MODEL_MB - 1 > UPDATES / 2
 
     (report,) = tmp_path.glob("*/report.html")
     assert str(report) in done.stdout
     runs = [read_run(folder) for folder in report.parent.iterdir() if folder.is_dir()]
     assert sorted(run.config.num_slots for run in runs) == [ACTIVE, ACTIVE, NODES, NODES]
+    for run in runs:
+        step = run.last_round // EVALUATIONS
+        due = list(range(step, run.last_round + 1, step))
+        assert [row.round for row in run.evaluations] == due
+        assert [row.round for row in run.server_evaluations] == [0, *due]
+        for nodes, server in zip(run.evaluations, run.server_evaluations[1:], strict=True):
+            assert len(nodes.nodes) == run.config.num_slots
+            assert nodes.metrics["accuracy"] == pytest.approx(server.metrics["accuracy"])
     assert all(name in report.read_text() for name in ("Gossip", "Teleportation", "FedAvg"))
 
 

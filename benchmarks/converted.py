@@ -1,0 +1,263 @@
+"""Convert a plain Flower app with the README's commands, and compare it with its original.
+
+In ``common/cnn_app``, 16 sites train a CNN on MNIST-1D, and FedAvg samples half of them. A seed
+decides the sites' data, the initial model, the batches and the samples. The learning rate is the
+best of 0.03, 0.1 and 0.2 for the original, on seed 100.
+
+Each method gets a copy of the app, which goes through ``flwr-gossip convert --apply`` and
+``flwr-gossip simulate``. Both converted apps then run with ``flwr-gossip run . --local 4``. The
+exit status is 1 if an aim is missed:
+
+- The mean accuracy is at most two points behind the original's; Gossip has momentum in long runs.
+- In long runs, Gossip sends less than a FedAvg that trains all nodes and evaluates as often.
+- Real sites end with the simulation's digest.
+
+    python benchmarks/converted.py [--seeds 0 1 2 3 4] [--rounds 3 10 50] [--methods REGEX]
+"""
+
+from __future__ import annotations
+
+import argparse
+import multiprocessing
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+from rich.console import Console
+from rich.table import Table
+
+from common import learning_data
+from flwr_gossip.server_free.runs import Run, read_run
+from flwr_gossip.server_free.runs.saved_models import list_models
+from flwr_gossip.tools.cli.app import app as command_line
+from harness.local_processes import program_path
+
+COMMON = Path(__file__).resolve().parent / "common"
+NODES = 16
+SITES = 4
+SITE_ROUNDS = 12  # every second one is sparse
+SHORT = 10  # runs of up to so many rounds average in each
+POINTS = 2.0
+
+Config = Mapping[str, float | str]
+
+
+@dataclass(frozen=True, slots=True)
+class Method:
+    """A variant of the app: the ``strategy`` for ``convert``, and an ``option`` that is added."""
+
+    label: str
+    strategy: str | None = None
+    option: str = ""
+    trains_all: bool = False
+    average_every: int | str = "auto"
+
+
+ORIGINAL = Method("FedAvg, the original")
+TELEPORTATION = Method("Teleportation", "teleportation")
+GOSSIP = Method("Gossip", "gossip")
+MOMENTUM = Method("Gossip, momentum", "gossip", "momentum=0.7")
+FEDAVG_ALL = Method("FedAvg, all", trains_all=True)
+FEDAVGM_ALL = Method("FedAvgM, all", option="server_momentum=0.7", trains_all=True)
+TELEPORTATION_ALL = Method("Teleportation, all", "teleportation", trains_all=True)
+WEIGHTED = Method("Gossip, weighted", "gossip", 'weighting="examples"')
+ALWAYS = (ORIGINAL, TELEPORTATION, GOSSIP, FEDAVG_ALL, TELEPORTATION_ALL)
+IN_SHORT_RUNS = (WEIGHTED,)
+IN_LONG_RUNS = (MOMENTUM, FEDAVGM_ALL)
+ON_REQUEST = (
+    Method("Teleportation, exact", "teleportation", average_every=1),
+    Method("Teleportation, weighted", "teleportation", WEIGHTED.option),
+    Method("Teleportation, exact, weighted", "teleportation", WEIGHTED.option, average_every=1),
+    Method("Teleportation, momentum", "teleportation", "momentum=0.7"),
+)
+
+Results = dict[Method, list[Run]]
+
+
+def main() -> None:
+    """Print a table for each number of rounds, the digests, and the aims that were missed."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--seeds", type=int, nargs="+", default=range(5))
+    parser.add_argument("--rounds", type=int, nargs="*", default=[3, 10, 50])
+    parser.add_argument("--methods", default="", help="run only the original and those that match")
+    parser.add_argument("--rate", type=float, help="another learning rate")
+    parser.add_argument("--no-sites", action="store_true", help="only simulate")
+    options = parser.parse_args()
+    os.environ["OMP_NUM_THREADS"] = "1"  # torch's sums depend on the number of threads
+    missed = []
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        config: dict[str, float | str] = {"data": write_data(folder)}
+        if options.rate:
+            config["learning-rate"] = options.rate
+        for rounds in options.rounds:
+            results: Results = {}
+            for method in methods(rounds, options.methods):
+                app = prepare(method, folder)
+                results[method] = [
+                    simulate(app, NODES, config | {"num-server-rounds": rounds, "seed": seed})
+                    for seed in options.seeds
+                ]
+            Console(width=120).print(table(rounds, results))
+            missed += missed_aims(rounds, results)
+        if not options.no_sites:
+            missed += compare_digests(folder, config | {"num-server-rounds": SITE_ROUNDS})
+    for aim in missed:
+        print(f"Missed: {aim}")
+    sys.exit(bool(missed))
+
+
+def methods(rounds: int, pattern: str) -> Sequence[Method]:
+    """Return the original, and the usual methods or those whose labels match a pattern."""
+    if not pattern:
+        return ALWAYS + (IN_SHORT_RUNS if rounds <= SHORT else IN_LONG_RUNS)
+    known = ALWAYS + IN_SHORT_RUNS + IN_LONG_RUNS + ON_REQUEST
+    return [method for method in known if method == ORIGINAL or re.search(pattern, method.label)]
+
+
+def write_data(folder: Path) -> str:
+    """Generate MNIST-1D, and return the path of its file."""
+    data = learning_data.load("mnist1d")
+    file = folder / "mnist1d.npz"
+    np.savez(file, x=data.train[0], y=data.train[1], x_test=data.test[0], y_test=data.test[1])
+    return str(file)
+
+
+def prepare(method: Method, folder: Path) -> Path:
+    """Return the method's copy of the app, which is made on the first call."""
+    app = folder / re.sub(r"\W+", "-", method.label).lower()
+    if app.exists():
+        return app
+    shutil.copytree(COMMON / "cnn_app", app)
+    server = app / "cnn_app" / "server_app.py"
+    if method.trains_all:
+        edit(app / "pyproject.toml", "fraction-train = 0.5", "fraction-train = 1.0")
+    if method.strategy:
+        call(app, ["convert", "--apply", "--strategy", method.strategy], folder)
+        if method.option:
+            edit(server, '"auto"', f'"auto", {method.option}')
+        if method.average_every != "auto":
+            edit(server, '"auto"', str(method.average_every))
+    elif method != ORIGINAL:
+        shutil.copy(COMMON / "cnn_baseline.py", server.with_name("baseline.py"))
+        edit(server, "flwr.serverapp.strategy import FedAvg", ".baseline import Baseline")
+        edit(server, "FedAvg(", f"Baseline({method.option}, " if method.option else "Baseline(")
+    return app
+
+
+def edit(file: Path, old: str, new: str) -> None:
+    """Replace a text that must occur exactly once."""
+    text = file.read_text()
+    if text.count(old) != 1:
+        raise ValueError(f"{file} has {old!r} {text.count(old)} times instead of once.")
+    file.write_text(text.replace(old, new))
+
+
+def call(app: Path, words: Sequence[str], runs: Path) -> None:
+    """Run ``flwr-gossip`` in the app's folder; its output is shown only if it fails."""
+    env = os.environ | {"FLWR_GOSSIP_RUNS": str(runs)}
+    command = [program_path("flwr-gossip"), *words]
+    done = subprocess.run(command, cwd=app, env=env, capture_output=True, text=True)
+    if done.returncode:
+        raise RuntimeError(f"flwr-gossip {words[0]} failed:\n{done.stdout}{done.stderr}")
+
+
+def simulate(app: Path, nodes: int, config: Config) -> Run:
+    """Return the run of ``flwr-gossip simulate``."""
+    # Importing torch takes longer than a short run, so each command forks from a warm process.
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["torch._dynamo", "flwr_gossip.strategies"])
+    runs = Path(tempfile.mkdtemp(dir=app.parent))
+    log = runs.with_suffix(".log")
+    words = ["simulate", ".", f"--nodes={nodes}", run_config(config)]
+    process = context.Process(target=_call_here, args=(app, words, runs, log))
+    process.start()
+    process.join()
+    if process.exitcode:
+        raise RuntimeError(f"flwr-gossip simulate failed:\n{log.read_text()}")
+    (folder,) = runs.glob("*/")
+    return read_run(folder)
+
+
+def _call_here(app: Path, words: list[str], runs: Path, log: Path) -> None:
+    os.chdir(app)
+    os.environ["FLWR_GOSSIP_RUNS"] = str(runs)
+    with log.open("w") as output:
+        os.dup2(output.fileno(), sys.stdout.fileno())
+        os.dup2(output.fileno(), sys.stderr.fileno())
+    command_line(words)
+
+
+def run_config(config: Config) -> str:
+    """Return the option that overrides these values of the app's config."""
+    return "--run-config=" + " ".join(f"{name}={value!r}" for name, value in config.items())
+
+
+def compare_digests(folder: Path, config: Config) -> list[str]:
+    """Train both converted apps in a simulation and on real sites; return the missed aims."""
+    missed = []
+    for method in (GOSSIP, TELEPORTATION):
+        app = prepare(method, folder)
+        (simulated,) = list_models(simulate(app, SITES, config).folder).values()
+        runs = Path(tempfile.mkdtemp(dir=folder))
+        call(app, ["run", ".", f"--local={SITES}", run_config(config)], runs)
+        (real,) = list_models(runs).values()
+        print(f"{method.label}: {simulated.digest[:12]} simulated, {real.digest[:12]} on sites")
+        if real.digest != simulated.digest:
+            missed.append(f"{method.label} has another digest on real sites")
+    return missed
+
+
+def accuracies(runs: Sequence[Run]) -> np.ndarray:
+    """Return each run's final accuracy on the test set, in percent."""
+    return np.array([100 * run.server_evaluations[-1].metrics["accuracy"] for run in runs])
+
+
+def megabytes(runs: Sequence[Run]) -> tuple[float, float]:
+    """Return the mean traffic in total, and the part of it that passes the server."""
+    server = np.mean([run.segments[-1].bytes_through_server for run in runs]) / 1e6
+    clients = np.mean([run.segments[-1].bytes_between_clients for run in runs]) / 1e6
+    return server + clients, server
+
+
+def table(rounds: int, results: Results) -> Table:
+    """Return the accuracies, their differences to the original's by seed, and the traffic."""
+    columns = ("method", "accuracy", "against original", "each seed", "MB", "server's MB")
+    shown = Table(*columns, title=f"{rounds} rounds")
+    for method, runs in results.items():
+        found = accuracies(runs)
+        lead = found - accuracies(results[ORIGINAL])
+        shown.add_row(
+            method.label,
+            f"{found.mean():.1f} ± {found.std():.1f}",
+            f"{lead.mean():+.1f} ± {lead.std():.1f}",
+            " ".join(f"{value:.1f}" for value in found),
+            *(f"{value:.1f}" for value in megabytes(runs)),
+        )
+    return shown
+
+
+def missed_aims(rounds: int, results: Results) -> list[str]:
+    """Return a sentence for each aim of accuracy or traffic that these results miss."""
+    missed = []
+    for method in (TELEPORTATION, GOSSIP if rounds <= SHORT else MOMENTUM):
+        if method in results:
+            lag = accuracies(results[ORIGINAL]).mean() - accuracies(results[method]).mean()
+            if lag > POINTS:
+                missed.append(f"{method.label} is {lag:.1f} points behind after {rounds} rounds")
+    if rounds > SHORT and GOSSIP in results and FEDAVG_ALL in results:
+        excess = megabytes(results[GOSSIP])[0] - megabytes(results[FEDAVG_ALL])[0]
+        if excess >= 0:
+            missed.append(f"Gossip sends {excess:.1f} MB more than FedAvg in {rounds} rounds")
+    return missed
+
+
+if __name__ == "__main__":
+    main()
