@@ -9,7 +9,7 @@ from flwr_gossip.server_free.runs import MODEL
 
 
 @pytest.mark.slow
-def test_a_short_weighted_run_has_fedavgs_model_for_less_traffic(tmp_path):
+def test_a_short_weighted_run_has_fedavgs_model_and_relieves_the_server(tmp_path):
     config = {"data": converted.write_data(tmp_path), "num-server-rounds": 2, "learning-rate": 0.01}
     fedavg, gossip = (
         converted.simulate(converted.prepare(method, tmp_path), 4, config)
@@ -19,4 +19,4 @@ def test_a_short_weighted_run_has_fedavgs_model_for_less_traffic(tmp_path):
     for name, expected in load_file(fedavg.folder / MODEL).items():
         np.testing.assert_allclose(model[name], expected, atol=1e-3)
     assert converted.accuracies([gossip]) == pytest.approx(converted.accuracies([fedavg]), abs=0.5)
-    assert converted.megabytes([gossip])[0] < converted.megabytes([fedavg])[0]
+    assert converted.megabytes([gossip])[1] < converted.megabytes([fedavg])[1] / 2
