@@ -74,7 +74,6 @@ IN_LONG_RUNS = (MOMENTUM, FEDAVGM_ALL)
 ON_REQUEST = (
     Method("Teleportation, exact", "teleportation", average_every=1),
     Method("Teleportation, weighted", "teleportation", WEIGHTED.option),
-    Method("Teleportation, exact, weighted", "teleportation", WEIGHTED.option, average_every=1),
     Method("Teleportation, momentum", "teleportation", "momentum=0.7"),
 )
 
@@ -88,13 +87,14 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, nargs="*", default=[3, 10, 50])
     parser.add_argument("--methods", default="", help="run only the original and those that match")
     parser.add_argument("--rate", type=float, help="another learning rate")
+    parser.add_argument("--sizes", choices=["unequal", "equal"], default="unequal")
     parser.add_argument("--no-sites", action="store_true", help="only simulate")
     options = parser.parse_args()
     os.environ["OMP_NUM_THREADS"] = "1"  # torch's sums depend on the number of threads
     missed = []
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        config: dict[str, float | str] = {"data": write_data(folder)}
+        config: dict[str, float | str] = {"data": write_data(folder), "sizes": options.sizes}
         if options.rate:
             config["learning-rate"] = options.rate
         for rounds in options.rounds:

@@ -103,7 +103,7 @@ def compare(folder: Path, output: Console) -> list[Outcome]:
     share = NUM_ACTIVE / NUM_NODES
     gossip = Gossip(strategy=FedAvg(), average_every="auto", seed=SEED, folder=folder / "gossip")
     teleportation = Teleportation(
-        strategy=FedAvg(fraction_train=share, fraction_evaluate=share),
+        strategy=FedAvg(fraction_train=share),
         num_active="sampled",
         average_every="auto",
         seed=SEED,

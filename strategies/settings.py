@@ -259,11 +259,12 @@ class Settings:
     seed : int (default: 0)
         Seed of the active nodes, evaluation samples and sketches. A random topology has its own,
         as in "random-regular:4,seed=7". With ``num_active="sampled"``, each run draws one by
-        default.
+        default. With ``strategy=``, your strategy samples the evaluating nodes as in Flower, by
+        ``random.seed``.
     fraction_evaluate : float (default: 1.0)
         Fraction of the nodes that evaluate; 0 turns evaluation at the nodes off. During a run, a
-        node evaluates the newest mixed model that it has, and idle nodes have older ones. With
-        ``average_every``, all evaluate the global model.
+        node evaluates the newest mixed model that it has, and idle nodes have older ones. In the
+        rounds of ``average_every``, all evaluate the global model.
     min_available_nodes : int, optional
         Number of nodes to wait for. Default: ``num-partitions`` in the nodes' config if it is set,
         else 2.

@@ -79,14 +79,14 @@ class Decentralized(SegmentStrategy):
     _draws_seed = False
     """True if each run has another seed."""
 
-    _of_run = ("_warnings", "_addressees", "_training", "_resumed_plan", "gossip_result")
+    _of_run = ("_warnings", "_addressees", "_training", "_resumed_averages", "gossip_result")
     """The attributes that a checkpoint does not take for the state of a subclass."""
 
     _adapter: ClassVar[Callable[[Decentralized, Any], Any]]
     """Returns what runs a project's strategy, or Flower's old loop, with this object's plan."""
 
-    _resumed_plan: Plan | None = None
-    """The plan in the checkpoint from which the current run goes on."""
+    _resumed_averages: tuple[int | None, tuple[int, ...]] = (None, ())
+    """``average_every`` and ``also_averaged`` of the plan that the current run resumes."""
 
     gossip_result: GossipResult | None = None
     """The result of the latest run under Flower's old server, which returns only a History."""
@@ -293,6 +293,8 @@ class Decentralized(SegmentStrategy):
         except GossipError as error:
             # The message says what to do; our own frames would only bury the user's line.
             raise error.with_traceback(None) from None
+        finally:
+            self._resumed_averages = (None, ())
 
     def _users_code(self) -> tuple[object, dict[str, object]]:
         """Return the user's strategy, if any, and further objects whose state a checkpoint has."""
@@ -319,7 +321,8 @@ class Decentralized(SegmentStrategy):
 
     def _begin(self, resumed: Plan | None) -> None:
         """Begin a run, perhaps from a checkpoint with this plan."""
-        self._resumed_plan = resumed
+        if resumed:
+            self._resumed_averages = resumed.average_every, resumed.also_averaged
 
     def _follow(self, earlier: Plan) -> None:
         """Take what the user has left open from the plan of the run to resume."""
@@ -370,8 +373,9 @@ class Decentralized(SegmentStrategy):
         every = self._average_every(plan.num_rounds) or plan.average_every
         if every:
             refuse({"average_every": every, **self._chosen(plan), "topology": plan.topology})
-        if self._resumed_plan:
-            plan = replace(plan, also_averaged=self._resumed_plan.also_averaged)
+        _, earlier_ends = self._resumed_averages
+        if earlier_ends:
+            plan = replace(plan, also_averaged=earlier_ends)
         return plan.with_averages(every)
 
     def _plan_of(self, roster: Roster, arguments: StartArguments) -> Plan:
@@ -417,5 +421,5 @@ class Decentralized(SegmentStrategy):
     def _average_every(self, num_rounds: int) -> int | None:
         if self.settings.average_every != "auto":
             return self.settings.average_every
-        earlier = self._resumed_plan.average_every if self._resumed_plan else None
+        earlier, _ = self._resumed_averages
         return earlier or auto_period(num_rounds)

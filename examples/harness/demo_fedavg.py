@@ -31,7 +31,7 @@ class FedAvg(strategy.FedAvg):
     """Flower's FedAvg, with as few evaluations as the others, so that its traffic is comparable."""
 
     def __init__(self, share: float, rounds: int) -> None:
-        super().__init__(fraction_train=share, fraction_evaluate=share)
+        super().__init__(fraction_train=share)
         self.rounds = rounds
 
     def configure_evaluate(

@@ -100,7 +100,7 @@ class WeightedMixture:
         return (self._mixture if self._unit or self._has_own else self._untrained).finish()
 
 
-@dataclass(slots=True)
+@dataclass  # without slots, so that older pickles get the default factor
 class SizeCheck:
     """Warns once if nodes whose sizes differ by more than ``factor`` count alike."""
 

@@ -45,7 +45,7 @@ _FURTHER_MEAN = (
 )
 _EVALUATES_MEAN = (
     "The nodes compute the global model for each evaluation, but do not train from it. "
-    "average_every='auto' is cheaper."
+    "average_every='auto' is cheaper; if another option rules it out, raise evaluate_every."
 )
 _EVALUATES_SLOTS = "Before the last round, each node evaluates a local model, not the global one."
 
@@ -252,6 +252,7 @@ class PlannedRounds(Rounds):
         """Let the nodes save the final model, unless an evaluation has done so."""
         if not self._is_saved:
             self._is_saved = True
+            self._warn_if_unevaluated()
             readmit(self._run)
             _evaluate(self._run, {}, {})
 
@@ -265,6 +266,14 @@ class PlannedRounds(Rounds):
     def rescue(self) -> None:
         """Fetch the mean if code of the project has kept it, before its error ends the run."""
         self._means.fetch_kept()
+
+    def _warn_if_unevaluated(self) -> None:
+        """Warn after a stop between two averages, since Flower's loop has passed that round."""
+        state, arguments = self._run.state, self._loop.arguments
+        is_evaluated = self._policy.evaluates(state.last, arguments.num_rounds)
+        if state.plan.average_every and arguments.evaluate_every and not is_evaluated:
+            text = "The run stops between two evaluations, so no metric is of its final model."
+            log(WARNING, text)
 
     def _evaluates_mean(self) -> bool:
         """Return whether the nodes evaluate the mean model, and say so where it matters."""
@@ -371,7 +380,9 @@ class PlannedRounds(Rounds):
 def policy_for(strategy: ProjectStrategy, plan: Plan, arguments: StartArguments) -> Policy:
     """Return the policy with the longest segments in which no code of the project runs."""
     traits, settings = strategy.traits, strategy.settings
-    is_read = traits.reads_results or arguments.on_round is not None
+    # on_round promises not to hold the nodes up, which is the purpose of these two options.
+    is_logged = arguments.on_round and not (settings.overlap or settings.max_staleness)
+    is_read = traits.reads_results or is_logged
     # In Gossip, the mean would cost more than the rounds, so it is computed only for a reader.
     is_wanted = plan.average_every or is_read or not isinstance(plan.schedule, AllActive)
     of_mean = bool(is_wanted and strategy.imposes_nodes and may_evaluate_mean(settings, plan))

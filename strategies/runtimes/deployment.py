@@ -58,8 +58,14 @@ class Deployment(Runtime):
     kind = "deployment"
     deployed = True
 
-    def __init__(self, roster: Roster, may_wait: Callable[[], bool] = lambda: False) -> None:
+    def __init__(
+        self,
+        roster: Roster,
+        may_wait: Callable[[], bool] = lambda: False,
+        evaluates_mean: bool = False,
+    ) -> None:
         self._roster = roster
+        self._evaluates_mean = evaluates_mean
         self._may_wait = may_wait
         self._relays: Relays | None = None
         self._lines = LineSpeeds()
@@ -271,7 +277,10 @@ class Deployment(Runtime):
         roster = self._roster
         new_peers = order.probed if isinstance(order, SegmentOrder) else frozenset()
         if is_new or new_peers:
-            wanted = set(targets(plan, node, everyone=roster.connections.mode == "forward"))
+            # A mean uses any pair. It can do without some, so they are no reason to refuse a run.
+            mode = roster.connections.mode
+            everyone = mode == "forward" or (self._evaluates_mean and mode == "report")
+            wanted = set(targets(plan, node, everyone))
             wanted -= roster.removed
             if plan.has_idle_nodes:  # with thousands of pairs, some node is always away
                 wanted &= roster.live

@@ -44,7 +44,7 @@ def open_runtime(
     grid, kind = roster.grid, _kind_of(roster)
     if kind == "deployment":
         check_keys({node: roster.members[node] for node in sorted(roster.live)})
-        yield Deployment(roster, may_wait)
+        yield Deployment(roster, may_wait, policy.evaluates_mean)
         return
     if kind != "sharded":  # one peer holds all models, so its limit is the machine's memory
         _check_memory(plan.num_slots, initial, machine_bytes())

@@ -59,7 +59,7 @@ def test_the_demo_shows_where_the_models_go(tmp_path: Path) -> None:
         assert rounds * active == UPDATES
         assert accuracy > 30  # a guess gets 10
         if label.startswith("FedAvg"):
-            models = 2 * UPDATES + EVALUATIONS * active
+            models = 2 * UPDATES + EVALUATIONS * NODES
             assert server == pytest.approx(models * MODEL_MB, rel=0.03)
             assert (clients, fetches) == (0, "-")
         else:
@@ -76,7 +76,7 @@ def test_the_demo_shows_where_the_models_go(tmp_path: Path) -> None:
         assert [row.round for row in run.evaluations] == due
         assert [row.round for row in run.server_evaluations] == [0, *due]
         for nodes, server in zip(run.evaluations, run.server_evaluations[1:], strict=True):
-            assert len(nodes.nodes) == run.config.num_slots
+            assert len(nodes.nodes) == NODES
             assert nodes.metrics["accuracy"] == pytest.approx(server.metrics["accuracy"])
     assert all(name in report.read_text() for name in ("Gossip", "Teleportation", "FedAvg"))
 

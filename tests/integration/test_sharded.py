@@ -50,6 +50,7 @@ STRATEGIES: dict[str, Callable[[], Decentralized]] = {
     "exact-diffusion": lambda: Gossip(algorithm="exact-diffusion"),
     "overlap": lambda: Gossip(overlap=True, momentum=0.9),
     "private": lambda: Gossip("ring", private=["b"]),
+    "averages": lambda: Teleportation(4, average_every=3),
 }
 
 

@@ -5,6 +5,7 @@ For more drawn cases, set ``FLWR_GOSSIP_TEST_SEEDS=200``.
 
 import logging
 import os
+import pickle
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
@@ -30,7 +31,7 @@ from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.plans import Plan, holders
-from flwr_gossip.server_free.simulation import Network
+from flwr_gossip.server_free.simulation import Network, OnlineTrace
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -203,6 +204,47 @@ def test_a_resume_keeps_the_period_and_the_former_last_average(seed, tmp_path):
     assert_as_the_reference(case, result, calls, 1 if case.every == "auto" else None, ends=[5])
 
 
+def test_a_strategy_keeps_nothing_of_the_run_that_it_has_resumed(tmp_path):
+    case = Case(every="auto", project=None)
+    run(replace(case, rounds=2), case.strategy(checkpoint=tmp_path))
+    strategy = case.strategy(resume=tmp_path)
+    run(case, strategy)
+    plan = pickle.loads(pickle.dumps(strategy)).plan(5, 100)  # noqa: S301
+    assert (plan.average_every, plan.also_averaged) == (10, (100,))
+
+
+def test_the_size_check_of_an_older_pickle_works(caplog):
+    strategy = Gossip(folder="")
+    del strategy._sizes.factor
+    run(Case(options=(("weighting", "examples"),), rounds=1), strategy)
+    assert "count alike" in caplog.text
+
+
+@pytest.mark.parametrize(("last", "count"), [(3, 0), (4, 1)])
+def test_a_project_is_told_if_a_stop_leaves_its_model_unevaluated(last, count, caplog):
+    run(Case(), should_stop=lambda round, _: round == last)
+    assert caplog.text.count("no metric is of its final model") == count
+
+
+def test_a_log_does_not_hold_up_nodes_that_overlap():
+    case = Case(every=None, options=(("overlap", True),), at_server=False)
+    grid = {"network": Network(upload_bytes_per_s=100, server_bytes_per_s=1e6)}
+    logged, _ = run(case, grid=grid, on_round=lambda *_: None)
+    assert logged.simulated_seconds == run(case, grid=grid)[0].simulated_seconds
+
+
+@pytest.mark.parametrize("active", [0, 4])
+def test_devices_that_go_offline_get_the_reference(active):
+    trace = OnlineTrace({n: [(0, np.inf)] if n else [(0, 2.5)] for n in range(5)})
+    network = Network(compute_s=1.0, availability=trace, server_bytes_per_s=1e6)
+    result, calls = run(Case(active=active, rounds=11), grid={"network": network})
+    assert result.plan.live
+    missing = {(one.reader_slot, one.round, one.slot) for one in result.missing_models}
+    z = reference.dense(result.plan, np.linspace(1, 2, 6), local_update, 11, missing)
+    np.testing.assert_allclose(result.arrays["w"].numpy(), z[1])
+    np.testing.assert_array_equal(calls.evaluated[2, 3], calls.evaluated["server", 3])
+
+
 def test_a_resume_refuses_another_period(tmp_path):
     run(Case(rounds=3), Case().strategy(checkpoint=tmp_path))
     with pytest.raises(CheckpointError, match=r"average_every is 2, .* a run with 3"):
@@ -251,6 +293,16 @@ def test_each_mean_is_paid_for_once(case, models):
         results.append(run(case, grid={"network": Network.sites(server_bytes_per_s=1e7)})[0])
     sent = [one.traffic.bytes_between_clients / (8 * IN_PARTS) for one in results]
     assert sent == pytest.approx([models] * len(sent), rel=0.02)
+
+
+@pytest.mark.slow
+def test_new_holders_that_have_not_evaluated_fetch_the_average_without_a_warning(caplog):
+    case = Case(every=1, active=3, rounds=4, project=lambda: FedAvg(fraction_evaluate=0.0))
+    strategy = case.strategy()
+    caplog.clear()
+    result, _ = deployed(case, strategy)
+    np.testing.assert_allclose(result.arrays["w"].numpy(), dense(case, result.plan, 4)[1])
+    assert not [one for one in caplog.records if one.levelno >= logging.WARNING]
 
 
 @pytest.mark.slow

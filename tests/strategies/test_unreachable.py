@@ -15,6 +15,8 @@ from typing import Any
 
 import numpy as np
 import pytest
+from flwr.app import MetricRecord
+from flwr.serverapp.strategy import FedAvg
 
 from common.apps import Calls, deployed, initial, local_update, play, quadratic_app, to_vector
 from common.offices import Office
@@ -25,6 +27,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.reachability import Probed, Unreachable
 from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.server_free.topologies import from_matrix
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.nodes.joining import assemble
 from flwr_gossip.strategies.nodes.roster import Roster
@@ -64,6 +67,15 @@ def expected(result: GossipResult, rounds: int = ROUNDS) -> np.ndarray:
     assert result.plan is not None
     missing = {(one.reader_slot, one.round, one.slot) for one in result.missing_models}
     return dense(result.plan, to_vector(initial("float64")), local_update, rounds, missing)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("every", [None, 2])
+def test_a_run_that_evaluates_means_probes_more_than_the_neighbours(hosts, every) -> None:
+    ring = from_matrix((1 - np.eye(NODES)[[1, 0, 3, 2]]) / 3)  # 0 and 1 are no neighbours
+    project = FedAvg(evaluate_metrics_aggr_fn=lambda *_: MetricRecord())
+    result = deployed(Gossip(ring, strategy=project, average_every=every), hosts, None, 3)
+    assert {(one.reader, one.holder) for one in result.unreachable} == BOTH_WAYS
 
 
 @pytest.mark.slow

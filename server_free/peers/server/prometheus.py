@@ -94,7 +94,10 @@ class Monitor:
         finally:
             if self.metrics:
                 self.metrics.fetched(event)
-            is_first_look = event.outcome == "dropped" and request.id.kind in _OFTEN_ABSENT
+            # A node looks for its own copy of an average before it asks the holder.
+            is_copy = request.id.kind == Kind.MIXED and request.id.node == request.requester
+            may_be_absent = is_copy or request.id.kind in _OFTEN_ABSENT
+            is_first_look = event.outcome == "dropped" and may_be_absent
             if event.reason and not is_first_look:
                 self._log.warning(
                     f"gossip peer: {event.outcome} training={brief(request.training)} "

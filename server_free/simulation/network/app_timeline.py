@@ -271,6 +271,7 @@ class AppTimeline(Timeline):
         if pause:
             sent.update(pause.exchange.sent)
             received.update(pause.exchange.received)
+            step = replace(step, in_parts=step.in_parts or pause.exchange.in_parts)
         self._before = step = replace(step, sent=sent, received=received)
         spans = (step.finish - step.start).tolist()
         in_parts_s = self._averages.transfer_s(current.number)

@@ -15,6 +15,7 @@ import pytest
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
+from common.reference import weights
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.topologies import from_matrix, from_networkx
@@ -47,6 +48,8 @@ STRATEGIES = [
     Gossip(DIRECTED, algorithm="push-sum"),
     Gossip(robust=1),
     Gossip(UNEQUAL, robust=1),
+    Gossip("ring", average_every=3),
+    Teleportation(4, momentum=0.7, average_every=3),
 ]
 each_strategy = pytest.mark.parametrize(
     "strategy", STRATEGIES, ids=lambda one: f"{one.describe()} {one.settings.method}"
@@ -79,7 +82,8 @@ def in_process(problem: Any, strategy: Any) -> tuple[Any, dict[int, Any]]:
         return Message(RecordDict({"metrics": metrics}), reply_to=msg)
 
     x0 = problem.x0
-    strategy.settings = replace(strategy.settings, final_average=False)
+    if not strategy.settings.average_every:
+        strategy.settings = replace(strategy.settings, final_average=False)
     try:
         with InProcessGrid(app, len(problem.data)) as grid:
             result = strategy.start(grid, ArrayRecord({"x": Array(x0)}), num_rounds=ROUNDS)
@@ -163,7 +167,7 @@ def loss_of(problem: Any, vector: Any, inputs: Any, targets: Any) -> float:
 
 def transfers(plan: Any, round: int) -> int:
     """Return how many models another node must send, by the definition of a round."""
-    w = plan.topology.matrix(round)
+    w = weights(plan, round)
     senders = plan.active(round)
     receivers = plan.active(round + 1) if round < plan.num_rounds else senders
     needed = {

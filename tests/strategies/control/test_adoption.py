@@ -49,6 +49,7 @@ MAKERS = {
     "ring": lambda **options: Gossip("ring", **COMMON, **options),
     "directed": lambda **options: Gossip("one-peer-exponential", momentum=0.5, **COMMON, **options),
     "teleportation": lambda **options: Teleportation(2, "ring", momentum=0.9, **COMMON, **options),
+    "averages": lambda **options: Gossip("ring", average_every=4, evaluate_every=4, **options),
     "choco": lambda **options: Gossip("ring", codec="choco:block-int8", **COMMON, **options),
     "FedAvg": lambda **options: serverless(FedAvg(), **COMMON, **options),
     "callback": lambda **options: serverless(Chooser(), private=["b"], **options),
@@ -83,7 +84,7 @@ def join_by(clock: Callable[[], float], monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(joining, "_gather", gather_by_clock)
 
 
-@pytest.mark.parametrize("name", ["directed", "teleportation", "FedAvg", "callback"])
+@pytest.mark.parametrize("name", ["directed", "teleportation", "FedAvg", "callback", "averages"])
 def test_after_a_blackout_only_rounds_in_progress_are_trained_again(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -92,7 +93,9 @@ def test_after_a_blackout_only_rounds_in_progress_are_trained_again(
     monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
     make, folder = MAKERS[name], tmp_path / "run"
     with deployed_sites(NODES, stores=tmp_path) as sites:
-        sites.blackout(make(checkpoint=folder), ROUNDS, active_in(name, 7), 7)
+        # In round 5, one node has yet to train from the average that the others have taken.
+        last = 5 if name == "averages" else 7
+        sites.blackout(make(checkpoint=folder), ROUNDS, active_in(name, last), last)
     finished = sites.trained
     with deployed_sites(NODES, stores=tmp_path) as sites:
         result = sites.start(make(resume=folder), ROUNDS)

@@ -234,13 +234,14 @@ def test_only_the_flag_adds_the_missing_options(tmp_path, name, given, written):
         *("secure=True", "secure=grid.x", "robust=1", "overlap=True", "mixer=mix"),
         *("final_average=False", "algorithm=Mine()", "codec='choco:bf16'", "codec=grid.x"),
         *("evaluate_every=3", "topology='alone'", "fetch_models=2"),
+        *("resume='saved'", "topology='edges:links.csv'", "unreachable='refuse'"),
     ],
 )
 def test_no_averages_are_added_if_the_run_may_refuse_them(tmp_path, given):
     conversion = switched(tmp_path, f"Gossip(strategy=strategy, {given})", "Gossip")
     assert AUTO not in conversion.text("server.py")
     assert any(f"{AUTO} is not added" in note for note in conversion.notes)
-    assert "evaluated" not in "".join(conversion.differences)
+    assert "Evaluations" not in "".join(conversion.differences)
 
 
 def test_each_call_in_a_file_gets_the_options(tmp_path):

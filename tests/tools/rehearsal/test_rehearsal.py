@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -88,6 +89,18 @@ def test_the_traffic_is_that_of_the_run(
     assert [site.bytes_received for site in forecast.sites] == [received[n] for n in range(NODES)]
     total = result.traffic.bytes_between_clients
     assert sum(site.bytes_sent for site in forecast.sites) == total > 0
+
+
+@pytest.mark.parametrize("start", [{}, {"evaluate_fn": first_of}])
+@pytest.mark.parametrize("make", [Gossip, partial(Teleportation, 4)])
+@pytest.mark.slow
+def test_the_traffic_includes_the_global_averages(make, start) -> None:
+    app = quadratic_app()
+    forecast = forecast_of(make(average_every=3, rehearsal=True), app, NODES, ROUNDS, **start)
+    with peers(NODES) as hosts:
+        result = play(make(average_every=3), app, NODES, ROUNDS, grid=over_grpc(hosts), **start)
+    total = sum(site.bytes_sent for site in forecast.sites)
+    assert total == pytest.approx(result.traffic.bytes_between_clients, rel=0.02)
 
 
 @pytest.mark.slow

@@ -37,5 +37,6 @@ def evaluate(msg: Message, context: Context) -> Message:
 def own_data(context: Context) -> tuple[Examples, Examples]:
     """Return this site's training and validation data."""
     config = context.run_config
-    sites = load_sites(config["data"], context.node_config["num-partitions"], config["seed"])
+    num_sites = context.node_config["num-partitions"]
+    sites = load_sites(config["data"], num_sites, config["seed"], config["sizes"])
     return sites[context.node_config["partition-id"]]

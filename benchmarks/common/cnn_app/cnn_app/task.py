@@ -35,12 +35,15 @@ def load_test_set(file: str) -> Examples:
 
 
 @cache
-def load_sites(file: str, num_sites: int, seed: int) -> list[tuple[Examples, Examples]]:
+def load_sites(file: str, num_sites: int, seed: int, sizes: str) -> list[tuple[Examples, Examples]]:
     """Return each site's training and validation data; each class is split by Dirichlet(ALPHA)."""
     with np.load(file) as data:
         x, y = torch.tensor(data["x"]), torch.tensor(data["y"])
     rng = np.random.default_rng(seed)
     shares = rng.dirichlet(np.full(num_sites, ALPHA), size=10)
+    for _ in range(20 if sizes == "equal" else 0):  # scale until all sites expect equally many
+        shares /= shares.sum(axis=0)
+        shares /= shares.sum(axis=1, keepdims=True)
     owners = np.array([rng.choice(num_sites, p=shares[label]) for label in y.tolist()])
     sites = []
     for site in range(num_sites):

@@ -16,7 +16,7 @@ from .entrants import PEER_TIMEOUT_S
 from .tournament import NUM_DRAWS, Standings
 from .trials import FinishedTrial
 from .turning import message_warning, turning_point
-from .values import OWN, Entrant, Goal, StrategyFacts, TrialResult
+from .values import CONVERTED, OWN, Entrant, Goal, StrategyFacts, TrialResult
 from .wording import code_of
 
 Verdict = Literal["drop-server", "keep-server", "no-clear-difference", "incomplete"]
@@ -212,6 +212,12 @@ def _judged(standings: Standings) -> Judgement:
     else:
         facts = f"{arrival_text(first, goal)}. {spread_text(first)}"
         found = Judgement("Keep your server", facts, "No run without a server has succeeded.", True)
+    # convert sends its users here to compare their new line with the original.
+    is_yours = standings.forecast.strategy.written not in ("", "serverless")
+    has_lost = CONVERTED in standings.results and CONVERTED not in standings.leaders()
+    if is_yours and has_lost and isfinite(seconds := standings.score(CONVERTED)):
+        yours = f"{standings.name(CONVERTED)} needs {time_text(seconds)}."
+        found = found._replace(facts=f"{found.facts} {yours}")
     if OWN in standings.leaders():
         return found
     own = f"{standings.name(OWN)} as it is needs {time_text(standings.score(OWN))}."
@@ -229,7 +235,9 @@ def _cautions(winner: Entrant, protection: Sequence[str]) -> list[str]:
             "devices that always miss it do not count."
         )
     if winner.mixing and not winner.mixing.average_every:
-        found.append("With this evaluate_every, your evaluations run only at the end.")
+        found.append(
+            "With this evaluate_every and as many rounds, your evaluations run only at the end."
+        )
     return found
 
 

@@ -150,16 +150,22 @@ def _add_options(module: Module, call: ast.Call, name: str, conversion: Conversi
         conversion.notes[_NO_AVERAGES].append(place)
         return
     module.add_argument(call, 'average_every="auto"')
-    say("At most ten rounds end with the exact mean, and only these are evaluated.")
+    say("Evaluations, and any saving in them, run at most ten times, after exact means.")
     if name == "Gossip" and "momentum" not in items:
         say("For long runs of SGD, add momentum=0.7.")
+    if name == "Teleportation" and "weighting" not in items:
+        say('In long runs, weighting="examples" keeps FedAvg\'s accuracy best.')
 
 
 def _can_average(items: dict[str, Any]) -> bool:
     """Return True if the arguments go with ``average_every``, whatever a variable may hold."""
     values = _chosen(items)
     # The number of rounds is unknown, so evaluate_every may not be a multiple of the period.
-    if "evaluate_every" in items or values.get("num_active") == "auto":
+    # A checkpoint resumes only with the options that wrote it.
+    if "evaluate_every" in items or "resume" in items or values.get("num_active") == "auto":
+        return False
+    # The user has said which sites connect, and a mean would use all pairs.
+    if "edges:" in str(values.get("topology")) or values.get("unreachable") == "refuse":
         return False
     for rule in TABLE["average_every"]:
         item = items.get(getattr(rule.where, "name", ""))
