@@ -68,9 +68,9 @@ def evaluation_order(
     spec, state, plan, round = run.spec, run.state, run.state.plan, run.state.last
     from_holder = state.is_over and is_shared(spec, plan)
     slots = dict(evaluators)
-    if evaluators and round and not state.is_over:
-        from_holder = (of_mean or plan._averages(round)) and _provide_mean(run)
-        if is_reusable(spec, plan, round) and all_have_mean(run):
+    if evaluators and round and not state.is_over and (of_mean or plan._averages(round)):
+        from_holder = _provide_mean(run)
+        if not from_holder and is_reusable(spec, plan, round):
             slots |= stored_slots(plan, round)
     tasks = {node: EvaluationTask(slot=slots[node]) for node in evaluators}
     save_as = run.carrier.strategy if state.is_over and spec.has_final_model else ""

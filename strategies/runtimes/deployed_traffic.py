@@ -21,7 +21,7 @@ with each order, and the final model for a site that only saves it.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ...server_free.arrays import parts
@@ -50,7 +50,7 @@ class DeployedTraffic:
     _segment_end: int = 0
     _needs_initial: bool = True  # as at the beginning of the deployment's latest order
     _mixed_again: int = 0  # the latest round that its own holders have mixed
-    _evaluators: Collection[int] = ()  # the nodes that have evaluated it since
+    _evaluators: Mapping[int, int] = field(default_factory=dict)  # of that round: node -> slot
     _having: tuple[int, set[int]] = (-1, set())  # the latest ordered model, and who has it
 
     def moved(self, state: RunState, order: Order, answers: Answers, simulated: Moved) -> Moved:
@@ -146,7 +146,7 @@ class DeployedTraffic:
         if again and last:
             whole.update(self._models(state, again, last, together=False))
             if self._mixed_again != last:
-                self._mixed_again, self._evaluators = last, ()
+                self._mixed_again, self._evaluators = last, {}
                 real.update(self._models(state, holders(plan, last), last, plan._is_global(last)))
                 if plan._averages(last) and self._group(state, min(again.values()), last):
                     averages = {node: 1 - 1 / len(again) for node in again}
@@ -180,7 +180,7 @@ class DeployedTraffic:
         found, stored = {}, stored_slots(plan, round)
         for node, slot in holders(plan, round + 1).items():
             if plan.slot(node, round) != slot:
-                lacks_average = stored[node] == slot and node not in self._evaluators
+                lacks_average = stored[node] == slot and self._evaluators.get(node) != slot
                 found[node] = lacks_average + len(plan.algorithm.own)
         return found
 
