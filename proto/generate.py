@@ -2,7 +2,7 @@
 
 Run ``python proto/generate.py``. The version of the generator is pinned: the output of a newer one
 needs a newer protobuf than the oldest supported Flower allows. If the generator is not installed,
-the script installs it into a temporary environment.
+the script installs it into a temporary environment. That needs Python 3.13 or older.
 """
 
 from __future__ import annotations
@@ -38,7 +38,15 @@ def find_generator(folder: Path) -> Path:
         pass
     venv.create(folder, with_pip=True)
     python = folder / "bin" / "python"
-    install = [python, "-m", "pip", "install", "--quiet", f"{name}=={wanted}"]
+    install = [
+        python,
+        "-m",
+        "pip",
+        "install",
+        "--quiet",
+        "--only-binary=:all:",
+        f"{name}=={wanted}",
+    ]
     subprocess.run(install, check=True, capture_output=True, timeout=INSTALL_TIMEOUT_S)
     return python
 

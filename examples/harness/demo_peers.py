@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from http.client import HTTPConnection
 
-from harness.local_processes import Program, private_folder, program_path, read, start, stop_all
+from harness.local_processes import Program, private_folder, program_path, read, start, wait_until
 
 START_S = 300.0
 STOP_S = 30.0
@@ -35,8 +35,11 @@ def peers(number: int) -> Iterator[list[Peer]]:
         try:
             yield [_when_ready(program) for program in programs]
         finally:
-            stop_all(home, STOP_S)
+            for program in programs:  # all at once, since each takes a moment to end
+                program.process.terminate()
+            wait_until(lambda: not any(program.running for program in programs), STOP_S)
             for program in programs:
+                program.process.kill()
                 program.process.wait()
 
 

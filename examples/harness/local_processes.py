@@ -3,7 +3,8 @@
 Flower's programs start others in sessions of their own, so it is not enough to end a process group.
 Every program started here gets a private home folder in the environment variable ``FLWR_HOME``. Its
 children inherit the variable, and `stop_all` ends exactly the processes that have it. (Without
-``/proc`` it ends the group, and Flower's own children notice that their parent is gone.)
+``/proc`` it finds none. `Program.stop` still ends the group, and Flower's own children notice that
+their parent is gone.)
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from flwr_gossip.server_free.peers.server import host, limits
+from harness import demo_peers, local_processes
 
 
 @pytest.mark.parametrize(("allowed", "connections"), [(10_240, 4096), (1024, 512), (256, 128)])
@@ -28,6 +29,14 @@ def test_a_peer_opens_as_many_files_as_the_system_really_allows(
     monkeypatch.setattr(resource, "setrlimit", setrlimit)
     limits.allow_more_files()
     assert limits.max_connections() == connections
+
+
+def test_the_peers_of_the_demo_end_without_proc(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local_processes, "processes_of", lambda home: [])
+    with demo_peers.peers(1) as running:
+        assert demo_peers.fetches_served(running) == 0
+    with pytest.raises(ConnectionError):
+        demo_peers.fetches_served(running)
 
 
 TOO_LONG = """

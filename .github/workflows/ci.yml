@@ -1,0 +1,42 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 4 * * 1"
+
+permissions:
+  contents: read
+
+jobs:
+  linux:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      # As root, it installs the programs that some tests need, and can create network namespaces.
+      - name: All checks
+        if: github.event_name != 'schedule'
+        run: |
+          git config --global --add safe.directory "$PWD"
+          sudo --preserve-env env "PATH=$PATH" .ci/run
+      - name: The newest Flower
+        if: github.event_name == 'schedule'
+        run: |
+          newest=$(pip index versions flwr | sed -n 's/^flwr (\(.*\))$/\1/p')
+          make test-flower VERSION="$newest"
+
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.13"
+      - run: make demo
