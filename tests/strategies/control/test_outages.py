@@ -473,8 +473,8 @@ def test_the_mean_of_half_of_the_sites_is_not_saved_alone(
         assert not list_models(tmp_path)
         return True
 
-    def only_the_first(self: Any, *arguments: Any) -> Any:
-        for answer in real(self, *arguments):
+    def only_the_first(self: Any, *arguments: Any, **options: Any) -> Any:
+        for answer in real(self, *arguments, **options):
             is_withheld = answer.id.kind == Kind.MIXED and answer.id.slot == 1
             yield Missing(answer.id, "dropped", "gone") if is_withheld else answer
 
