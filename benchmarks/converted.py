@@ -45,6 +45,7 @@ SITES = 4
 SITE_ROUNDS = 12  # every second one is sparse
 SHORT = 10  # runs of up to so many rounds average in each
 POINTS = 2.0
+DEADLINE_S = 1800.0  # for one command
 
 Config = Mapping[str, float | str]
 
@@ -164,7 +165,9 @@ def call(app: Path, words: Sequence[str], runs: Path) -> None:
     """Run ``flwr-gossip`` in the app's folder; its output is shown only if it fails."""
     env = os.environ | {"FLWR_GOSSIP_RUNS": str(runs)}
     command = [program_path("flwr-gossip"), *words]
-    done = subprocess.run(command, cwd=app, env=env, capture_output=True, text=True)
+    done = subprocess.run(
+        command, cwd=app, env=env, capture_output=True, text=True, timeout=DEADLINE_S
+    )
     if done.returncode:
         raise RuntimeError(f"flwr-gossip {words[0]} failed:\n{done.stdout}{done.stderr}")
 
@@ -179,6 +182,8 @@ def simulate(app: Path, nodes: int, config: Config) -> Run:
     words = ["simulate", ".", f"--nodes={nodes}", run_config(config)]
     process = context.Process(target=_call_here, args=(app, words, runs, log))
     process.start()
+    process.join(DEADLINE_S)
+    process.kill()
     process.join()
     if process.exitcode:
         raise RuntimeError(f"flwr-gossip simulate failed:\n{log.read_text()}")

@@ -45,6 +45,7 @@ _WITH_TURNS = 3
 
 _WITH_RULES = 4
 """The first format that has a user's own rules, and ``speeds``."""
+
 _MOST_BY_SPEED = 1024
 """Limit on the cached topologies of single rounds."""
 
@@ -164,9 +165,9 @@ class Plan:
         The models per second that a node uploads, as measured before each of these rounds; sorted.
         Only for an algorithm that ``uses_speeds``.
     average_every : int, optional
-        W is the complete graph in the multiples of this round; see :meth:`with_averages`.
+        W is the complete graph in every round that this number divides.
     also_averaged : tuple of int
-        The further rounds in which it is: the planned last one, and those of earlier runs.
+        Further rounds with the complete graph: the planned last round of this and of earlier runs.
     """
 
     topology: Topology
@@ -234,7 +235,7 @@ class Plan:
         topology = self.topology
         return topology.spec == "complete" and self.algorithm.reweighted(topology) is topology
 
-    def with_averages(self, every: int | None) -> Plan:
+    def _with_averages(self, every: int | None) -> Plan:
         """Return this plan with the complete graph in every ``every``-th round, and in the last.
 
         This is periodic global averaging (Y. Chen et al., ICML 2021, arXiv:2105.09080). All other
@@ -253,11 +254,11 @@ class Plan:
         return round % self.average_every == 0 or round in self.also_averaged
 
     def _is_global(self, round: int) -> bool:
-        """Return whether this round is complete by the plan, so that its nodes share the work."""
+        """Return whether the topology or ``average_every`` makes this round complete."""
         return self.is_complete or self._averages(round)
 
     def _is_complete_in(self, round: int) -> bool:
-        """Return whether this round is complete, even if others are not."""
+        """Return whether this round is complete, even if ``configure_round`` has changed others."""
         if self.is_complete or not self.decided:
             return self._is_global(round)
         decision = self._decision(round)

@@ -376,7 +376,7 @@ class Decentralized(SegmentStrategy):
         _, earlier_ends = self._resumed_averages
         if earlier_ends:
             plan = replace(plan, also_averaged=earlier_ends)
-        return plan.with_averages(every)
+        return plan._with_averages(every)
 
     def _plan_of(self, roster: Roster, arguments: StartArguments) -> Plan:
         """Return the plan for these nodes, with the absences of the run to resume."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Message
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvgM, Result
+
+from flwr_gossip.server_free.plans import auto_period
 
 
 class Baseline(FedAvgM):
@@ -23,6 +24,6 @@ class Baseline(FedAvgM):
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
         """Request an evaluation in the same rounds as ``average_every="auto"``."""
-        if server_round % math.ceil(self.num_rounds / 10) and server_round < self.num_rounds:
+        if server_round % auto_period(self.num_rounds) and server_round < self.num_rounds:
             return []
         return super().configure_evaluate(server_round, arrays, config, grid)

@@ -165,7 +165,8 @@ class Exchange:
     def _computed(self, slot: int, round: int, company: Company, trains: bool) -> Mixed:
         if round == 0:
             return Mixed(dict(self.initial()), next_round=1)
-        if trains and round in self.mean.stored_rounds:  # so no other node averages now
+        if trains and round in self.mean.stored_rounds:
+            # The others take the stored average, so a node that lacks it must not wait for them.
             return self.mean.stored(slot, round) or self._average(slot, Company.ALONE, round, round)
         if self.step:
             average = partial(self._average, slot, company, round)

@@ -1,8 +1,8 @@
 """The mixed models that the holders of a round store for others, after they have mixed together.
 
 A mean is added up from them, and an evaluation reads one instead of mixing its row again. After
-a complete round, so does the next training. A peer drops kept offers when a segment begins, so
-those are published for their reader instead, like any other model.
+a complete round, so does the next training. A peer drops kept offers when a segment begins, so an
+offer for that training is not kept, but published for its reader like any other model.
 """
 
 from __future__ import annotations

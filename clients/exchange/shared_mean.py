@@ -102,11 +102,8 @@ class SharedMean:
         key = (context.key, context.training, round, active, withheld)
         mean = _latest.get(key)
         is_weighted = bool(self.options.weighted_by)
-        if (
-            mean is None
-            and size <= MOST_READERS
-            and not (is_weighted or self.plan._averages(round))
-        ):
+        as_deployed = size <= MOST_READERS and not is_weighted
+        if mean is None and as_deployed and not self.plan._averages(round):
             mixed = self.whole.sum_of(summed, round, reader_slot=slot)
             if self._can_add_for_all(mixed, size) and key not in _latest:
                 _keep(key, _PENDING, 1)
@@ -119,7 +116,7 @@ class SharedMean:
         _keep(key, mean, _KEPT_MEANS if withheld else 1)
         id = ModelId(round, summed, active[summed])
         model = mean.by_slot.get(summed, mean.model)
-        reports_alone = mean.missing and size <= MOST_READERS and not is_weighted
+        reports_alone = mean.missing and as_deployed
         if reports_alone or not (model or (mean.all_failed and id.node != VACANT)):
             return self.whole.sum_of(summed, round, reader_slot=slot)
         own = self._own(id, mean)

@@ -303,7 +303,7 @@ class DrivenRun:
         plan = self.run.state.plan
         if count in (active, plan.num_slots, len(self._offered or ())):
             return
-        # That is ordinary for the Gossip that convert writes, which has told the user of it.
+        # convert has said that its Gossip trains all nodes, so that needs no warning.
         level = INFO if plan.average_every and isinstance(plan.schedule, AllActive) else WARNING
         text = "%s samples %s, but %s decides who trains, and activates %d."
         details = self.strategy.traits.name, counted(count, "node"), self.strategy.label, active
@@ -355,7 +355,7 @@ class DrivenRun:
 
 
 def _log_fetches(name: str, run: TrainingRun, rounds: set[int]) -> None:
-    if run.state.plan.average_every:  # those means cost nothing more, and others were announced
+    if run.state.plan.average_every:  # PlannedMeans logs the cost of a mean between two averages
         return
     if count := len(rounds - {0, run.state.last}):
         size = size_text(count * run.spec.model_bytes)

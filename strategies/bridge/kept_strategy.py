@@ -51,7 +51,7 @@ class KeptStrategy(ProjectStrategy):
         self.planned_by = self.label
         self.topology: str | Topology = vars(planner).get("topology", "auto")
         self.searches = planner._own_search() is not None
-        # Sooner than otherwise, since the project has weighted its nodes so far.
+        # The factor is lower than usual, since the project's strategy weights by examples.
         self._sizes = SizeCheck(planner._sizes.is_due, planner._sizes.remedy, factor=2)
         self._is_sampled = planner._is_sampled
 

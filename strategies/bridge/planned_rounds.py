@@ -278,7 +278,7 @@ class PlannedRounds(Rounds):
     def _evaluates_mean(self) -> bool:
         """Return whether the nodes evaluate the mean model, and say so where it matters."""
         settings, plan = self._run.spec.settings, self._run.state.plan
-        # Code that only writes the train messages shows by reading it that it needs the mean.
+        # The policy does not count configure_train as a reader, but it may have read the mean.
         is_read = self._strategy.imposes_nodes and bool(self.fetched - {0})
         of_mean = self._policy.evaluates_mean or (is_read and may_evaluate_mean(settings, plan))
         is_exact = plan.is_complete and plan._is_linear
@@ -380,32 +380,43 @@ class PlannedRounds(Rounds):
 def policy_for(strategy: ProjectStrategy, plan: Plan, arguments: StartArguments) -> Policy:
     """Return the policy with the longest segments in which no code of the project runs."""
     traits, settings = strategy.traits, strategy.settings
-    # on_round promises not to hold the nodes up, which is the purpose of these two options.
-    is_logged = arguments.on_round and not (settings.overlap or settings.max_staleness)
-    is_read = traits.reads_results or is_logged
-    # In Gossip, the mean would cost more than the rounds, so it is computed only for a reader.
-    is_wanted = plan.average_every or is_read or not isinstance(plan.schedule, AllActive)
-    of_mean = bool(is_wanted and strategy.imposes_nodes and may_evaluate_mean(settings, plan))
-    pauses = of_mean and (traits.evaluates or arguments.evaluate_fn is not None)
-    needs_holder = not (plan.average_every or plan.is_complete) or arguments.evaluate_fn is not None
-    policy = Policy(evaluates_mean=of_mean, fetches_mean=pauses and needs_holder)
+    policy = _mean_policy(strategy, plan, arguments)
     if traits.steers_training or isinstance(plan.schedule, Chosen) or not plan.is_known_ahead:
         if settings.max_staleness:
             text = "max_staleness gains nothing, since %s has a say in each round."
             log(WARNING, text, traits.name)
         # That code may also begin to evaluate in a later round.
         every = strategy._evaluate_every(plan.num_rounds)
-        return replace(policy.round_by_round(), evaluate_every=every, pauses=pauses)
+        return replace(policy.round_by_round(), evaluate_every=every, pauses=policy.pauses)
     # Within a segment, all nodes evaluate, and only those that train next have the model.
     # A secure sum of metrics needs an order of its own, too.
     needs_order = plan.has_idle_nodes or settings.secure
-    waits = pauses or traits.steers_evaluation or (traits.evaluates and needs_order)
+    waits = policy.pauses or traits.steers_evaluation or (traits.evaluates and needs_order)
     return replace(
         policy,
         length=settings.rounds_per_message,
         evaluate_every=arguments.evaluate_every,
         pauses=waits,
         waits_for_metrics=waits,
+    )
+
+
+def _mean_policy(strategy: ProjectStrategy, plan: Plan, arguments: StartArguments) -> Policy:
+    """Return the part of the policy that lets the nodes evaluate the mean model, if they do."""
+    traits, settings = strategy.traits, strategy.settings
+    # These two options exist to avoid waits, and on_round promises not to cause any.
+    is_logged = arguments.on_round and not (settings.overlap or settings.max_staleness)
+    is_read = traits.reads_results or is_logged
+    # In Gossip, the mean would cost more than the rounds, so it is computed only for a reader.
+    is_wanted = plan.average_every or is_read or not isinstance(plan.schedule, AllActive)
+    if not (is_wanted and strategy.imposes_nodes and may_evaluate_mean(settings, plan)):
+        return Policy()
+    at_server = arguments.evaluate_fn is not None
+    is_sparse = not (plan.average_every or plan.is_complete)
+    return Policy(
+        evaluates_mean=True,
+        pauses=at_server or traits.evaluates,
+        fetches_mean=at_server or (traits.evaluates and is_sparse),
     )
 
 

@@ -113,7 +113,7 @@ class DeployedTraffic:
         """Return node -> its bytes for an order that mixes by the plan, up to round ``last``."""
         plan = state.plan
         whole, real = Counter[int](), Counter[int]()  # the models of each node, here and there
-        exact = Counter[int]()  # further ones there, which no codec shortens
+        exact = Counter[int]()  # the uncompressed models of a deployment, beyond those in real
         cutting = parts.cutting_in(state.cuttings, last)
         again = {node: task.slot for node, task in order.tasks.items() if task.slot >= 0}
         if isinstance(order, EvaluationOrder):
@@ -156,10 +156,8 @@ class DeployedTraffic:
                 self._evaluators = again
         if (whole == real and not exact) or not whole.total():
             return fetched
-        size, exact_size = (
-            sum(fetched.values()) / whole.total(),
-            cutting.size(self.spec.model_bytes),
-        )
+        size = sum(fetched.values()) / whole.total()
+        exact_size = cutting.size(self.spec.model_bytes)
         return {node: size * real[node] + exact_size * exact[node] for node in {*real, *exact}}
 
     def _is_common(self, state: RunState, round: int) -> bool:

@@ -32,6 +32,7 @@ from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.plans import Plan, holders
 from flwr_gossip.server_free.simulation import Network, OnlineTrace
+from own_rules_kit import Bent
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -394,6 +395,7 @@ ISLANDS = topologies.from_matrix(np.kron(np.eye(2), np.full((2, 2), 0.5)))
         {"evaluate_every": 4},
         {"final_average": False},
         {"robust": 1},
+        {"mixer": Bent(0.5)},
         {"topology": "alone"},
         {"topology": ISLANDS},
         {"codec": "choco:bf16"},

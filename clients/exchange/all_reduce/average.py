@@ -166,13 +166,14 @@ class AllReduce:
         listed = missing_models(self._reasons(walk, missing), self.link.context.node, slot, used)
         # A failed training is missing at all nodes, but any other model perhaps only at this one.
         lacks_only_failed = is_weighted and all(one.kind == FAILED for one in listed)
-        is_all = not private or self.plan._averages(round)  # momentum is no part of the model
+        # With average_every, a slot's only private state is momentum, which changes no mean.
+        is_plain = not private or self.plan._averages(round)
         return Mixed(
             dict(private) | average,
             round + 1,
             missing=listed,
             heard=self._heard(walk),
-            is_common=is_all and (lacks_only_failed or not missing),
+            is_common=is_plain and (lacks_only_failed or not missing),
         )
 
     def _reasons(self, walk: Walk, missing: frozenset[int]) -> NotArrived:

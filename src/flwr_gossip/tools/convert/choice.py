@@ -158,7 +158,7 @@ def _add_options(module: Module, call: ast.Call, name: str, conversion: Conversi
 
 
 def _can_average(items: dict[str, Any]) -> bool:
-    """Return True if the arguments go with ``average_every``, whatever a variable may hold."""
+    """Return True if the arguments are known to go with ``average_every``."""
     values = _chosen(items)
     # The number of rounds is unknown, so evaluate_every may not be a multiple of the period.
     # A checkpoint resumes only with the options that wrote it.

@@ -112,8 +112,9 @@ def rehearse(
     short = replace(arguments, evaluate_every=None, should_stop=None, on_round=None)
     whole = strategy.rehearsal_plan(plan.num_nodes, MOST_ROUNDS + 1)
     whole = by_name(whole, [member.join_reply.name for member in roster.members])
-    if plan.average_every:  # it times the usual rounds; an average costs about as much as the end
-        whole = whole.with_averages(1 if plan.is_complete else MOST_ROUNDS + 1)
+    # Only the usual rounds are timed. The forecast counts an average like the end of a run.
+    if plan.average_every:
+        whole = whole._with_averages(1 if plan.is_complete else MOST_ROUNDS + 1)
     usual = default_policy(strategy, short)
     policy = replace(usual, length=1, pauses=False)
     measurements = Measurements()

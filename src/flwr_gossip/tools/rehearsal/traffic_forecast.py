@@ -141,8 +141,8 @@ class TrafficForecast:
             nodes = list(dict.fromkeys([*evaluators, *run.roster.saving]))
             sources = run.planner.mean_sources(run.spec, run.state, nodes, mean_holder)
             whole = encoded_bytes(run.spec.signature)
-            is_at_all = is_common(plan, last, bool(self._group(plan, 0, last)))
-            for node in sources.keys() - (holders(plan, last) if is_at_all else {mean_holder}):
+            all_have_it = is_common(plan, last, bool(self._group(plan, 0, last)))
+            for node in sources.keys() - (holders(plan, last) if all_have_it else {mean_holder}):
                 source = sources[node]
                 yield Counter([(node, source)]), mean if source == mean_holder else whole
         else:
