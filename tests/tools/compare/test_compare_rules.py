@@ -3,14 +3,17 @@
 import math
 from dataclasses import replace
 from random import Random
+from types import SimpleNamespace
 
 import msgspec
 import pytest
+from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.tools.compare.answer import answer_of
 from flwr_gossip.tools.compare.entrants import first_entrants
+from flwr_gossip.tools.compare.in_app.entrants import Project
 from flwr_gossip.tools.compare.output import ProgressLine, print_answer
 from flwr_gossip.tools.compare.predictor import Predictor
 from flwr_gossip.tools.compare.tournament import Tournament
@@ -376,3 +379,10 @@ def test_protection_is_given_up_only_for_a_clear_gain_and_with_a_word(
 
     assert found.winner.startswith("FedAvg") == is_given_up
     assert any("gives up secure=True" in one for one in found.cautions) == is_given_up
+
+
+def test_a_serverless_entrant_gets_no_seed_that_its_printed_line_lacks():
+    start = SimpleNamespace(strategy=FedAvg(fraction_train=0.5), is_old=False, num_rounds=5)
+    strategy = Project(start, NODES).strategy_for(Entrant(mixing=Mixing()), 5)
+
+    assert strategy._choices == ["evaluate_every"]

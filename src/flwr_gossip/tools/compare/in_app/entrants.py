@@ -96,8 +96,10 @@ class Project:
         if entrant.mixing:
             name, arguments = call_of(self.facts, entrant, self._num_nodes)
             arguments |= self._kept
+            if arguments.get("num_active") == "sampled":
+                arguments["seed"] = 0
             every = arguments.get("average_every", num_rounds)
-            return _CALLS[name](strategy=self.plain, evaluate_every=every, seed=0, **arguments)
+            return _CALLS[name](strategy=self.plain, evaluate_every=every, **arguments)
         if not entrant.is_converted:
             return self.plain
         if planner := self._planner:
