@@ -5,6 +5,7 @@ It is an ordinary ClientApp. The data come with scikit-learn, so nothing is down
 
 from __future__ import annotations
 
+import math
 import threading
 from functools import cache
 
@@ -16,8 +17,6 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 from numpy.typing import NDArray
 from sklearn.datasets import load_digits
-
-from flwr_gossip.server_free.plans import auto_period
 
 HIDDEN = 256
 TEST_IMAGES = 400
@@ -54,7 +53,7 @@ def start(strategy: Strategy, grid: Grid, rounds: int, seed: int) -> None:
 
 def is_evaluated(server_round: int, rounds: int) -> bool:
     """Return whether ``average_every="auto"`` evaluates this round, so that FedAvg does too."""
-    return server_round % auto_period(rounds) == 0 or server_round == rounds
+    return server_round % math.ceil(rounds / 10) == 0 or server_round == rounds
 
 
 def client_app(mods: list[Mod]) -> ClientApp:
