@@ -1,9 +1,9 @@
 # make demo     train with Gossip and Teleportation over gRPC, and compare them with FedAvg
-# make test     run all but the slow tests; make test-all runs those too. ARGS passes options to
-#               pytest: "-k ring" or a path selects tests, slow or not, and "-n 0" uses one process.
+# make test     run the quick tests; make test-all also runs the slow ones. ARGS passes options to
+#               pytest: "-k ring" or a path selects tests, and "-n 0" uses one process.
 #
-# Both create .venv if it is missing; the demo installs only what it needs, and the tests add the
-# rest. For another Python: make PYTHON=/path/to/python3.12 test
+# Each creates .venv if it is missing, and installs only what it needs.
+# For another Python: make PYTHON=/path/to/python3.12 test
 
 # The distribution's build of a Python release is optimized with profiles, unlike pyenv's, and runs
 # the tests about a fifth faster. So it replaces python3 if it is the same release.
@@ -14,6 +14,7 @@ PYTHON ?= $(shell release=$$(python3 -c $(PYTHON_RELEASE) 2>/dev/null) && \
 BIN := .venv/bin
 STAMP := .venv/.installed
 DEMO_STAMP := .venv/.installed-demo
+TEST_STAMP := .venv/.installed-test
 PIP := $(BIN)/python -m pip
 INSTALL := $(PIP) install --disable-pip-version-check -c constraints.txt
 INSTALL_LOG := .venv/pip.log
@@ -37,36 +38,6 @@ unexport PYTHONDONTWRITEBYTECODE
 # make test-flower installs another release of Flower into a folder of .venv, which overrides the
 # one in .venv.
 FLOWER := .venv/flower-$(VERSION)
-# The files in WITHOUT_FLOWER test code that exchanges no messages with it.
-WITHOUT_FLOWER := tests/clients/test_all_reduce.py tests/tools/report \
-    $(addprefix tests/tools/cli/test_, live_page.py topology_command.py watch_command.py)
-FLOWER_TESTS := $(addprefix tests/integration/test_, deployment.py simulation.py secure_deployment.py \
-    small_deployment.py commands.py) tests/strategies tests/clients tests/tools \
-    $(addprefix tests/addons/, late_sites privacy resume serverless) tests/test_likely_mistakes.py \
-    $(addprefix tests/addons/secure/test_, convert_secagg.py shared_noise.py) \
-    $(addprefix tests/platforms/test_, flower_internals.py flower_releases.py no_patches.py) \
-    $(addprefix tests/server_free/simulation/test_, in_process.py app_folder.py) \
-    $(addprefix --ignore=, $(WITHOUT_FLOWER))
-# BRIEF=1 keeps the tests of the code that uses Flower's internals, its strategies, mods and
-# commands, and one run each on SuperNodes, with `run --local` and with Ray.
-ifdef BRIEF
-FLOWER_TESTS := tests/strategies/bridge tests/tools/deploy tests/tools/supervisor \
-    $(addprefix tests/platforms/test_, flower_internals.py flower_releases.py no_patches.py \
-    packed_messages.py) \
-    $(addprefix tests/strategies/test_, client_errors.py flower_stop.py joining.py like_fedavg.py \
-    private.py silent_nodes.py sizes.py) \
-    $(addprefix tests/strategies/control/test_, grid_patch.py leases.py) \
-    $(addprefix tests/clients/test_, bad_input.py records.py styles.py) \
-    $(addprefix tests/addons/, serverless/test_serverless.py serverless/test_serverless_old_api.py \
-    serverless/test_server_optimizers.py serverless/test_own_loops.py privacy/test_privacy_budget.py \
-    resume/test_serverless_resumed.py secure/test_convert_secagg.py secure/test_shared_noise.py) \
-    $(addprefix tests/tools/, cli/test_cli.py convert/test_convert_bundle.py \
-    scripts/test_script_calls.py scripts/test_scripts.py) \
-    $(addprefix tests/server_free/simulation/test_, in_process.py app_folder.py) \
-    tests/test_likely_mistakes.py tests/integration/test_commands.py \
-    tests/integration/test_examples.py::test_the_quickstart_plays_every_strategy \
-    tests/integration/test_small_deployment.py -k "not stock_supernodes"
-endif
 
 .PHONY: help demo deploy-demo test test-all test-flower bench reproduce docs lint format types release \
     install clean distclean
@@ -74,8 +45,8 @@ endif
 help:
 	@echo "make demo         train with Gossip and Teleportation over gRPC, and compare with FedAvg"
 	@echo "make deploy-demo  train on a real SuperLink and 4 SuperNodes; installs PyTorch"
-	@echo "make test         run all but the slow tests, in five to ten minutes"
-	@echo "make test-all     run all tests"
+	@echo "make test         run the quick tests, in about three minutes"
+	@echo "make test-all     run all tests, in about half an hour; installs PyTorch and Ray"
 	@echo "make test-flower  test with another release of Flower (VERSION=1.38.0)"
 	@echo "make lint         check the code with ruff and mypy"
 	@echo "make format       format the code and fix simple problems"
@@ -92,10 +63,13 @@ deploy-demo: $(STAMP)
 	@$(BIN)/flwr-gossip run examples/quickstart --local 4 \
 	    --run-config 'num-nodes=4 num-active=2 local-updates=200 evaluations=2' $(ARGS)
 
-test: $(STAMP)
-	@OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --quick $(ARGS)
+test: $(TEST_STAMP)
+	@OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -m "not slow" $(ARGS)
 
-test-all: $(STAMP)
+test-all:
+	@echo "All tests take about 30 minutes on two cores. The first time, they download PyTorch, Ray"
+	@echo "and other packages (3.1 GB on Linux), and a language model of 350 MB."
+	@$(MAKE) --no-print-directory --silent install
 	@OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) $(ARGS)
 
 ifneq ($(filter test-flower,$(MAKECMDGOALS)),)
@@ -106,7 +80,7 @@ endif
 
 test-flower: $(FLOWER)/.installed
 	@$(FLOWER)/bin/flwr --version
-	@OMP_NUM_THREADS=1 $(FLOWER)/bin/python $(PYTEST) $(ARGS) $(FLOWER_TESTS)
+	@OMP_NUM_THREADS=1 $(FLOWER)/bin/python $(PYTEST) $(ARGS)
 
 $(FLOWER)/.installed: $(STAMP)
 	@rm -rf $(FLOWER)
@@ -193,6 +167,11 @@ endef
 $(STAMP): pyproject.toml constraints.txt | $(BIN)/python
 	@echo "Installing all packages for development into .venv, with PyTorch (minutes the first time)"
 	$(call install_package,-e '.[dev]')
+	@touch $(DEMO_STAMP) $(TEST_STAMP)
+
+$(TEST_STAMP): pyproject.toml constraints.txt | $(BIN)/python
+	@echo "Installing flwr-gossip, Flower and pytest into .venv (about a minute the first time)"
+	$(call install_package,--no-compile -e '.[test]')
 	@touch $(DEMO_STAMP)
 
 # pip would compile every module of every package. Python compiles and keeps the few that it imports.

@@ -38,7 +38,6 @@ from numpy.typing import NDArray
 from rich.console import Console
 from rich.table import Table
 
-from common.apps import over_grpc, peers, play
 from common.learning_data import Dataset, by_dirichlet, load
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free import theory
@@ -59,6 +58,7 @@ from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.support.rng import random_words
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import Gossip
+from support.apps import over_grpc, peers, play
 
 NODES, ACTIVE, DIMENSION = 25, 8, 1024
 TARGET, START = 1e-2, 10.0

@@ -34,15 +34,15 @@ os.environ.setdefault("FLWR_GOSSIP_RUNS", "")
 
 import numpy as np
 
-from common import reference
 from common.device_app.device_app import apps
 from edge_clock import BYTES_PER_MBIT, line
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
-from harness.local_flower import Program, run_app
 from harness.local_processes import private_folder, wait_until
-from harness.machines import as_script, machines
-from harness.sites import certificates, site, superlink_on
+from support import reference
+from support.local_flower import Program, run_app
+from support.machines import as_script, machines
+from support.sites import certificates, site, superlink_on
 
 APP = Path(__file__).parent / "common" / "device_app"
 UPLINKS, DOWNLINK = np.geomspace(3, 30, apps.NODES).round(1).tolist(), 50

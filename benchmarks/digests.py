@@ -27,14 +27,14 @@ from flwr.app import Context, Message, MessageType
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, Result
 
-from common.apps import over_grpc, peers
 from common.digest_app import fixed_runs
 from common.digest_app.fixed_runs import FEW, NODES, ROUNDS, Setting, client, play, strategy_for
 from flwr_gossip import Gossip, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free import simulation
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from harness.local_flower import SuperLink, run_app, simulation_superlink, superlink, supernodes
+from support.apps import over_grpc, peers
+from support.local_flower import SuperLink, run_app, simulation_superlink, superlink, supernodes
 
 OPTIONS: dict[str, Callable[..., Any]] = {
     "ring": partial(Gossip, "ring"),

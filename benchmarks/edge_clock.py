@@ -42,9 +42,9 @@ from rich.table import Table
 
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.server_free.simulation.app_folder import run_flower_app
-from harness.local_flower import Value, run_app
-from harness.machines import Link, as_script, machines
-from harness.sites import deployed
+from support.local_flower import Value, run_app
+from support.machines import Link, as_script, machines
+from support.sites import deployed
 
 APP = Path(__file__).parent / "common" / "timed_app"
 TOLERANCE = 0.15

@@ -41,9 +41,9 @@ from unittest.mock import patch
 from rich.console import Console
 from rich.table import Table
 
-from common.workers import Took, Worker
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.server_free.simulation.app_folder import run_flower_app
+from support.workers import Took, Worker
 
 APP = Path(__file__).parents[1] / "examples" / "edge_simulation"
 STRATEGIES = ("gossip", "teleportation", "fedavg")

@@ -47,9 +47,9 @@ from rich.console import Console
 from rich.progress import track
 from rich.table import Table
 
-from common.fault_scenarios import DEADLINE_S, NODES, ROUNDS, SCENARIOS, Scenario
-from common.fault_stage import Fault, difference, initial, replay, staged, traces
 from flwr_gossip.strategies import GossipResult
+from support.fault_scenarios import DEADLINE_S, NODES, ROUNDS, SCENARIOS, Scenario
+from support.fault_stage import Fault, difference, initial, replay, staged, traces
 
 LIMIT_S = 120.0
 Named = tuple[str, int, bool]

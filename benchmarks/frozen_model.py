@@ -35,10 +35,10 @@ from flwr.serverapp.strategy import FedAvg
 from rich.console import Console
 from rich.table import Table
 
-from common.workers import peak_bytes, reset_peak, rss_bytes
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip
+from support.workers import peak_bytes, reset_peak, rss_bytes
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,8 +21,8 @@ import time
 from rich.console import Console
 from rich.table import Table
 
-from common.fault_stage import Fault, difference, initial, replay, staged
 from flwr_gossip.strategies import Gossip
+from support.fault_stage import Fault, difference, initial, replay, staged
 
 SITES, CUT_OFF, SLOW = 8, 5, 2
 ROUND_MINUTES, SLOWER, OUTAGE_MINUTES = 0.1, 20, 6

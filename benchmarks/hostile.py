@@ -48,19 +48,19 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
-from common.apps import Calls, initial, local_update, play, quadratic_app, to_vector
-from common.attacks import strangers
-from common.attacks.members import BEHAVIOURS, HostilePeer
-from common.attacks.orders import MIDDLEMEN, problems_with
-from common.attacks.strangers import STRANGERS
-from common.offices import Office
-from common.reference import dense
-from common.workers import reset_peak
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import TlsFiles
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
-from fuzz_peer import Peer, challenge_of, good_request, publish_good, running_peer, throw
+from support.apps import Calls, initial, local_update, play, quadratic_app, to_vector
+from support.attacks import strangers
+from support.attacks.members import BEHAVIOURS, HostilePeer
+from support.attacks.orders import MIDDLEMEN, problems_with
+from support.attacks.strangers import STRANGERS
+from support.fuzz_peer import Peer, challenge_of, good_request, publish_good, running_peer, throw
+from support.offices import Office
+from support.reference import dense
+from support.workers import reset_peak
 
 NODES, ROUNDS = 7, 9
 CLOSE = {"rtol": 1e-12, "atol": 1e-12}

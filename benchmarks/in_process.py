@@ -71,7 +71,7 @@ from common.in_process_app.in_process_app.task import (
 from flwr_gossip.server_free.simulation import InProcessGrid, ShardedGrid
 from flwr_gossip.server_free.simulation.sharded import start_ray
 from flwr_gossip.strategies import serverless
-from harness.local_flower import run_app, simulation_superlink
+from support.local_flower import run_app, simulation_superlink
 
 APP = Path(__file__).parent / "common" / "in_process_app"
 LIMIT_S = 1800.0

@@ -47,7 +47,6 @@ from rich.console import Console
 from rich.table import Table
 
 from common.learning_data import IntArray, equal_dirichlet, load
-from common.reference import late_mean
 from common.site_perceptrons import IS_STATISTIC, LocalTraining, Sites, initial_model, predictions
 from flwr_gossip.server_free.algorithms.server_optimizers import (
     FedAdam,
@@ -55,6 +54,7 @@ from flwr_gossip.server_free.algorithms.server_optimizers import (
     FedYogi,
     ServerOptimizer,
 )
+from support.reference import late_mean
 
 SITES, ALPHA, OWN_CLASS = 8, 0.3, 0
 MOST_LOSS = 1.0  # points of accuracy

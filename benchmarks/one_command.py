@@ -29,11 +29,11 @@ from dataclasses import replace
 from pathlib import Path
 from queue import SimpleQueue
 
-from harness import firewalls
-from harness.commands import ONLINE, READY, READY_S, Operator, place_site, wait_for
 from harness.local_processes import Program, private_folder, read
-from harness.machines import NoNamespaces, as_script, machines
-from harness.sites import PEER_PORT, RELAY_PORT
+from support import firewalls
+from support.commands import ONLINE, READY, READY_S, Operator, place_site, wait_for
+from support.machines import NoNamespaces, as_script, machines
+from support.sites import PEER_PORT, RELAY_PORT
 
 ROOT = Path(__file__).resolve().parents[1]
 NOBODY = 65534

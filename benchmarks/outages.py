@@ -62,12 +62,12 @@ from rich.console import Console
 from rich.table import Table
 
 from harness.local_processes import LocalError
-from harness.machines import as_script
 from outage_lab import usage
 from outage_lab.deployment import deployed
 from outage_lab.events import EVENTS, Event
 from outage_lab.ledger import SITES
 from outage_lab.trials import CALM_ROUNDS, Report, Step, Trial, carry_out
+from support.machines import as_script
 
 STRATEGIES = ("serverless", "gossip")
 UNBROKEN = "unbroken"

@@ -45,9 +45,9 @@ from flwr.clientapp import ClientApp
 from rich.console import Console
 from rich.table import Table
 
-from common.process_grid import PRELOADED, ProcessGrid, context, machines
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.strategies import Gossip, GossipResult
+from support.process_grid import PRELOADED, ProcessGrid, context, machines
 
 NODES, EPOCHS, WORKERS = 4, 4, 2
 

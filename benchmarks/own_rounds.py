@@ -28,11 +28,11 @@ from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from threadpoolctl import threadpool_limits
 
-from common.apps import over_grpc, peers, play
 from flwr_gossip import Gossip, NodeStatus, Round, Teleportation, gossip_mod
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.strategies.strategy import Decentralized
+from support.apps import over_grpc, peers, play
 
 NODES, SHORT, AIM = 4, 5, 1.5
 CASES = {"Gossip, ring": (Gossip, "ring"), "Gossip, complete": (Gossip, "complete")}

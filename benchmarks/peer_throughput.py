@@ -53,7 +53,13 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
-from common.workers import (
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.serialization import CHUNK_BYTES
+from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.server.network_service import MOST_CHUNKS
+from flwr_gossip.server_free.peers.server.peer_process import PeerProcess
+from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
+from support.workers import (
     Took,
     Worker,
     cpu_s,
@@ -63,12 +69,6 @@ from common.workers import (
     rss_bytes,
     shared_bytes,
 )
-from flwr_gossip.server_free.arrays.models import Model
-from flwr_gossip.server_free.arrays.serialization import CHUNK_BYTES
-from flwr_gossip.server_free.peers.client.connect import connect
-from flwr_gossip.server_free.peers.server.network_service import MOST_CHUNKS
-from flwr_gossip.server_free.peers.server.peer_process import PeerProcess
-from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 
 KEY = b"k" * 32
 NUM_TENSORS = 8

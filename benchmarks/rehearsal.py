@@ -24,9 +24,9 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from harness.local_flower import SuperLink, run_app
-from harness.machines import Link, Machines, as_script, machines
-from harness.sites import deployed
+from support.local_flower import SuperLink, run_app
+from support.machines import Link, Machines, as_script, machines
+from support.sites import deployed
 
 APP = Path(__file__).parent / "common" / "timed_app"
 SITES = ("site-0", "site-1", "site-2", "site-3")

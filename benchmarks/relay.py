@@ -35,8 +35,6 @@ from statistics import median
 
 import numpy as np
 
-from common.tunnels import Relay, echo_site, open_tunnel
-from common.workers import Worker, cpu_s, peak_bytes, reset_peak, rss_bytes
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers.client.connect import connect
@@ -46,7 +44,9 @@ from flwr_gossip.server_free.peers.tunnel.connection import Connection, cancel
 from flwr_gossip.server_free.peers.tunnel.tickets import Token
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.reachability import RelayAccess
-from harness.machines import Link, Machine, machines, why_not
+from support.machines import Link, Machine, machines, why_not
+from support.tunnels import Relay, echo_site, open_tunnel
+from support.workers import Worker, cpu_s, peak_bytes, reset_peak, rss_bytes
 
 MESSAGE = bytes(1 << 20)
 NUM_SITES = 200

@@ -23,9 +23,9 @@ from itertools import product
 from rich.console import Console
 from rich.table import Table
 
-from common.secure_stage import Death, dying, losing_calls, members_by_round, own_peers
 from flwr_gossip.addons.secure.client.transport import Purpose
 from flwr_gossip.addons.secure.protocol import Step
+from support.secure_stage import Death, dying, losing_calls, members_by_round, own_peers
 
 SITES, VICTIM = 5, 1
 

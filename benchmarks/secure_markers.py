@@ -25,9 +25,9 @@ from rich.console import Console
 from rich.table import Table
 
 from common.secure_app.secure_app import task
-from harness.local_flower import SuperLink, Value, run_app, superlink, supernode
 from harness.local_processes import free_port, processes_of, program_path, read, start
-from harness.local_servers import READY_S, environment
+from support.local_flower import SuperLink, Value, run_app, superlink, supernode
+from support.local_servers import READY_S, environment
 
 APP = Path(__file__).parent / "common" / "secure_app"
 PARAMETERS, ROUNDS = 200_000, 3

@@ -31,9 +31,9 @@ from rich.console import Console
 from rich.table import Table
 
 from common.secure_app.secure_app import task
-from harness.local_flower import SuperLink, Value, run_app
-from harness.machines import Link, as_script, machines
-from harness.sites import deployed
+from support.local_flower import SuperLink, Value, run_app
+from support.machines import Link, as_script, machines
+from support.sites import deployed
 
 APP = Path(__file__).parent / "common" / "secure_app"
 SITES = 4

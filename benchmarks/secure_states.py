@@ -39,9 +39,9 @@ from functools import cache
 from itertools import combinations, permutations, product
 from typing import Any, NamedTuple
 
-from common.secure_members import Client, Heard, Masked, Members, Nodes, Violation, members_of
 from flwr_gossip.addons.secure.protocol import ATTEMPTS, Member, Step
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
+from support.secure_members import Client, Heard, Masked, Members, Nodes, Violation, members_of
 
 PLACES = ATTEMPTS * len(Step)
 

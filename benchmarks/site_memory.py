@@ -43,10 +43,10 @@ from flwr.clientapp import ClientApp
 from rich.console import Console
 from rich.table import Table
 
-from common.process_grid import Machine, ProcessGrid
-from common.workers import anonymous_bytes, file_bytes
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.strategies import Gossip
+from support.process_grid import Machine, ProcessGrid
+from support.workers import anonymous_bytes, file_bytes
 
 NUM_SITES = 4
 NUM_TENSORS = 24

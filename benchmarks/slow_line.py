@@ -39,7 +39,6 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
-from common.workers import Worker
 from edge_clock import BYTES_PER_MBIT, TOLERANCE
 from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.clients.exchange import HalfStep
@@ -54,7 +53,8 @@ from flwr_gossip.server_free.reports import Measured, Report
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.simulation import Network, Timeline
 from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
-from harness.machines import Link, as_script, machines
+from support.machines import Link, as_script, machines
+from support.workers import Worker
 
 PORT, ROUNDS = 9400, 1000
 

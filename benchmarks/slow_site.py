@@ -36,10 +36,10 @@ from rich.table import Table
 from common.learning_data import load
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE
-from harness.local_flower import SuperLink, Value, run_app, superlink, supernodes
 from harness.local_processes import private_folder, program_path
-from harness.local_servers import pairs
 from late_updates import MOST_LOSS, SITES, split
+from support.local_flower import SuperLink, Value, run_app, superlink, supernodes
+from support.local_servers import pairs
 
 HERE = Path(__file__).parent.absolute()
 APP = HERE / "common" / "slow_site_app"

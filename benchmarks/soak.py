@@ -32,12 +32,12 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
-from common.attacks.members import HostilePeer, any_behaviour
-from common.fault_stage import Fault, difference, initial, make_app, replay, staged
-from common.process_grid import Machine, ProcessGrid, machines, usage
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.settings import Options
+from support.attacks.members import HostilePeer, any_behaviour
+from support.fault_stage import Fault, difference, initial, make_app, replay, staged
+from support.process_grid import Machine, ProcessGrid, machines, usage
 
 NODES, ACTIVE, SEGMENT = 6, 3, 25
 BESIDE, TIMEOUT_S = 50, 120.0

@@ -50,7 +50,7 @@ from common.speed_app.speed_app.task import NUM_ARRAYS
 from common.speed_trials import FLOORS, ON_SUPERNODES, PROGRAMS, Figures, deployment, measure
 from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE
 from harness.local_processes import private_folder
-from harness.machines import as_script
+from support.machines import as_script
 
 SYSTEMS = (
     "gossip+new",

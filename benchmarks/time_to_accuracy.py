@@ -25,9 +25,9 @@ from rich.console import Console
 from rich.table import Table
 
 from common.learning_data import equal_dirichlet, load
-from harness.local_flower import Value, run_app
-from harness.machines import Link, as_script, machines
-from harness.sites import deployed
+from support.local_flower import Value, run_app
+from support.machines import Link, as_script, machines
+from support.sites import deployed
 
 APP = Path(__file__).parent / "common" / "mlp_app"
 AIM, MOST_SHARE, MOST_LOSS = "update:int4", 0.1, 0.01

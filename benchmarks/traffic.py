@@ -21,8 +21,8 @@ from rich.console import Console
 from rich.table import Table
 
 from flwr_gossip.server_free.support.logs import size_text
-from harness.local_flower import run_app, superlink, supernodes
 from harness.local_processes import program_path
+from support.local_flower import run_app, superlink, supernodes
 
 APP = Path(__file__).parent / "common" / "timed_app"
 NUM_NODES = 4

@@ -53,13 +53,13 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
-from common.workers import anonymous_bytes, family, processes, shared_bytes
 from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE
-from harness.local_flower import SuperLink, Value, run_app, superlink, supernodes
 from harness.local_processes import private_folder, program_path
-from harness.local_servers import pairs
-from harness.machines import Link, as_script, machines
-from harness.sites import RELAY_PORT, closed, deployed
+from support.local_flower import SuperLink, Value, run_app, superlink, supernodes
+from support.local_servers import pairs
+from support.machines import Link, as_script, machines
+from support.sites import RELAY_PORT, closed, deployed
+from support.workers import anonymous_bytes, family, processes, shared_bytes
 
 APP = Path(__file__).parent / "common" / "quickstart_app"
 VARIANTS = ("plain", "evaluate-fn", "old-api")

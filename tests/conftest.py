@@ -6,9 +6,11 @@ import ast
 import gc
 import logging
 import os
+import re
+import sys
 import threading
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 from contextlib import closing
 from dataclasses import replace
 from functools import cache
@@ -17,7 +19,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import typer.testing
 from hypothesis import settings
 
 from flwr_gossip.server_free.support.offline_ray import offline_ray_variables
@@ -27,89 +28,10 @@ settings.register_profile("tests", deadline=None, max_examples=50)  # a busy mac
 settings.load_profile("tests")
 
 TESTS = Path(__file__).parent
-LONGEST_FIRST = (
-    "integration/test_small_deployment.py",
-    "integration/test_secure_deployment.py",
-    "integration/test_deployment.py",
-    "integration/test_simulation.py",
-    "integration/test_faults.py",
-    "integration/test_machines.py",
-    "integration/test_formulas.py",
-    "integration/test_closed_sites.py",
-    "strategies/control/test_outages.py",
-    "integration/test_old_projects.py",
-    "integration/test_own_rules_deployed.py",
-    "integration/test_sharded.py",
-    "integration/test_dependencies.py",
-    "benchmarks/test_hostile.py",
-    "compatibility/test_stored_data.py",
-    "compatibility/test_failed_resumes.py",
-    "test_awkward_federations.py",
-    "examples/test_hospitals.py",
-    "strategies/bridge/test_kept_strategies.py",
-    "test_packaging.py",
-    "addons/resume/test_resume.py",
-    "strategies/test_saved_models.py",
-    "strategies/test_over_grpc.py",
-    "tools/rehearsal/test_rehearsal.py",
-    "server_free/peers/test_peer_clients.py",
-    "server_free/peers/test_grpc.py",
-    "test_options.py",
-    "test_imports.py",
-    "test_docs.py",
-    "test_readme.py",
-)
-"""The slowest files. If they started last, they would run alone at the end."""
-
-LANES = {
-    **dict.fromkeys(
-        [
-            "test_secure_deployment",
-            "test_machines",
-            "test_commands",
-            "test_formulas",
-            "test_dependencies",
-            "test_unattended",
-            "test_old_projects",
-            "test_own_rules_deployed",
-        ],
-        "supernodes",
-    ),
-    **dict.fromkeys(["test_deployment", "test_sharded"], "simulation"),
-}
-"""Files whose integration tests run one after another. The servers of Flower and Ray poll all the
-time, so if many of them slow each other down, they also use more processor time."""
-
-EVERY_CASE = (
-    "compatibility/test_old_programs.py",
-    "compatibility/test_old_results.py",
-    "compatibility/test_stored_data.py",
-    "integration/",
-    "strategies/test_average_every.py",
-    "strategies/test_own_rounds.py",
-    "strategies/test_own_rules.py",
-    "test_awkward_federations.py",
-    "test_docs.py",
-    "test_readme.py",
-)
-"""What ``--brief`` does not shorten: the promises to users, and cases that share a deployment."""
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--quick",
-        action="store_true",
-        help="leave out the slow tests, unless tests are selected by path, -k, -m or --lf",
-    )
-    parser.addoption(
-        "--brief",
-        action="store_true",
-        help="leave out the slow cases of a test but its first one, except in EVERY_CASE",
-    )
+HAS_PARSER_BUG = sys.version_info < (3, 11, 8) or (3, 12) <= sys.version_info < (3, 12, 2)
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "slow_but_first: all cases but the first one are slow")
     gc.set_threshold(20_000)  # with the default, collections take a twentieth of the time
     # Ray lowers the priority of its workers, so beside other tests they would hardly run.
     os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
@@ -132,46 +54,24 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
-        # Each grid asks whether anything is frozen, and Python would count a million objects.
-        gc.get_freeze_count = cache(gc.get_freeze_count)
 
 
-def is_in_brief(item, first_case):
-    name = item.path.relative_to(TESTS).as_posix()
-    return item is first_case or name.startswith(EVERY_CASE)
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import a file that is slow as a whole for ``make test``, which may lack its packages."""
+    if config.getoption("markexpr") != "not slow" or not collection_path.match("test_*.py"):
+        return None
+    marks = re.search(r"(?ms)^pytestmark = .*?\n\n", collection_path.read_text())
+    return True if marks and "pytest.mark.slow" in marks[0] else None
 
 
-def deselect(config, items, is_left_out):
-    """Remove the slow tests for which ``is_left_out`` is true."""
-    gone = {item for item in items if item.get_closest_marker("slow") and is_left_out(item)}
-    config.hook.pytest_deselected(items=list(gone))
-    items[:] = [item for item in items if item not in gone]
-
-
-@pytest.hookimpl(tryfirst=True)  # before -m and xdist read the marks
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Apply ``--quick``, move the longest files to the front, and group tests for the workers."""
-    first: dict[object, pytest.Item] = {}
-    for item in items:
-        is_first = first.setdefault(item.function, item) is item
-        if item.get_closest_marker("slow_but_first") and not is_first:
-            item.add_marker(pytest.mark.slow)
-    by_path = config.args_source is config.ArgsSource.ARGS
-    by_option = any(config.getoption(name, None) for name in ("keyword", "markexpr", "lf"))
-    if config.getoption("quick") and not (by_path or by_option):
-        deselect(config, items, lambda item: True)
-    if config.getoption("brief"):
-        deselect(config, items, lambda item: not is_in_brief(item, first[item.function]))
-    rank = {TESTS / name: place for place, name in enumerate(LONGEST_FIRST)}
-    items.sort(key=lambda item: rank.get(item.path, len(rank)))
+@pytest.hookimpl(tryfirst=True)  # before xdist reads the marks
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Start the deployments first, or they would run alone at the end; group tests by file."""
+    items.sort(key=lambda item: item.path.parent.name != "integration")
     for item in items:
         # A group runs in one worker, so its fixtures are set up once.
-        group = item.nodeid.split("::")[0]
-        if "simulation" in item.fixturenames:
-            group = "simulation"
-        elif item.get_closest_marker("integration"):
-            group = LANES.get(item.path.stem, group)
-        item.add_marker(pytest.mark.xdist_group(group))
+        if not item.get_closest_marker("xdist_group"):
+            item.add_marker(pytest.mark.xdist_group(item.nodeid.split("::")[0]))
 
 
 @pytest.fixture
@@ -240,24 +140,28 @@ def whole_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(has_changes, lambda arrivals: arrivals.look())
 
 
-@pytest.fixture(scope="session", autouse=True)
-def _equal_lines() -> Iterator[Callable[..., Any]]:
-    """Keep the times of transfers from moving the work of exact averages; yield the real method.
+@pytest.fixture
+def equal_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the times of transfers from moving the work of exact averages.
 
     Under load, a busy node would count as one with a slow line, and send and receive other bytes.
     """
     from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
 
     speeds = LineSpeeds.speeds
+    monkeypatch.setattr(LineSpeeds, "speeds", lambda lines: speeds(replace(lines, _rates={})))
+
+
+@pytest.fixture(scope="module")
+def offline_convert() -> Iterator[None]:
+    """Keep ``convert`` from asking a package index, and from zipping this package for each call."""
+    from flwr_gossip.tools.convert.packaging import dependency, resolution
+
+    unknown = resolution.Resolution(None, "this test has no package index.")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(LineSpeeds, "speeds", lambda lines: speeds(replace(lines, _rates={})))
-        yield speeds
-
-
-@pytest.fixture
-def measured_lines(_equal_lines: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the work of exact averages follow the times of transfers, as it does for users."""
-    monkeypatch.setattr("flwr_gossip.strategies.nodes.line_speeds.LineSpeeds.speeds", _equal_lines)
+        patch.setattr(resolution, "resolve", lambda text, with_us=True: unknown)
+        patch.setattr(dependency, "_archive", cache(dependency._archive))
+        yield
 
 
 @pytest.fixture(autouse=True)
@@ -267,35 +171,6 @@ def _same_log_level() -> Iterator[None]:
     before = logger.level
     yield
     logger.setLevel(before)
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _no_package_index() -> Iterator[None]:
-    """Keep ``convert`` from asking a package index; test_resolution.py has one of its own."""
-    from flwr_gossip.tools.convert.packaging import resolution
-
-    unknown = resolution.Resolution(None, "this test has no package index.")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(resolution, "resolve", lambda text, with_us=True: unknown)
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _package_zipped_once() -> Iterator[None]:
-    """Let all calls of ``convert`` share the copy of this package, which costs most of a call."""
-    from flwr_gossip.tools.convert.packaging import dependency
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(dependency, "_archive", cache(dependency._archive))
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _commands_built_once() -> Iterator[None]:
-    """Let all calls of ``CliRunner`` share the parser, which takes longer than most commands."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(typer.testing, "_get_command", cache(typer.main.get_command))
-        yield
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -319,7 +194,7 @@ def _home_thrown_away(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None
         yield
 
 
-@pytest.fixture(autouse=True, scope="session")
+@pytest.fixture(autouse=HAS_PARSER_BUG, scope="session")
 def _thread_safe_parser() -> Iterator[None]:
     """Let one thread at a time call ``ast.parse``, which numpy uses to read Flower's arrays.
 

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from code_blocks import blocks_of
-from source_tree import ROOT, source_files
+from support.code_blocks import blocks_of
+from support.source_tree import ROOT, source_files
 
 PAGE = ROOT / "docs" / "architecture.md"
 EXCERPTS = [block for block in blocks_of(PAGE) if block.why_not.startswith("an excerpt of ")]

@@ -15,11 +15,11 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, Re
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import peers, play
 from flwr_gossip import Gossip, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.simulation import Network
-from secure_sites import tls_peers
+from support.apps import peers, play
+from support.secure_sites import tls_peers
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -212,7 +212,7 @@ def test_secure(seed, run):
     assert not (federation.is_ordinary and secure.warnings)
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @seeds_of(*KINDS)
 def test_a_resume_with_a_corrected_rate(seed, run, tmp_path):
     federation = draw(seed)
@@ -263,7 +263,7 @@ def test_wait_for_converges_to_the_plain_result(seed, run):
     assert not (federation.is_ordinary and hasty.warnings)
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @seeds_of("serverless", "complete", every=3)
 def test_wait_for_names_the_share_of_a_site_that_is_too_slow(seed, run):
     federation = replace(draw(seed), failures=frozenset())

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from source_tree import ROOT, imported_names, package_dirs
+from support.source_tree import ROOT, imported_names, package_dirs
 
 EDITS_THE_PATH = re.compile(r"sys\.path(\.(insert|append|extend)\(| \+= )|syspath_prepend\(")
 

@@ -16,14 +16,14 @@ import yaml
 from flwr.app import Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
-from browser import CHROMIUM, Browser
-from code_blocks import Block, blocks_of
-from common.apps import initial
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation
-from simulated_apps import run_app_in_process, run_command
-from source_tree import ROOT
+from support.apps import initial
+from support.browser import CHROMIUM, Browser
+from support.code_blocks import Block, blocks_of
+from support.simulated_apps import run_app_in_process, run_command
+from support.source_tree import ROOT
 
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
 PAGES = [*DOCS, *sorted((ROOT / "examples").glob("**/README.md")), ROOT / "CONTRIBUTING.md"]

@@ -14,7 +14,14 @@ from itertools import accumulate
 
 import pytest
 
-from source_tree import ROOT, imported_names, module_name, package_dirs, source_files, statements
+from support.source_tree import (
+    ROOT,
+    imported_names,
+    module_name,
+    package_dirs,
+    source_files,
+    statements,
+)
 
 PUBLIC_FLOWER = re.compile(
     r"flwr\.(app|clientapp|clientapp\.mod|serverapp|serverapp\.strategy)\.\w+"

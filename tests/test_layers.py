@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from source_tree import ROOT
+from support.source_tree import ROOT
 
 PROGRAM = """
 import sys
@@ -19,8 +19,8 @@ assert flwr_gossip.__file__.startswith(sys.argv[1]), flwr_gossip.__file__
 loaded = [name for name in sys.modules if name.startswith("flwr_gossip.server_free.simulation")]
 assert not loaded, loaded
 
-from common.apps import deployed, initial, local_update, peers, to_vector
-from common.reference import dense
+from support.apps import deployed, initial, local_update, peers, to_vector
+from support.reference import dense
 
 for strategy in (Gossip("ring"), Teleportation(2)):
     with peers(3) as hosts:
@@ -30,7 +30,7 @@ for strategy in (Gossip("ring"), Teleportation(2)):
     assert result.traffic.bytes_between_clients > 0
 
 from flwr.server.strategy import FedAvg
-from flower_projects import INITIAL, Project
+from support.flower_projects import INITIAL, Project
 
 def flat(arrays):
     return np.concatenate([array.ravel() for array in arrays])

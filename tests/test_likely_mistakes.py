@@ -25,7 +25,6 @@ from flwr.clientapp.mod import adaptiveclipping_mod, fixedclipping_mod
 from flwr.clientapp.typing import ClientAppCallable
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import initial, play, quadratic_app
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients import mod as half_done
 from flwr_gossip.server_free.errors import GossipError
@@ -33,6 +32,7 @@ from flwr_gossip.server_free.messages import RECORD
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
+from support.apps import initial, play, quadratic_app
 
 NET = torch.nn.Linear(3, 2)
 

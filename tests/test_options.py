@@ -17,7 +17,6 @@ import pytest
 from flwr.app import ArrayRecord, Context, Message, MetricRecord
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import Calls, over_grpc, peers, play, quadratic_app, to_vector
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.compression import Codec
@@ -37,7 +36,8 @@ from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Settings, Teleportation, TeleportationSearch, serverless
 from flwr_gossip.strategies.runtimes.shared_peer import SharedPeer
 from flwr_gossip.strategies.settings import Options
-from own_rules_kit import Bent
+from support.apps import Calls, over_grpc, peers, play, quadratic_app, to_vector
+from support.own_rules_kit import Bent
 
 NODES, ROUNDS = 4, 3
 NETWORK = Network(upload_bytes_per_s=100, latency_s=0.1, message_s=1.0)
@@ -256,7 +256,7 @@ MARKS = dict.fromkeys(["deployment", "threads", "simulated network"], pytest.mar
 
 
 @pytest.mark.parametrize("runtime", CHEAP)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_defaults_cause_no_warning(
     run: Run, runtime: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -276,7 +276,7 @@ def test_defaults_cause_no_warning(
         if runtime != "deployment" or name == "travelling" or rules_in(name, RUNTIMES["sharded"])
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_runtime_does_what_the_table_says(
     run: Run, usual: Run, runtime: str, name: str, value: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -337,7 +337,7 @@ def test_a_sharded_grid_refuses_a_checkpoint_except_in_a_rehearsal(tmp_path: Pat
     ],
     ids=["compare", "rehearsal", "search"],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_each_start_warns_once_however_often_it_trains(
     make: Any, caplog: pytest.LogCaptureFixture
 ) -> None:

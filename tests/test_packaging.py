@@ -19,7 +19,7 @@ import pytest
 
 import flwr_gossip
 from flwr_gossip.server_free.runs import read_run
-from source_tree import ROOT, module_name, package_dirs, package_folders, tracked_files
+from support.source_tree import ROOT, module_name, package_dirs, package_folders, tracked_files
 
 # Builds the sdist, then the wheel from the sdist, with the setuptools that is installed here.
 BUILD = [sys.executable, "-m", "uv", "build", "--offline", "--no-build-isolation"]
@@ -259,7 +259,7 @@ HEAVY = {"matplotlib", "networkx", "pandas", "ray", "scipy", "tensorboardX", "to
         "import flwr_gossip.tools.cli.app",
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_importing_what_users_import_imports_nothing_heavy_beyond_flower(ours: str) -> None:
     code = (
         "import sys, flwr.app, flwr.clientapp, flwr.serverapp; flower = set(sys.modules);"

@@ -16,13 +16,13 @@ import torch
 import trustme
 from typer.testing import CliRunner
 
-from code_blocks import blocks_of
-from common.apps import initial, quadratic_app
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.reachability import Unreachable, pairs_table
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Teleportation
 from flwr_gossip.tools.cli.app import app
+from support.apps import initial, quadratic_app
+from support.code_blocks import blocks_of
 
 ROOT = Path(__file__).parent.parent
 DEADLINE_S = 250.0

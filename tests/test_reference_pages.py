@@ -13,7 +13,7 @@ from compatibility import surface
 from flwr_gossip.server_free.options import TABLE, Option, Place
 from flwr_gossip.strategies import Settings
 from flwr_gossip.tools.cli.app import app
-from source_tree import ROOT
+from support.source_tree import ROOT
 
 REFERENCE = ROOT / "docs" / "reference"
 COMMON = (

@@ -10,7 +10,7 @@ from pathlib import Path
 import flwr
 import pytest
 
-from source_tree import ROOT
+from support.source_tree import ROOT
 
 PAGE = (ROOT / "docs" / "troubleshooting.md").read_text()
 ENTRY = re.compile(r"^- (Flower's )?(`[^`]+`(?:, `[^`]+`)*)", re.MULTILINE)

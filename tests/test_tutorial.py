@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from code_blocks import blocks_of
 from flwr_gossip.server_free.runs import read_run
-from source_tree import ROOT
+from support.code_blocks import blocks_of
+from support.source_tree import ROOT
 
 BLOCKS = [block for block in blocks_of(ROOT / "docs" / "tutorial.md") if not block.why_not]
 

@@ -19,10 +19,10 @@ from statistics import mean, median
 import numpy as np
 
 from common.speed_app.speed_app.task import POLL_S, SITES, Note, Trial
-from common.workers import Process, anonymous_bytes, family, file_bytes, processes
-from harness.local_flower import LocalError, SuperLink, run_app, superlink, supernodes
 from harness.local_processes import free_port, private_folder, processes_of, start, tail, wait_until
-from harness.local_servers import environment
+from support.local_flower import LocalError, SuperLink, run_app, superlink, supernodes
+from support.local_servers import environment
+from support.workers import Process, anonymous_bytes, family, file_bytes, processes
 
 APP = Path(__file__).parent / "speed_app"
 ON_SUPERNODES = ("gossip", "teleportation", "serverless", "fedavg")

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
 
-from harness import firewalls
 from harness.local_processes import LocalError, private_folder, tail, wait_until
-from harness.local_servers import ONE_PORT, Value, pairs
-from harness.machines import Machine, Machines, NoNamespaces, machines
-from harness.services import EXAMPLE, Services, create_auth_key, issue, unit
-from harness.sites import PEER_PORT, RELAY_PORT
+from support import firewalls
+from support.local_servers import ONE_PORT, Value, pairs
+from support.machines import Machine, Machines, NoNamespaces, machines
+from support.services import EXAMPLE, Services, create_auth_key, issue, unit
+from support.sites import PEER_PORT, RELAY_PORT
 
 from .ledger import SITES
 from .units import Host, Journal, Restart, Service, Unit

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Literal
 
 from harness.local_processes import LocalError, wait_until
-from harness.machines import configure
+from support.machines import configure
 
 from .deployment import OPEN, READY_S, Deployment
 

@@ -9,8 +9,8 @@ from itertools import pairwise
 import numpy as np
 from numpy.typing import NDArray
 
-from common.reference import Vector, weights
 from flwr_gossip.server_free.plans import VACANT, Plan
+from support.reference import Vector, weights
 
 from .app.stateful_sites import EXAMPLES, Local, digest, initial, step
 from .ledger import SITES, Result, Training

@@ -15,8 +15,8 @@ from typing import IO
 
 from flwr_gossip.server_free.files import delete_folder
 from harness.local_processes import COLOUR, HOME_VARIABLE, processes_of, wait_until
-from harness.machines import Machine, configure
-from harness.services import settings
+from support.machines import Machine, configure
+from support.services import settings
 
 _UNIT_VARIABLE = "OUTAGES_UNIT"
 """All processes of a service inherit it, so it takes the place of its control group."""

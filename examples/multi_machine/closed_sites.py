@@ -30,12 +30,12 @@ import numpy as np
 
 from app.marked_models import MARKER, SIZE, model, step
 from flwr_gossip.server_free.plans import Plan
-from harness import firewalls
-from harness.commands import ONLINE, READY, READY_S, Operator, place_site, wait_for
 from harness.local_processes import LocalError, Program, private_folder, read, wait_until
-from harness.local_servers import Value, pairs
-from harness.machines import Link, NoNamespaces, as_script, machines
-from harness.sites import RELAY_PORT
+from support import firewalls
+from support.commands import ONLINE, READY, READY_S, Operator, place_site, wait_for
+from support.local_servers import Value, pairs
+from support.machines import Link, NoNamespaces, as_script, machines
+from support.sites import RELAY_PORT
 
 HERE = Path(__file__).resolve().parent
 STRATEGIES = ("gossip", "teleportation")

@@ -16,18 +16,18 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from harness.local_flower import (
+from harness.local_processes import private_folder
+from support.local_flower import (
     LocalError,
     RunOutput,
     SuperLink,
     Value,
     run_app,
 )
-from harness.local_processes import private_folder
-from harness.local_servers import ONE_PORT
-from harness.machines import Link, Machine, Machines, as_script, machines
-from harness.services import Services, issue
-from harness.sites import PEER_PORT
+from support.local_servers import ONE_PORT
+from support.machines import Link, Machine, Machines, as_script, machines
+from support.services import Services, issue
+from support.sites import PEER_PORT
 
 APP = Path(__file__).resolve().parents[1] / "quickstart"
 HOSPITALS = ("hospital-a", "hospital-b", "hospital-c")

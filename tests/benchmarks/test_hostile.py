@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from common.attacks.members import BEHAVIOURS
-from common.attacks.orders import MIDDLEMEN
-from common.attacks.strangers import STRANGERS
 from hostile import STRATEGIES, run
+from support.attacks.members import BEHAVIOURS
+from support.attacks.orders import MIDDLEMEN
+from support.attacks.strangers import STRANGERS
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -60,7 +60,7 @@ def test_a_stranger_costs_no_model(behaviour: str) -> None:
 
 
 @pytest.mark.parametrize("behaviour", MIDDLEMEN)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_man_in_the_middle_changes_no_order_and_no_report(
     behaviour: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,9 +9,9 @@ import pytest
 
 import late_updates
 from common.learning_data import load
-from common.reference import late_mean
 from common.site_perceptrons import IS_STATISTIC, Sites, initial_model
 from late_updates import DROP, NO_SLOW_SITE, REUSE, SETUPS, WAIT, Slow
+from support.reference import late_mean
 
 
 def test_the_rule_is_fedavg_if_all_are_on_time():

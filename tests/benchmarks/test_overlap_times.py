@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import overlap
-from common import reference
-from common.apps import to_vector
+from support import reference
+from support.apps import to_vector
 
 PARAMETERS, ROUNDS = 250_000, 4
 

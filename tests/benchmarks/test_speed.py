@@ -11,7 +11,7 @@ import pytest
 import speed
 from common import speed_trials
 from common.speed_app.speed_app.task import SITES, Note
-from common.workers import processes
+from support.workers import processes
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 

@@ -147,7 +147,7 @@ def assert_same(found: Mapping[str, Any], wanted: Model, rtol: float = 1e-6) -> 
         ("complete", Teleport(9, 4, seed=1)),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_numbers_are_those_of_whole_models(
     hosts: list[PeerHost], topology: str, schedule: Schedule
 ) -> None:
@@ -209,7 +209,7 @@ def test_a_model_that_only_some_have_is_missing_for_all(hosts: list[PeerHost]) -
 
 
 @pytest.mark.parametrize("codec", ["bf16", "block-int8:lossy"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_compressed_parts_give_all_nodes_the_same_model(hosts: list[PeerHost], codec: str) -> None:
     plan = Plan(from_spec("complete", 4), AllActive(4), 2)
     found, exchanges = one_round(hosts, plan, codec, codec=codec)

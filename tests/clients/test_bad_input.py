@@ -21,11 +21,11 @@ from flwr.client import Client, NumPyClient
 from flwr.clientapp import ClientApp
 from flwr.clientapp.typing import ClientAppCallable
 
-from common.apps import Calls, initial, local_update, play, quadratic_app, to_record, to_vector
-from common.reference import dense
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import GossipError, NoNodesLeft
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
+from support.apps import Calls, initial, local_update, play, quadratic_app, to_record, to_vector
+from support.reference import dense
 
 # --- where the mod is -------------------------------------------------------------------------
 
@@ -188,7 +188,7 @@ def check_one_node_less(result: GossipResult, match: str) -> None:
 
 
 @pytest.mark.parametrize("what", sorted(SPOILED))
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_bad_model_of_one_node_costs_that_node_only(what: str) -> None:
     spoiled, match = SPOILED[what]
     strategy = Gossip("ring", fraction_evaluate=0.0, peer_timeout=2.0)
@@ -299,7 +299,7 @@ def test_a_travelling_record_of_another_shape_on_one_node() -> None:
 
 
 @pytest.mark.parametrize("k", [1, 3])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_teleportation_refuses_a_bad_model_too(k: int) -> None:
     strategy = Teleportation(k, "ring", seed=1, fraction_evaluate=0.0, peer_timeout=2.0)
     t = next(t for t in range(1, 9) if VICTIM in strategy.plan(NODES, 9).active(t))

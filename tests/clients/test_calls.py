@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import deployed, initial, over_grpc, peers, play, quadratic_app
 from flwr_gossip.clients import session
 from flwr_gossip.clients.lease import reporter, serving
 from flwr_gossip.server_free.arrays import parts
@@ -24,6 +23,7 @@ from flwr_gossip.server_free.peers.server.limits import ErrorInterceptor
 from flwr_gossip.server_free.peers.server.local_service import LocalService
 from flwr_gossip.server_free.peers.server.network_service import NetworkService
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
+from support.apps import deployed, initial, over_grpc, peers, play, quadratic_app
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
 NODES, ROUNDS = 4, 4

@@ -17,7 +17,7 @@ from flwr_gossip.server_free.runs.rows import EndRow, EvaluationRow, RoundRow, S
 from flwr_gossip.server_free.runs.saved_models import ModelInfo, write_model
 from flwr_gossip.server_free.support.logs import log, printable
 from flwr_gossip.tools.cli.app import app
-from run_samples import sample_config, write_sample
+from support.run_samples import sample_config, write_sample
 
 SENT = "\x1b]0;title\x07\x9b2J\r\N{RIGHT-TO-LEFT OVERRIDE}"
 SHOWN = r"\x1b]0;title\x07\x9b2J\r\u202e"

@@ -8,7 +8,6 @@ from contextlib import ExitStack
 import numpy as np
 import pytest
 
-from common.workers import anonymous_bytes
 from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.clients.exchange import HalfStep, fetcher
 from flwr_gossip.clients.exchange.validator import ModelValidator
@@ -23,6 +22,7 @@ from flwr_gossip.server_free.peers.server.peer_process import PeerProcess
 from flwr_gossip.server_free.peers.types import Missing, ModelId, RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
+from support.workers import anonymous_bytes
 
 NUM_TENSORS = 32
 
@@ -61,7 +61,7 @@ def test_neither_a_buffer_nor_a_freed_model_stays_after_the_mixing():
 
 @pytest.mark.parametrize("topology", ["ring", "complete"])
 @pytest.mark.parametrize("fault", ["", "neighbour", "neighbour and own peer"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_own_model_is_freed_before_the_next_one_arrives(topology, fault, monkeypatch, caplog):
     monkeypatch.setattr(fetcher, "MIN_COLLECTED_BYTES", 0)
     plan = Plan(topologies.from_spec(topology, num_nodes=3), AllActive(3), 1)

@@ -11,7 +11,6 @@ import pytest
 from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAvg
 
-from common import apps
 from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.clients.exchange import Exchange, HalfStep, Notes
 from flwr_gossip.clients.exchange.all_reduce.part_sums import PartSums
@@ -29,6 +28,7 @@ from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
+from support import apps
 
 NODES = 9
 SIZE = 6_000
@@ -142,7 +142,7 @@ def check(mixed, slots, missing=(), round=1):
 
 
 @pytest.mark.parametrize(("most", "closes"), [(3, False), (2, False), (3, True), (16, True)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_all_get_the_weighted_mean_for_two_models_each(hosts, cells, most, closes):
     cells(most)
     mixed, exchanges = play(hosts, closes=closes)

@@ -14,7 +14,6 @@ from flwr.app import Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam
 
-from common.apps import over_grpc, peers, play
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.clients.exchange import Exchange, HalfStep
@@ -32,6 +31,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.tools.rehearsal.measured_clock import MeasuredSpeed
 from flwr_gossip.tools.rehearsal.rehearsal import Rehearsal
+from support.apps import over_grpc, peers, play
 
 pytestmark = pytest.mark.usefixtures("early_parts")
 
@@ -145,7 +145,7 @@ def test_an_array_travels_from_the_round_in_which_it_changes(
 
 
 @pytest.mark.parametrize("codec", ["none", "block-int8:lossy", "choco:block-int8"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_tied_and_private_arrays_cost_nothing_on_a_simulated_network(codec: str) -> None:
     model = {**MODEL, **TIED, "own.weight": np.ones(100, np.float32)}
     options = {"topology": "ring", "codec": codec}

@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 from flwr.app import ArrayRecord
 
-from common.apps import play, quadratic_app
 from flwr_gossip.addons.privacy.client.budget import PrivacyBudget
 from flwr_gossip.clients import reports, segment
 from flwr_gossip.clients.outcomes import Usage, Work
@@ -16,6 +15,7 @@ from flwr_gossip.server_free.messages import RECORD, read
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeerClient
 from flwr_gossip.server_free.reports import Report
 from flwr_gossip.strategies import Gossip, Teleportation
+from support.apps import play, quadratic_app
 
 NODES, ROUNDS = 3, 4
 

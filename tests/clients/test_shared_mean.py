@@ -109,7 +109,7 @@ def slow(**case):
     ],
     ids=lambda case: "-".join(case),
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_nodes_get_the_models_and_report_the_traffic_of_nodes_that_mix_alone(case, monkeypatch):
     shared, given = run(**case)
     monkeypatch.setattr(shared_mean, "MIN_SLOTS", 1000)
@@ -143,7 +143,7 @@ def test_nodes_get_the_models_and_report_the_traffic_of_nodes_that_mix_alone(cas
     ],
     ids=lambda case: "-".join(case),
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_nodes_that_count_alike_get_the_bits_of_nodes_that_mix_alone(case, monkeypatch):
     sums, sums_in_turn = [], shared_mean.sums_in_turn
     monkeypatch.setattr(shared_mean, "sums_in_turn", lambda *a: sums.append(1) or sums_in_turn(*a))

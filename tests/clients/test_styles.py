@@ -28,14 +28,14 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 from torch import nn
 
-from common.apps import initial, local_update, play, quadratic_app, to_vector
-from common.reference import dense
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.topologies import ring
 from flwr_gossip.strategies import Gossip, Teleportation
+from support.apps import initial, local_update, play, quadratic_app, to_vector
+from support.reference import dense
 
 NODES, ROUNDS = 4, 3
 

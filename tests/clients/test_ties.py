@@ -8,7 +8,6 @@ from flwr.app import Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import over_grpc, peers, play
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.clients.exchange import Notes
@@ -19,6 +18,7 @@ from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.types import ModelId
 from flwr_gossip.strategies import Gossip
+from support.apps import over_grpc, peers, play
 
 pytestmark = pytest.mark.usefixtures("early_parts")
 

@@ -13,7 +13,7 @@ from flwr_gossip.server_free import files
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft
 from flwr_gossip.server_free.peers.server import store
 from flwr_gossip.server_free.support import repeats
-from stored_data import SAVED, Death, about_result, recorded, train, unpack
+from support.stored_data import SAVED, Death, about_result, recorded, train, unpack
 
 pytestmark = pytest.mark.usefixtures("patient_probes")
 
@@ -36,7 +36,7 @@ def content(folder, pattern="[!.]*.*"):
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_refused_resume_changes_no_byte(version, tmp_path):
     unpack(version, tmp_path, "default")
     before = content(tmp_path)
@@ -46,7 +46,7 @@ def test_a_refused_resume_changes_no_byte(version, tmp_path):
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_resumes_that_fail_again_and_again_keep_the_models(version, tmp_path):
     expected = unpack(version, tmp_path, "default")
     before = content(tmp_path, f"r{SAVED:08}-*")
@@ -99,7 +99,7 @@ def test_files_of_the_user_stay_in_a_checkpoint_folder(tmp_path):
 
 
 @pytest.mark.parametrize("no_room_for", ["models", "journal"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_checkpoint_stays_at_its_round_while_a_part_cannot_be_written(
     no_room_for, tmp_path, monkeypatch, caplog
 ):
@@ -126,7 +126,7 @@ INTERRUPTED = """
 import gc, itertools, logging, os, resource, signal, sys, tempfile
 from pathlib import Path
 from flwr_gossip.server_free.errors import CheckpointError
-from stored_data import SAVED, train, unpack
+from support.stored_data import SAVED, train, unpack
 
 version, fault, parent = sys.argv[1:]
 logging.disable(logging.CRITICAL)

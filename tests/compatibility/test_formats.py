@@ -19,7 +19,6 @@ from safetensors import safe_open
 from safetensors.numpy import save_file
 
 import flwr_gossip
-from common.apps import play
 from flwr_gossip.server_free import messages, simulation, topologies
 from flwr_gossip.server_free.arrays import model_files
 from flwr_gossip.server_free.errors import (
@@ -35,7 +34,8 @@ from flwr_gossip.server_free.peers.late_models import AwaitedModel
 from flwr_gossip.server_free.peers.server import host
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.saved_models import FORMAT_KEY, list_models
-from stored_data import all_formats, numbers, recorded, train, unpack, write_samples
+from support.apps import play
+from support.stored_data import all_formats, numbers, recorded, train, unpack, write_samples
 
 VERSION = flwr_gossip.__version__
 WHAT_TO_DO = 'See "Change a format or a protocol" in CONTRIBUTING.md.'

@@ -31,7 +31,7 @@ def test_the_hidden_flags_are_those_of_the_table() -> None:
     assert not any(is_hidden[name, flag.new] for flag in OLD_FLAGS for name in flag.commands)
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "old", "new"),
     [(name, flag.old, flag.new) for flag in OLD_FLAGS for name in flag.commands],

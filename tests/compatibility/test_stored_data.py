@@ -28,7 +28,7 @@ from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.deploy import certificates
 from flwr_gossip.tools.deploy.invitations import read_invitation
 from flwr_gossip.tools.report import read_all
-from stored_data import (
+from support.stored_data import (
     HOME,
     NODES,
     ROUNDS,
@@ -95,7 +95,7 @@ def check_result(result, right):
 
 
 @pytest.mark.parametrize(("version", "name"), CHECKPOINTS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_run_resumes_after_a_year_as_if_it_had_never_died(version, name, tmp_path):
     right = unpack(version, tmp_path, name)["results"][name]
     check_result(resume(tmp_path, name), right)
@@ -103,7 +103,7 @@ def test_a_run_resumes_after_a_year_as_if_it_had_never_died(version, name, tmp_p
 
 @pytest.mark.parametrize("name", ["default", "deployed-large"])
 @pytest.mark.parametrize("version", VERSIONS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_an_upgraded_checkpoint_can_be_resumed_again(version, name, tmp_path):
     right = unpack(version, tmp_path, name)["results"][name]
     with pytest.raises(Death):
@@ -241,7 +241,7 @@ def test_the_default_topology_is_that_of_the_checkpoint(tmp_path, caplog):
 
 @counts_privacy
 @pytest.mark.parametrize("version", having("privacy count"))
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_privacy_is_counted_on(version, tmp_path, caplog):
     right = unpack(version, tmp_path, "noise")["results"]["noise"]
     # The two rounds before the death have released models too.

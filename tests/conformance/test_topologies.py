@@ -358,7 +358,7 @@ def test_edges_are_those_of_networkx(form: str, data: st.DataObject) -> None:
 @forms_where(lambda entry: entry.kind == "static" and entry.connects)
 @few
 @given(data=st.data())
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_other_names_of_the_nodes_only_permute_w(form: str, data: st.DataObject) -> None:
     topology = drawn(data, form)
     w = topology.matrix(1)

@@ -15,7 +15,7 @@ import torch
 
 from flwr_gossip.server_free.runs import read_run
 from harness import demo_app
-from source_tree import ROOT
+from support.source_tree import ROOT
 
 NODES, ACTIVE, UPDATES = 4, 2, 32
 EVALUATIONS = 8  # each of 8 rounds, or every second of 16

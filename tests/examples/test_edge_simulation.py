@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from code_blocks import blocks_of
-from simulated_apps import run_app_in_process, run_command
-from source_tree import ROOT
+from support.code_blocks import blocks_of
+from support.simulated_apps import run_app_in_process, run_command
+from support.source_tree import ROOT
 
 APP = ROOT / "examples" / "edge_simulation"
 

@@ -8,14 +8,14 @@ import pytest
 
 from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.planning import plan_conversion
-from source_tree import ROOT
+from support.source_tree import ROOT
 
 EXAMPLES = ROOT / "examples"
 UNCONVERTED = EXAMPLES / "convert_existing" / "fedavg"
 APPS = sorted({file.parent for file in EXAMPLES.rglob("pyproject.toml")} - {UNCONVERTED})
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("app", APPS, ids=lambda app: app.name)
 def test_convert_adds_only_the_copy(app: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")  # packing takes long

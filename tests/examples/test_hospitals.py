@@ -12,8 +12,8 @@ from flwr_gossip.tools.report import read_all
 from flwr_gossip.tools.report.sites import GAINED, overall, sites
 from flwr_gossip.tools.report.verdicts import remarks, verdict
 from hospitals import task
-from simulated_apps import run_app_in_process
-from source_tree import ROOT
+from support.simulated_apps import run_app_in_process
+from support.source_tree import ROOT
 
 pytestmark = pytest.mark.timeout(900)  # the runs take minutes on a busy machine
 

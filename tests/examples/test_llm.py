@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from simulated_apps import run_app_in_process
-from source_tree import ROOT
+from support.simulated_apps import run_app_in_process
+from support.source_tree import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -14,9 +14,9 @@ import pytest
 import typer
 import yaml
 
-from code_blocks import blocks_of
 from flwr_gossip.tools.cli.app import app
-from harness.services import issue, unit
+from support.code_blocks import blocks_of
+from support.services import issue, unit
 
 HERE = Path(__file__).parents[2] / "examples" / "multi_machine"
 DOCS = HERE.parents[1] / "docs"

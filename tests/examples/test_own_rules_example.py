@@ -17,7 +17,7 @@ def test_a_rule_has_at_most_25_lines(rule):
     assert len(inspect.getsourcelines(rule)[0]) <= 25
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["trimmed-mean", "loss-weighted", "similar"])
 def test_a_rule_mends_its_flaw(rule):
     with_it, plain = (compare.accuracy(rule, one, 0, nodes=9, rounds=5) for one in (False, True))

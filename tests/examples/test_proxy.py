@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from harness.local_processes import free_port, private_folder
-from harness.local_servers import ONE_PORT
-from harness.services import Services, issue
-from needs_nginx import require_nginx
+from support.local_servers import ONE_PORT
+from support.needs_nginx import require_nginx
+from support.services import Services, issue
 
 FLEET = "/v1/fleet/push-object"
 
@@ -110,7 +110,7 @@ def test_a_body_may_be_larger_than_flowers_chunks(services: Services) -> None:
 
 
 @pytest.mark.parametrize(("ca", "host"), [("other-ca", "localhost"), ("keys", "hospital-a")])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_certificate_of_the_superlink_is_verified(
     services: Services, ca: str, host: str
 ) -> None:

@@ -7,10 +7,10 @@ from contextlib import ExitStack
 
 import numpy as np
 
-from common.apps import by_flower, over_grpc, peers
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import serverless
+from support.apps import by_flower, over_grpc, peers
 
 from . import message_api, old_api
 from .clients import Clients

@@ -14,9 +14,6 @@ import pytest
 from numpy.typing import NDArray
 from safetensors.numpy import load_file
 
-from coded import reference as coded_reference
-from common.apps import over_grpc, peers
-from common.reference import Train, dense, evaluated
 from flwr_gossip.server_free.algorithms import get_algorithm
 from flwr_gossip.server_free.messages import MissingModel
 from flwr_gossip.server_free.plans import Plan
@@ -25,8 +22,11 @@ from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.searches import Search
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.topologies import from_spec
-from harness.local_flower import RunOutput, SuperLink, run_app
 from integration.app.gossip_cases.task import PROBE, initial, local_update, to_record, to_vector
+from support.apps import over_grpc, peers
+from support.coded import reference as coded_reference
+from support.local_flower import RunOutput, SuperLink, run_app
+from support.reference import Train, dense, evaluated
 
 APP = Path(__file__).parent / "app"
 CLOSE = {"rtol": 1e-5, "atol": 1e-5}

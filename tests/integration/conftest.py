@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from harness.local_flower import SuperLink, simulation_superlink
+from support.local_flower import SuperLink, simulation_superlink
 
 
 @pytest.fixture(scope="session")

@@ -14,16 +14,15 @@ import pytest
 
 from app.marked_models import SIZE, step
 from closed_sites import BEHIND_PROXY, LATE, REMOVED, Deployment
-from common.reference import dense
-from harness import firewalls
-from harness.commands import CALL_S
 from harness.local_processes import read
-from harness.sites import RELAY_PORT
-from needs_nginx import require_nginx
+from support import firewalls
+from support.commands import CALL_S
+from support.needs_nginx import require_nginx
+from support.reference import dense
+from support.sites import RELAY_PORT
 
 REASON = firewalls.why_not()
 pytestmark = [
-    pytest.mark.integration,
     pytest.mark.slow,
     pytest.mark.timeout(2 * CALL_S),  # so that a command that hangs can say so first
     pytest.mark.skipif(REASON is not None, reason=f"no closed sites: {REASON}"),

@@ -10,12 +10,12 @@ from http.client import HTTPSConnection
 
 import pytest
 
-from harness.commands import CALL_S, ONLINE, READY, Operator, wait_for
 from harness.local_processes import free_port, private_folder, read
-from harness.local_servers import ONE_PORT
-from needs_nginx import require_nginx
+from support.commands import CALL_S, ONLINE, READY, Operator, wait_for
+from support.local_servers import ONE_PORT
+from support.needs_nginx import require_nginx
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(2 * CALL_S)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * CALL_S)]
 
 
 def digest(code, log):

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from harness.local_flower import run_app, simulation_superlink
 from harness.local_processes import program_path
-from source_tree import ROOT
+from support.local_flower import run_app, simulation_superlink
+from support.source_tree import ROOT
 
 APP = ROOT / "examples" / "convert_existing" / "with_numpy"
 MISSING = "flwr-gossip was not found in the package registry"
 
-pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
 
 
 def test_an_app_that_lists_this_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,8 +14,6 @@ from contextlib import ExitStack
 import numpy as np
 import pytest
 
-from common.reference import dense
-from harness.local_flower import superlink, supernode, supernodes
 from harness.local_processes import Program, read, wait_until
 from integration.app.gossip_cases.task import initial, local_update, to_vector
 from integration.cases import (
@@ -28,8 +26,10 @@ from integration.cases import (
     play,
 )
 from integration.processes import kill_all
+from support.local_flower import superlink, supernode, supernodes
+from support.reference import dense
 
-pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 NODES = 4
 LARGE = 1_000_000

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.local_flower import SuperLink, program_path, run_app
-from source_tree import ROOT
+from support.local_flower import SuperLink, program_path, run_app
+from support.source_tree import ROOT
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.timeout(600)]
 
 QUICKSTART = ROOT / "examples" / "quickstart"
 METHODS = ("teleportation", "gossip", "alone", "fedavg", "serverless")

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import pytest
 
-from common.fault_scenarios import SCENARIOS, Scenario
 from faults import run
+from support.fault_scenarios import SCENARIOS, Scenario
 
 CHOSEN = (
     "client killed before it trains",
@@ -32,7 +32,6 @@ limit."""
 MACHINES_DOWN = ("machine killed", "two machines killed", "a node and all its neighbours killed")
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     "scenario", [one for one in SCENARIOS if one.name in CHOSEN], ids=lambda one: one.name
 )
@@ -41,7 +40,6 @@ def test_the_survivors_have_the_numbers_of_the_reference(scenario: Scenario) -> 
     assert run(scenario, seed=1, **LIMITS).problems == ()
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     "scenario",
     [one for one in SCENARIOS if one.name in CHOSEN and one.name.startswith(MACHINES_DOWN)],

@@ -14,8 +14,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from common.reference import Vector, dense, overlap
-from harness.local_flower import SuperLink, superlink, supernodes
 from harness.local_processes import read
 from integration.app.gossip_cases.task import initial, local_update, to_vector
 from integration.cases import (
@@ -27,6 +25,8 @@ from integration.cases import (
     play,
     play_in_threads,
 )
+from support.local_flower import SuperLink, superlink, supernodes
+from support.reference import Vector, dense, overlap
 
 pytestmark = pytest.mark.timeout(1500)
 
@@ -138,26 +138,22 @@ def test_with_threads(case: Case, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.integration
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 def test_in_a_simulation(case: Case, simulated: dict[str, Outcome]) -> None:
     check(case, simulated[case.name])
 
 
 @pytest.mark.slow
-@pytest.mark.integration
 @pytest.mark.parametrize("case", [*ON_SUPERNODES, ONE_NODE[0]], ids=lambda case: case.name)
 def test_on_supernodes(case: Case, on_supernodes: dict[str, Outcome]) -> None:
     check(case, on_supernodes[case.name])
 
 
 @pytest.mark.slow
-@pytest.mark.integration
 def test_overlap_in_a_simulation(simulated: dict[str, Outcome]) -> None:
     check_overlap(simulated[OVERLAP.name])
 
 
 @pytest.mark.slow
-@pytest.mark.integration
 def test_overlap_on_supernodes(on_supernodes: dict[str, Outcome]) -> None:
     check_overlap(on_supernodes[OVERLAP.name])

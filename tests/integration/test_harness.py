@@ -4,9 +4,9 @@ import sys
 
 import pytest
 
-from harness.local_flower import run_app, superlink
+from support.local_flower import run_app, superlink
 
-pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 PYPROJECT = """
 [project]

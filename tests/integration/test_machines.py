@@ -19,11 +19,11 @@ from contextlib import suppress
 import pytest
 
 import namespaces
-from harness import machines, sites
-from harness.local_flower import RunOutput
-from harness.services import NGINX
+from support import machines, sites
+from support.local_flower import RunOutput
+from support.services import NGINX
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 REASON = machines.why_not()
 needs_machines = pytest.mark.skipif(REASON is not None, reason=f"no network namespaces: {REASON}")

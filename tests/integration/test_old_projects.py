@@ -6,14 +6,14 @@ import re
 import numpy as np
 import pytest
 
-from common.reference import dense
 from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free.runs.saved_models import list_models
-from harness.local_flower import run_app, superlink, supernodes
-from script_projects import write
-from simulated_apps import run_command
+from support.local_flower import run_app, superlink, supernodes
+from support.reference import dense
+from support.script_projects import write
+from support.simulated_apps import run_command
 
-pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 NODES, ROUNDS = 3, 4
 

@@ -6,12 +6,12 @@ import shutil
 import pytest
 
 from flwr_gossip.server_free.simulation import InProcessGrid
-from harness.local_flower import run_app, superlink, supernodes
 from integration.processes import server_app_killer
 from own_rules import client_app, server_app
-from source_tree import ROOT
+from support.local_flower import run_app, superlink, supernodes
+from support.source_tree import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 NODES = 4
 ANNOUNCING = """

@@ -24,16 +24,16 @@ import pytest
 from safetensors.numpy import load_file
 
 from flwr_gossip.server_free.runs.saved_models import ModelInfo, list_models
-from harness.local_flower import LocalError, Program, run_app
 from harness.local_processes import free_port, private_folder, read, wait_until
-from harness.local_servers import ONE_PORT
-from harness.services import NGINX, Services, issue
 from integration.app.gossip_cases.task import initial, local_update, to_vector
 from integration.cases import APP, CLOSE, Case, Outcome, Played, check_numbers, play
 from integration.processes import kill_all, killer_after
-from needs_nginx import require_nginx
+from support.local_flower import LocalError, Program, run_app
+from support.local_servers import ONE_PORT
+from support.needs_nginx import require_nginx
+from support.services import NGINX, Services, issue
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 NAMES = ("hospital-a", "hospital-b", "hospital-c", "stranger")
 LOST = 2

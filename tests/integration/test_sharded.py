@@ -21,20 +21,19 @@ import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
-from code_blocks import blocks_of
-from common.apps import initial, local_update, play, quadratic_app, to_vector
-from common.reference import dense
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnOff, ShardedGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
-from harness.machines import Machine, machines, why_not
-from source_tree import ROOT
+from support.apps import initial, local_update, play, quadratic_app, to_vector
+from support.code_blocks import blocks_of
+from support.machines import Machine, machines, why_not
+from support.reference import dense
+from support.source_tree import ROOT
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.integration,
     pytest.mark.timeout(900),
     pytest.mark.filterwarnings("ignore:Tip. In future versions of Ray:FutureWarning"),
 ]

@@ -13,8 +13,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from common.reference import dense
-from harness.local_flower import SuperLink
 from integration.app.gossip_cases.task import initial, local_update, to_vector
 from integration.cases import (
     CLOSE,
@@ -27,8 +25,10 @@ from integration.cases import (
     play,
 )
 from integration.processes import killer_after
+from support.local_flower import SuperLink
+from support.reference import dense
 
-pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 NODES = 6
 """Not a power of two."""

@@ -10,11 +10,11 @@ import pytest
 from flwr_gossip.server_free.peers.client.auto import LOG, is_running
 from flwr_gossip.server_free.peers.site_folders import SITE
 from flwr_gossip.server_free.runs.saved_models import list_models
-from harness.local_flower import superlink, supernode, supernodes
 from harness.local_processes import wait_until
 from integration.cases import Case, check_folder, check_whole, play
+from support.local_flower import superlink, supernode, supernodes
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.timeout(900)]
 
 NODES = 2
 

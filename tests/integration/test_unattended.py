@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.local_flower import superlink, supernodes
 from harness.local_processes import program_path, read, start
-from harness.local_servers import environment
+from support.local_flower import superlink, supernodes
+from support.local_servers import environment
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 APP = Path(__file__).with_name("unattended_app")
 KILLED, STOPPED = 3, 5
@@ -46,6 +46,9 @@ def test_a_killed_run_goes_on_and_flwr_stop_keeps_the_model(tmp_path: Path) -> N
             words = [program_path("flwr"), "stop", second, "here"]
             assert start("stop", words, home, environment(home)).process.wait(WAIT_S) == 0
             command.wait_ready(lambda: "Waiting for its ServerApp" in read(command.log), WAIT_S)
+            # The ServerApp may hear of the stop later than the command, and begin another round.
+            log = tmp_path / f"{second}.log"
+            command.wait_ready(lambda: "Flower has stopped the run" in read(log), WAIT_S)
             (tmp_path / f"hold-{STOPPED}").unlink()
             assert command.process.wait(WAIT_S) == 0, read(command.log)
         finally:

@@ -39,10 +39,10 @@ def main() -> None:
     remove_posix()
     from typer.testing import CliRunner
 
-    from common.apps import play, quadratic_app
     from flwr_gossip.server_free.errors import GossipError
     from flwr_gossip.strategies import Gossip
     from flwr_gossip.tools.cli.app import app
+    from support.apps import play, quadratic_app
 
     def outcome(action: Callable[[], object]) -> str:
         try:

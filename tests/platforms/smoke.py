@@ -22,8 +22,6 @@ from packaging.version import Version
 from typer.main import get_command
 from typer.testing import CliRunner
 
-from common.apps import initial, local_update, play, quadratic_app, to_vector
-from common.reference import dense
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import TlsFiles
 from flwr_gossip.server_free.runs import read_run
@@ -31,7 +29,9 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.cli.app import app
-from simulated_apps import run_app_in_process, run_command
+from support.apps import initial, local_update, play, quadratic_app, to_vector
+from support.reference import dense
+from support.simulated_apps import run_app_in_process, run_command
 
 NODES, ROUNDS = 4, 6
 PNG = b"\x89PNG"

@@ -19,8 +19,6 @@ from flwr.server import ServerConfig
 from flwr.server import strategy as old_strategies
 from flwr.serverapp.strategy import FedAvg, Strategy
 
-from common.apps import initial, play, quadratic_app, to_vector
-from flower_projects import Project, assert_close
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free import flower_internals as internals
 from flwr_gossip.server_free.errors import FlowerVersionError, GossipError
@@ -28,7 +26,9 @@ from flwr_gossip.server_free.flower_internals import lookup, mods, record_conten
 from flwr_gossip.server_free.flower_internals.scripts import start_functions
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, serverless
-from harness.local_servers import ONE_PORT
+from support.apps import initial, play, quadratic_app, to_vector
+from support.flower_projects import Project, assert_close
+from support.local_servers import ONE_PORT
 
 MODULES = sorted({place for places in lookup.PLACES.values() for place in places})
 CLIENT_APP = sys.modules[ClientApp.__module__]
@@ -103,14 +103,14 @@ def expected_of_old_api():
 
 
 @pytest.mark.parametrize("module", MODULES)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_plain_app_trains_without_any_one_module(module, hide, expected):
     hide(module)
     np.testing.assert_allclose(plain_runs(), expected, atol=1e-6)
 
 
 @pytest.mark.parametrize("module", MODULES)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_old_api_trains_or_names_what_it_lacks(module, hide, expected_of_old_api):
     hide(module)
     try:

@@ -11,12 +11,12 @@ from flwr.common.serde import message_to_proto
 from flwr.proto.message_pb2 import ObjectTree, PullObjectResponse
 from flwr.superlink.grid.http_grid import HttpGrid
 
-from common.apps import play, quadratic_app
 from flwr_gossip.server_free.flower_internals import announced_replies
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.strategies.nodes.joining import join_request
-from message_fields import fields_of
+from support.apps import play, quadratic_app
+from support.message_fields import fields_of
 
 
 def answered(replies: Iterable[Message]) -> list[str]:

@@ -24,14 +24,14 @@ from flwr.server import ServerConfig, SimpleClientManager
 from flwr.server.strategy import FedAvg as OldFedAvg
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
-from common.apps import initial, quadratic_app
-from flower_state import changes, snapshot
 from flwr_gossip.server_free.flower_internals import start_grid
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnlineTrace
 from flwr_gossip.server_free.simulation.baselines.flower_loops import recorded_starts
 from flwr_gossip.server_free.support.patching import wrapped
-from source_tree import ROOT, module_name, source_files
+from support.apps import initial, quadratic_app
+from support.flower_state import changes, snapshot
+from support.source_tree import ROOT, module_name, source_files
 
 MAIN = [
     "flwr_gossip.clients.mod",
@@ -44,7 +44,7 @@ ALL = [module_name(path) for path in source_files() if not path.endswith("__main
 @pytest.mark.slow
 @pytest.mark.parametrize("modules", [MAIN, ALL], ids=["main", "all"])
 def test_importing_patches_nothing(modules):
-    command = [sys.executable, ROOT / "tests" / "flower_state.py", *modules]
+    command = [sys.executable, ROOT / "tests" / "support" / "flower_state.py", *modules]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     changed, looked_up = done.stdout.splitlines()

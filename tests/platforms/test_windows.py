@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from common.apps import play, quadratic_app
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.strategies import Gossip
+from support.apps import play, quadratic_app
 
 
 @pytest.fixture(scope="module")

@@ -81,7 +81,7 @@ def test_periods_are_as_long_as_the_paper_has_them(n: int, lengths: list[tuple[i
 
 
 @pytest.mark.parametrize("k", [1, 2, 3, 4, 9, 30])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_period_of_the_base_graph_is_at_most_that_of_the_simple_one(k: int) -> None:
     for n in range(1, 400):
         assert base_graph(n, k).period <= simple_base_graph(n, k).period

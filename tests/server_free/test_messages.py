@@ -221,7 +221,7 @@ def test_every_kind_is_tested_here() -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 @given(data=st.data())
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_every_message_survives_a_round_trip(kind: type[Payload], data: st.DataObject) -> None:
     order = kind(**{name: data.draw(VALUES[text]) for name, text in fields(kind).items()})
     assert read(kind, order.to_values(), "node 1") == order

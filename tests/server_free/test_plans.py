@@ -13,14 +13,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from common.reference import dense
-from common.reference import weights as applied_weights
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.arrays.mixing import mix
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.schedules import AllActive, Schedule, Teleport
+from support.reference import dense
+from support.reference import weights as applied_weights
 
 NUM_ROUNDS = 5
 SPECS = [

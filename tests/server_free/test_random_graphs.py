@@ -133,7 +133,7 @@ def test_graphs_are_as_likely_as_those_of_networkx() -> None:
 
 
 @pytest.mark.parametrize("degree", [3, 16, 24])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_larger_graphs_look_like_those_of_networkx(degree: int) -> None:
     n, draws = 40, 80
     topology = random_regular(n, degree, seed=2)
@@ -147,7 +147,7 @@ def test_larger_graphs_look_like_those_of_networkx(degree: int) -> None:
 
 
 @pytest.mark.parametrize(("n", "degree"), [(2, 1), (6, 1), (9, 2), (10, 3), (8, 6), (5, 4)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_modes_are_the_averages_over_the_rounds(n: int, degree: int) -> None:
     rounds = 1000
     topology = random_regular(n, degree, seed=9)
@@ -294,7 +294,7 @@ def test_skipping_is_that_of_the_plain_slow_version(n: int, p: float, seed: int)
 
 
 @pytest.mark.parametrize("longest", [1, 2, 1 << 16])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_every_edge_is_equally_likely_however_long_the_gaps(
     longest: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -407,7 +407,7 @@ def test_a_complete_ring_has_nothing_to_rewire(p: float) -> None:
 
 
 @pytest.mark.parametrize(("n", "neighbors", "p"), [(24, 4, 0.3), (20, 6, 1.0), (7, 4, 0.6)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_small_worlds_look_like_the_connected_ones_of_networkx(
     n: int, neighbors: int, p: float
 ) -> None:

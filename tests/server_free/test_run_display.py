@@ -19,7 +19,7 @@ from flwr_gossip.server_free.runs.rows import (
     ServerEvaluationRow,
     SimulatedRow,
 )
-from run_samples import sample_config, sample_rows, simulated_rows
+from support.run_samples import sample_config, sample_rows, simulated_rows
 
 
 def shown(progress: RunProgress) -> dict[str, str]:

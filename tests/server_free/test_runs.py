@@ -24,7 +24,7 @@ from flwr_gossip.server_free.runs.rows import (
     parse_row,
     to_line,
 )
-from run_samples import GONE_FROM, sample_config, write_sample, write_simulated
+from support.run_samples import GONE_FROM, sample_config, write_sample, write_simulated
 
 ROWS: list[Row] = [
     RoundRow(3, 1.5, {"loss": 0.25, "classes": [1.0, 2.0]}),

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from common.apps import play, quadratic_app
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.strategies import Gossip
+from support.apps import play, quadratic_app
 
 
 def scalars(file: Path) -> Iterator[tuple[str, int, float]]:

@@ -195,7 +195,7 @@ def test_exponential_receives_from_powers_of_two_ahead() -> None:
         ("complete", [32, 32, 32]),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_effective_neighbors_equal_the_published_numbers(spec: str, expected: list[float]) -> None:
     """The table of "Beyond spectral gap" (arXiv:2301.02151) at n = 32, exact to its digits."""
     topology = from_spec(spec, num_nodes=32)
@@ -210,7 +210,7 @@ def test_a_large_ring_has_no_more_effective_neighbors(num_nodes: int) -> None:
 
 
 @pytest.mark.parametrize("gamma", [0.9, 0.951, 0.99])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_degree_and_effective_neighbors_order_topologies(gamma: float) -> None:
     order = ["star", "binary-tree", "ring", "one-peer-hypercube", "torus:4x8", "hypercube"]
     found = [effective_neighbors(from_spec(spec, num_nodes=32), gamma) for spec in order]

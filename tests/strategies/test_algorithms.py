@@ -17,8 +17,6 @@ import pytest
 from flwr.app import Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
-from common import reference
-from common.apps import initial, local_update, play, quadratic_app, to_vector
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.algorithms import DSGD, ExactDiffusion, State, Tensors, get_algorithm
 from flwr_gossip.server_free.errors import PlanError
@@ -31,6 +29,8 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.topologies import from_matrix, from_networkx, from_spec
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
+from support import reference
+from support.apps import initial, local_update, play, quadratic_app, to_vector
 
 NODES, ROUNDS = 5, 7
 CLOSE = {"rtol": 1e-12, "atol": 1e-12}
@@ -120,7 +120,7 @@ def expected(strategy: Decentralized, formula: Callable[..., Any], nodes: int = 
 
 
 @each_case
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_in_one_process(make: Callable[..., Decentralized], formula: Callable[..., Any]) -> None:
     result = play(make(), quadratic_app(), NODES, ROUNDS, initial("float64"))
     np.testing.assert_allclose(to_vector(result.arrays), expected(make(), formula), **CLOSE)
@@ -128,7 +128,7 @@ def test_in_one_process(make: Callable[..., Decentralized], formula: Callable[..
 
 @each_case
 @pytest.mark.parametrize(("dtype", "tolerance"), [("float32", 1e-5), ("float16", 2e-2)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_with_less_precision(
     make: Callable[..., Decentralized], formula: Callable[..., Any], dtype: str, tolerance: float
 ) -> None:
@@ -153,7 +153,7 @@ def test_over_grpc_in_segments(
 
 
 @pytest.mark.parametrize("name", ["momentum", "exact diffusion", "gradient tracking", "push-sum"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_single_node(name: str) -> None:
     make, formula = CASES[name]
     result = play(make(), quadratic_app(), 1, ROUNDS, initial("float64"))

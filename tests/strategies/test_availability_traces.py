@@ -15,11 +15,11 @@ from flwr.clientapp import ClientApp
 from flwr.server import strategy as old
 from flwr.serverapp.strategy import FedAvg
 
-from flower_projects import INITIAL, Project
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnlineTrace
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
+from support.flower_projects import INITIAL, Project
 
 Intervals = list[tuple[float, float]]
 ALWAYS = [(0, inf)]
@@ -70,7 +70,7 @@ def trainings(result: Any) -> float:
     return float(result.arrays.to_numpy_ndarrays()[0][0])
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STRATEGIES)
 @pytest.mark.parametrize("later", [[], [(86_400, inf)]])
 def test_nobody_waits_for_a_first_device_that_leaves(name: str, later: Intervals) -> None:
@@ -82,7 +82,7 @@ def test_nobody_waits_for_a_first_device_that_leaves(name: str, later: Intervals
     assert trainings(result) == pytest.approx(expected, rel=0.1)
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [fedavg, with_callback])
 @pytest.mark.parametrize(
     ("minimum", "trace", "seconds"),

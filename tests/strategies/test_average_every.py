@@ -14,8 +14,15 @@ import pytest
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from common import reference
-from common.apps import (
+from flwr_gossip import Gossip, Teleportation, gossip_mod, serverless
+from flwr_gossip.clients.exchange.mean import MeanExchange
+from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.errors import CheckpointError, PlanError
+from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.plans import Plan, holders
+from flwr_gossip.server_free.simulation import Network, OnlineTrace
+from support import reference
+from support.apps import (
     Calls,
     Crash,
     CrashingApp,
@@ -25,14 +32,7 @@ from common.apps import (
     peers,
     play,
 )
-from flwr_gossip import Gossip, Teleportation, gossip_mod, serverless
-from flwr_gossip.clients.exchange.mean import MeanExchange
-from flwr_gossip.server_free import topologies
-from flwr_gossip.server_free.errors import CheckpointError, PlanError
-from flwr_gossip.server_free.flower_internals import from_record
-from flwr_gossip.server_free.plans import Plan, holders
-from flwr_gossip.server_free.simulation import Network, OnlineTrace
-from own_rules_kit import Bent
+from support.own_rules_kit import Bent
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -182,7 +182,7 @@ def test_also_on_the_clock_and_with_many_slots(seed):
     assert_as_the_reference(case, *run(case, grid={"network": Network.sites()}))
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_real_peers_get_the_reference_and_the_bits_of_the_simulation(seed):
     case = draw(seed)
@@ -194,7 +194,7 @@ def test_real_peers_get_the_reference_and_the_bits_of_the_simulation(seed):
         assert result.digest == run(case)[0].digest
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_resume_keeps_the_period_and_the_former_last_average(seed, tmp_path):
     case = draw(seed)
@@ -273,7 +273,7 @@ COMPLETE = (("topology", "complete"),)
 AVERAGE = 2 * (5 - 1)  # the models that five nodes send for one mean
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "models"),
     [

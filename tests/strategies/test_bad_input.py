@@ -11,8 +11,6 @@ import pytest
 from flwr.app import Array, ArrayRecord, Context, Message, RecordDict
 from flwr.clientapp.typing import ClientAppCallable
 
-from common.apps import Calls, Crash, initial, local_update, play, quadratic_app, to_vector
-from common.reference import dense, evaluated
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import GossipError, ModelError, NoNodesLeft, PlanError
 from flwr_gossip.server_free.messages import RECORD
@@ -21,7 +19,9 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.topologies import ring
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
-from message_fields import fields_of, set_fields
+from support.apps import Calls, Crash, initial, local_update, play, quadratic_app, to_vector
+from support.message_fields import fields_of, set_fields
+from support.reference import dense, evaluated
 
 # --- topology and number of active nodes ------------------------------------------------------
 
@@ -376,7 +376,7 @@ def expected_with_losses(result: GossipResult, x0: np.ndarray, rounds: int) -> n
 
 
 @pytest.mark.parametrize(("workers", "evaluate_every"), [(1, 1), (1, 7), (8, 4)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_one_failing_node_of_a_ring_is_the_only_one_missing(
     workers: int, evaluate_every: int
 ) -> None:

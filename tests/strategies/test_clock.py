@@ -15,18 +15,6 @@ from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordD
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-from common.apps import (
-    SIZE,
-    Calls,
-    Crash,
-    initial,
-    local_update,
-    play,
-    quadratic_app,
-    shifting_app,
-    to_vector,
-)
-from common.reference import dense, with_stale
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import NoNodesLeft, PlanError
 from flwr_gossip.server_free.plans import VACANT, Plan
@@ -46,6 +34,18 @@ from flwr_gossip.strategies import (
     serverless,
 )
 from flwr_gossip.strategies.runtimes.simulated_time import run_clock
+from support.apps import (
+    SIZE,
+    Calls,
+    Crash,
+    initial,
+    local_update,
+    play,
+    quadratic_app,
+    shifting_app,
+    to_vector,
+)
+from support.reference import dense, with_stale
 
 BYTES = 8 * SIZE
 X0 = to_vector(initial("float64"))
@@ -152,7 +152,7 @@ class Steering(FedAvg):
         (lambda: serverless(Steering()), 1),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_message_is_paid_once_per_lease(make: Any, messages: int) -> None:
     result = run(make(), Network(compute_s=10.0, message_s=1.0), 3, 10)
     assert result.simulated_seconds == pytest.approx(100 + 1 + messages)  # 1 to meet the nodes
@@ -189,7 +189,7 @@ class Configuring(Gossip):
         (Gossip, {"evaluate_fn": lambda *_: None}, 0.2 + 2.2 + 1.2 + 1, 8 + 3, 1),  # and the mean
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_code_of_the_user_costs_its_pauses(
     kind: Any, start: Any, pause_s: float, between: int, through: int, availability: Any
 ) -> None:
@@ -215,7 +215,7 @@ def test_the_mean_of_a_run_that_stops_goes_to_the_server_once(availability: Any)
 
 @pytest.mark.parametrize("message_s", [0.0, 1.0])
 @pytest.mark.parametrize("active", [None, 3])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_losses_and_outages_give_the_numbers_of_the_reference(
     active: int | None, message_s: float, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -265,7 +265,7 @@ def test_stale_models_give_the_numbers_of_the_reference() -> None:
 def test_the_vectorized_runtime_has_the_same_clock_and_numbers(make: Any, network: Network) -> None:
     pytest.importorskip("torch")
     from flwr_gossip.server_free.simulation import simulate
-    from points import Point, half_square
+    from support.points import Point, half_square
 
     x0, strategy = np.linspace(-1, 1, 8192), make()
     network = replace(network, upload_bytes_per_s=LogNormal(2e5, 0.5))
@@ -341,7 +341,7 @@ def nights(*intervals: tuple[float, float], **options: Any) -> Network:
         (nights((0, 5.55), (200, np.inf)), 200),  # in the last exchange
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_run_waits_while_all_nodes_are_offline(
     active: int | None, network: Network, least_s: float
 ) -> None:
@@ -428,7 +428,7 @@ def test_auto_chooses_a_codec_on_slow_links() -> None:
 
 
 @pytest.mark.parametrize("make", [lambda: Gossip("ring"), lambda: serverless(FedAvg())])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_max_seconds_ends_with_the_last_round_that_fits(make: Any) -> None:
     network = Network(compute_s=2.0, latency_s=0.5)
     result = run(make(), network, 4, 50, max_seconds=14.0)
@@ -512,7 +512,7 @@ def test_an_app_with_batchnorm_and_dropout_keeps_its_models() -> None:
 def test_the_vectorized_runtime_refuses_the_costs_of_an_app() -> None:
     pytest.importorskip("torch")
     from flwr_gossip.server_free.simulation import simulate
-    from points import Point, half_square
+    from support.points import Point, half_square
 
     data = [(np.zeros((1, 1)), np.zeros((1, 2)))] * 2
     options = {"num_rounds": 1, "learning_rate": 0.1, "network": Network(message_s=1.0)}

@@ -10,8 +10,14 @@ import numpy as np
 import pytest
 from flwr.app import Message
 
-from coded import reference
-from common.apps import (
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.peers import in_process_peer as memory
+from flwr_gossip.server_free.peers.types import Missing, ModelId
+from flwr_gossip.server_free.reports import Measured
+from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
+from flwr_gossip.strategies.strategy import Decentralized
+from support.apps import (
     SHAPES,
     Calls,
     Vector,
@@ -24,15 +30,9 @@ from common.apps import (
     quadratic_app,
     to_vector,
 )
-from common.reference import evaluated
-from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.peers import in_process_peer as memory
-from flwr_gossip.server_free.peers.types import Missing, ModelId
-from flwr_gossip.server_free.reports import Measured
-from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
-from flwr_gossip.strategies.strategy import Decentralized
-from message_fields import fields_of, set_fields
+from support.coded import reference
+from support.message_fields import fields_of, set_fields
+from support.reference import evaluated
 
 CLOSE = {"rtol": 1e-12, "atol": 1e-12}
 PLAIN = ("fp16", "bf16", "block-int8:lossy")
@@ -79,7 +79,7 @@ def run(strategy: Decentralized, num_nodes: int, **options: Any) -> tuple[Gossip
 
 
 @pytest.mark.parametrize("codec", [*PLAIN, *CHOCO, "auto"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_gossip_one_client_after_another(codec: str) -> None:
     strategy = Gossip("ring", codec=codec, evaluate_every=3, seed=4)
     result, calls = run(strategy, 5)
@@ -88,7 +88,7 @@ def test_gossip_one_client_after_another(codec: str) -> None:
 
 
 @pytest.mark.parametrize("codec", PLAIN)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_teleportation_one_client_after_another(codec: str) -> None:
     strategy = Teleportation(3, "ring", codec=codec, evaluate_every=3, seed=4)
     result, calls = run(strategy, 6)
@@ -98,7 +98,7 @@ def test_teleportation_one_client_after_another(codec: str) -> None:
 
 @pytest.mark.parametrize("topology", ["exponential", "star"])
 @pytest.mark.parametrize("rounds_per_message", [2, 3, ROUNDS])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_where_segments_end_does_not_change_the_copies(
     rounds_per_message: int, topology: str
 ) -> None:
@@ -185,7 +185,7 @@ def test_compression_is_recommended_once(caplog: pytest.LogCaptureFixture) -> No
 
 
 @pytest.mark.parametrize("rounds_per_message", [1, 3])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_node_that_comes_back_sends_a_whole_copy_first(rounds_per_message: int) -> None:
     """The client of node 1 raises once; its neighbours read it again when it is back."""
 

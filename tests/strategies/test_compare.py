@@ -9,13 +9,13 @@ import pytest
 from flwr.app import Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
-from common.apps import Calls, initial, local_update, play, quadratic_app, to_record, to_vector
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.runs.reader import ALONE, STOP, read_run
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.cli.run_commands import stop_run
+from support.apps import Calls, initial, local_update, play, quadratic_app, to_record, to_vector
 
 NODES, ROUNDS = 6, 8
 
@@ -55,7 +55,7 @@ def alone(node: int, rounds: int) -> float:
     [(Gossip("ring", compare="alone"), ROUNDS), (Teleportation(3, compare="alone"), ROUNDS // 2)],
     ids=["Gossip", "Teleportation"],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_each_node_trains_alone_for_as_many_rounds(
     strategy: Decentralized, rounds: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,8 +18,6 @@ from flwr.clientapp import ClientApp
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from common.apps import Calls, initial, local_update, play, quadratic_app, to_vector
-from common.reference import dense, evaluated
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.peers import in_process_peer as memory
 from flwr_gossip.server_free.peers.client.connect import connect
@@ -29,6 +27,8 @@ from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
+from support.apps import Calls, initial, local_update, play, quadratic_app, to_vector
+from support.reference import dense, evaluated
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -56,7 +56,7 @@ def check(result: GossipResult, plan: Plan, calls: Calls, rounds: int) -> None:
     ("spec", "n", "rounds_per_message"),
     [("ring", 5, 1), ("ring", 5, 5), ("one-peer-exponential", 6, 2), ("star", 4, 100)],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_gossip_in_segments(spec: str, n: int, rounds_per_message: int) -> None:
     calls = Calls()
     strategy = Gossip(spec, rounds_per_message=rounds_per_message, evaluate_every=10)
@@ -77,7 +77,7 @@ def test_gossip_in_segments(spec: str, n: int, rounds_per_message: int) -> None:
         ("complete", 4, 4, 3),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_teleportation_in_segments(spec: str, n: int, k: int, rounds_per_message: int) -> None:
     calls = Calls()
     strategy = Teleportation(
@@ -90,7 +90,7 @@ def test_teleportation_in_segments(spec: str, n: int, k: int, rounds_per_message
 
 
 @pytest.mark.parametrize("workers", [2, 7])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_fewer_workers_than_nodes(workers: int) -> None:
     """A message then asks for one round only, whatever the settings say."""
     calls = Calls()
@@ -202,7 +202,7 @@ def test_the_delays_are_on_the_transport(delayed: Callable[[int], Delays]) -> No
 
 @pytest.mark.parametrize("evaluate_every", [2, 6])
 @pytest.mark.parametrize("rounds_per_message", [2, 3])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_node_that_starts_a_segment_late_still_finds_the_models_of_the_last_one(
     monkeypatch: pytest.MonkeyPatch, rounds_per_message: int, evaluate_every: int
 ) -> None:
@@ -242,7 +242,7 @@ def test_a_slow_node_is_waited_for_and_not_missed() -> None:
 
 
 @pytest.mark.parametrize("rounds_per_message", [1, 3, 8])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_ring_of_eight_misses_only_the_node_that_failed(rounds_per_message: int) -> None:
     calls = Calls()
 

@@ -15,7 +15,6 @@ from flwr.app import Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import over_grpc, peers, play
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays.models import signature as signature_of
 from flwr_gossip.server_free.arrays.parts import Cutting
@@ -28,6 +27,7 @@ from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
 from flwr_gossip.strategies.planning.cutting import GrowthWatch, next_cutting
 from flwr_gossip.strategies.runtimes import deployment
+from support.apps import over_grpc, peers, play
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
 
@@ -153,7 +153,6 @@ def test_small_models_travel_whole_only_on_fast_lines(rate, models, grid, sent, 
     assert sent.layers(5) == about(models)
 
 
-@pytest.mark.usefixtures("measured_lines")
 @pytest.mark.slow
 def test_a_node_whose_parts_arrive_slowly_gets_no_work(grid, sent, monkeypatch) -> None:
     time_part, turns = TrafficMeter.time_part, itertools.count()
@@ -185,7 +184,7 @@ def test_the_line_of_a_closed_site_counts_although_its_address_is_on_loopback() 
 @pytest.mark.parametrize("kind", STRATEGIES)
 @pytest.mark.parametrize("count", [1, LAYERS], ids=["small", "frozen"])
 @pytest.mark.parametrize(("preset", "models"), [(Network.home, IN_PARTS), (Network.lan, WHOLE)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_clock_follows_the_lines_and_the_arrays(kind, count, preset, models) -> None:
     traffic = [
         run(STRATEGIES[kind](), layers(count), lambda round: 1, rounds, {"network": preset()})

@@ -8,8 +8,6 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from common.apps import Calls, initial, local_update, play, quadratic_app, to_vector
-from common.reference import dense, doubly_stochastic
 from flwr_gossip.server_free import theory
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.topologies import (
@@ -21,6 +19,8 @@ from flwr_gossip.server_free.topologies import (
     restricted,
 )
 from flwr_gossip.strategies import Gossip
+from support.apps import Calls, initial, local_update, play, quadratic_app, to_vector
+from support.reference import dense, doubly_stochastic
 
 CLOSE = {"rtol": 1e-12, "atol": 1e-12}
 
@@ -72,7 +72,7 @@ def test_a_graph_in_which_models_hardly_spread_is_refused() -> None:
 
 
 @each_graph
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_runs_give_the_numbers_of_the_reference(graph: nx.DiGraph[int]) -> None:
     calls, strategy = Calls(), Gossip(from_networkx(graph), evaluate_every=3)
     result = play(strategy, quadratic_app(calls), len(graph), 7, initial("float64"))

@@ -8,8 +8,8 @@ import pytest
 from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
-from common.apps import Calls, play, quadratic_app
 from flwr_gossip.strategies import Gossip, GossipResult
+from support.apps import Calls, play, quadratic_app
 
 NODES, ROUNDS = 3, 6
 EVALUATED = list(range(1, ROUNDS + 1))

@@ -6,7 +6,6 @@ import time
 
 import pytest
 
-from common.apps import Crash, CrashingApp, play, quadratic_app
 from flwr_gossip.server_free.flower_internals.error_replies import unavailable
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.events import Event, settled, still_absent
@@ -14,6 +13,7 @@ from flwr_gossip.strategies import Gossip
 from flwr_gossip.tools.report import read_all
 from flwr_gossip.tools.report.story import story_of
 from flwr_gossip.tools.report.verdicts import odd_nodes
+from support.apps import Crash, CrashingApp, play, quadratic_app
 
 
 def crash_in(*turns):

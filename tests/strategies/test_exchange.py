@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from flwr.app import Message, RecordDict
 
-from common.apps import quadratic_app
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
+from support.apps import quadratic_app
 
 
 class SlowGrid(InProcessGrid):

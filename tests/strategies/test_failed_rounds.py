@@ -14,7 +14,14 @@ from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordD
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import (
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.clients.exchange import Exchange
+from flwr_gossip.server_free.algorithms import ExactDiffusion, GradientTracking
+from flwr_gossip.server_free.arrays import parts
+from flwr_gossip.server_free.arrays.models import SEPARATOR, Model
+from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.strategies import Gossip, Teleportation
+from support.apps import (
     Calls,
     Crash,
     Vector,
@@ -27,14 +34,7 @@ from common.apps import (
     to_record,
     to_vector,
 )
-from common.reference import with_algorithm
-from flwr_gossip.clients import gossip_mod
-from flwr_gossip.clients.exchange import Exchange
-from flwr_gossip.server_free.algorithms import ExactDiffusion, GradientTracking
-from flwr_gossip.server_free.arrays import parts
-from flwr_gossip.server_free.arrays.models import SEPARATOR, Model
-from flwr_gossip.server_free.errors import NoNodesLeft
-from flwr_gossip.strategies import Gossip, Teleportation
+from support.reference import with_algorithm
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -61,7 +61,7 @@ def raising(fails: Callable[[int, int], bool], error: type[BaseException] = Runt
     [Gossip("ring", momentum=0.5), Gossip("one-peer-exponential"), Teleportation(3, "ring")],
     ids=["momentum", "directed", "teleportation"],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_an_exception_costs_one_round(strategy: Gossip, grid: dict[str, Any]) -> None:
     plan, calls, x0 = strategy.plan(NODES, 8), Calls(), initial("float64")
     failed = {(plan.active(round)[slot], round) for slot, round in [(0, 1), (1, 4), (1, 5), (2, 8)]}
@@ -78,7 +78,7 @@ def test_an_exception_costs_one_round(strategy: Gossip, grid: dict[str, Any]) ->
 
 
 @pytest.mark.parametrize("in_parts", [False, True])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_failed_rounds_give_the_model_of_fedavg(
     in_parts: bool, grid: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -148,7 +148,7 @@ def test_the_others_count_alike_if_a_node_keeps_failing(
     ],
     ids=["hub", "directed", "teleportation"],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_pause_passes_models_on_wherever_segments_end(
     make: Any, length: int | None, grid: dict[str, Any]
 ) -> None:
@@ -186,7 +186,7 @@ def test_the_others_count_alike_if_neighbours_pause_together() -> None:
     np.testing.assert_allclose(to_vector(result.arrays)[2:5], 1 / 5)
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_node_that_has_recovered_trains_again(grid: dict[str, Any]) -> None:
     calls = Calls()
     app = quadratic_app(calls, before_train=raising(lambda n, t: n == 1 and 3 <= t <= 10))
@@ -199,7 +199,7 @@ def test_a_node_that_has_recovered_trains_again(grid: dict[str, Any]) -> None:
     [Gossip("complete", rounds_per_message=5), Teleportation(3, "complete", rounds_per_message=5)],
     ids=["gossip", "teleportation"],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_no_node_pauses_if_all_average_exactly(strategy: Gossip, grid: dict[str, Any]) -> None:
     app = quadratic_app(before_train=raising(lambda node, round: node == 1))
     result = play(strategy, app, NODES, 12, grid=grid)
@@ -271,7 +271,7 @@ def test_a_node_that_returns_after_a_round_without_models_does_not_start_anew() 
 
 @pytest.mark.parametrize("in_parts", [False, True])
 @pytest.mark.parametrize("algorithm", ["d-sgd", "gradient-tracking"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_no_node_pauses_if_all_have_failed(
     algorithm: str, in_parts: bool, grid: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -286,7 +286,7 @@ def test_no_node_pauses_if_all_have_failed(
 
 
 @pytest.mark.parametrize("algorithm", ["d-sgd", "momentum"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_rounds_that_fail_everywhere_change_nothing(algorithm: str, grid: dict[str, Any]) -> None:
     def update(z: Vector, node: int, round: int) -> Vector:
         return local_update(z, node, 0)
@@ -299,7 +299,7 @@ def test_rounds_that_fail_everywhere_change_nothing(algorithm: str, grid: dict[s
 
 
 @pytest.mark.parametrize("broken", [("body",), ("head",), ("body", "head")], ids="+".join)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_an_invalid_model_leaves_the_private_layers_as_they_were(broken: tuple[str, ...]) -> None:
     app, heads = ClientApp(mods=[gossip_mod]), []
 
@@ -340,7 +340,7 @@ def test_an_untrained_model_with_a_wrong_state_counts_as_missing(
     assert sum(map(len, result.failures.values())) == 1
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_final_model_is_weighted_if_the_last_rounds_fail(grid: dict[str, Any]) -> None:
     app = quadratic_app(before_train=raising(lambda n, t: t > 3 or (n, t) == (1, 3)))
     strategy, x0 = Gossip("ring", weighting="examples", fraction_evaluate=0.0), initial("float64")

@@ -10,7 +10,6 @@ from threading import Event
 import pytest
 from flwr.app import Error, Message
 
-from common.apps import play, quadratic_app
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.messages import MissingModel, missing_to_table
@@ -20,7 +19,8 @@ from flwr_gossip.strategies import Gossip, GossipResult
 from flwr_gossip.strategies.nodes import messenger
 from flwr_gossip.strategies.nodes.joining import assemble
 from flwr_gossip.strategies.nodes.roster import Roster
-from message_fields import fields_of, set_fields
+from support.apps import play, quadratic_app
+from support.message_fields import fields_of, set_fields
 
 SLOW, REPORTER, OTHER = 2, 0, 1
 OF_SLOW = MissingModel(4, SLOW, SLOW, REPORTER, REPORTER, "silent", "no sign of life", "own model")
@@ -87,7 +87,7 @@ def run_with_report(
     ],
     ids=["now", "earlier", "ended earlier", "dropped"],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_outdated_reports_do_not_remove_a_working_node(
     missing: MissingModel, dies: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,14 +12,14 @@ import numpy as np
 import pytest
 from flwr.app import Message
 
-from common.apps import Calls, deployed, initial, local_update, play, quadratic_app, to_vector
-from common.reference import dense
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
-from proxies import free_port
+from support.apps import Calls, deployed, initial, local_update, play, quadratic_app, to_vector
+from support.proxies import free_port
+from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -100,7 +100,7 @@ def test_a_node_that_cannot_be_reached_does_not_keep_it_from_others() -> None:
     [Gossip("ring", final_average=False), Gossip("alone"), Gossip(robust=1)],
     ids=["switched off", "alone", "robust"],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_each_node_can_keep_its_own_model(strategy: Decentralized) -> None:
     calls = Calls()
     result = play(strategy, quadratic_app(calls), NODES, ROUNDS, initial("float64"))

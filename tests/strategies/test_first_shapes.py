@@ -14,7 +14,6 @@ from flwr.server import strategy as old
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-from common.apps import over_grpc
 from flwr_gossip.addons.privacy.client import budget as privacy
 from flwr_gossip.addons.privacy.client import noise
 from flwr_gossip.clients import gossip_mod
@@ -28,6 +27,7 @@ from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
+from support.apps import over_grpc
 
 from .test_reply_forms import (
     NODES,
@@ -64,7 +64,7 @@ def fitting(given, node, round, state, size=3):
 
 @RUNTIMES
 @pytest.mark.parametrize("initial", INITIALS.values(), ids=INITIALS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_serverless_has_the_numbers_of_fedavg(initial, deployed, caplog):
     strategy = serverless(FedAvg(**QUIET), rounds_per_message=3)
     with grid_of(app_of(fitting), deployed) as grid:
@@ -96,7 +96,7 @@ def test_other_strategies_train_as_if_the_shapes_had_been_given(make, deployed):
 
 @RUNTIMES
 @pytest.mark.parametrize("initial", INITIALS.values(), ids=INITIALS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_initial_arrays_are_trained_again_after_a_discarded_round(initial, deployed):
     class Discarding(FedAvg):
         def aggregate_train(self, server_round, replies):
@@ -195,7 +195,7 @@ ODD = {"coef": np.linspace(0.1, 7, 60).reshape(20, 3), "intercept": np.ones(2)}
         ({0: "NaN in the given shapes"}, "exception", "NaN"),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_first_call_is_never_repeated_and_counts_as_with_fedavg(troubles, like, says, deployed):
     calls = Counter()
     with grid_of(troubled_app(troubles, calls), deployed) as grid:
@@ -215,7 +215,7 @@ def test_a_first_call_is_never_repeated_and_counts_as_with_fedavg(troubles, like
 
 @pytest.mark.parametrize("trouble", ["exception", "no examples"])
 @pytest.mark.parametrize("topology", ["complete", "ring", "alone"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_no_later_round_of_the_first_segment_is_trained_twice(topology, trouble):
     def run(rounds_per_message):
         calls = Counter()

@@ -6,7 +6,13 @@ import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import (
+from flwr_gossip import Gossip, Teleportation
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.messages import RECORD
+from flwr_gossip.server_free.plans import Plan, PlanContent
+from flwr_gossip.server_free.simulation import Network
+from flwr_gossip.server_free.uplinks import with_speeds
+from support.apps import (
     SIZE,
     initial,
     local_update,
@@ -17,13 +23,7 @@ from common.apps import (
     to_record,
     to_vector,
 )
-from common.reference import by_speed, for_devices
-from flwr_gossip import Gossip, Teleportation
-from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.messages import RECORD
-from flwr_gossip.server_free.plans import Plan, PlanContent
-from flwr_gossip.server_free.simulation import Network
-from flwr_gossip.server_free.uplinks import with_speeds
+from support.reference import by_speed, for_devices
 
 X0 = initial("float64")
 UNEVEN = Network(upload_bytes_per_s=[20.0 * 1.4**node for node in range(12)])

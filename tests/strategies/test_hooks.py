@@ -14,12 +14,12 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, 
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import initial, over_grpc, peers, play, quadratic_app, to_vector
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.aggregation import aggregate
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, serverless
+from support.apps import initial, over_grpc, peers, play, quadratic_app, to_vector
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -115,7 +115,7 @@ def configs(mixin: type, base: type, grid: dict[str, Any], start: Any = (), **op
 @pytest.mark.parametrize(
     "mixin", [Stepwise, EditsMessages, WritesMessages, FollowsMetrics, CountsEvaluations]
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_each_round_gets_the_configs_of_fedavg(mixin: type, grid: dict[str, Any]) -> None:
     assert configs(mixin, Gossip, grid, evaluate_every=1) == configs(mixin, FedAvg, {})
 
@@ -147,7 +147,7 @@ def test_a_hook_may_leave_out_evaluations(caplog: pytest.LogCaptureFixture) -> N
     assert "no node evaluated" not in caplog.text
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_nodes_that_are_left_out_count_as_with_fedavg(grid: dict[str, Any]) -> None:
     own = type("Own", (WritesMessages, Gossip), {})("complete", weighting="examples")
     fedavg = type("Own", (WritesMessages, FedAvg), {})()
@@ -197,7 +197,7 @@ def test_a_search_warns_only_of_the_users_aggregate_train(
 
 
 @pytest.mark.parametrize("evaluate_fn", [None, lambda round, arrays: None])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_log_says_which_arrays_a_hook_gets(
     evaluate_fn: Any, grid: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -307,7 +307,7 @@ def test_messages_live_as_long_as_the_timeout() -> None:
 
 
 @pytest.mark.parametrize("hook", ["configure_train", "configure_evaluate"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_rounds_without_a_hook_are_named_once(
     hook: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -338,7 +338,7 @@ class OwnMetrics:
         return MetricRecord({"twice": 2 * server_round}) if server_round != 2 else None
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("base", "options"),
     [(Gossip, {}), (Gossip, {"wait_for": 0.99}), (Teleportation, {"num_active": NODES})],
@@ -365,7 +365,7 @@ class NamesAnAction:
             yield Message(one.content, one.metadata.dst_node_id, "train.head")
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mixin", "base", "options", "said"),
     [
@@ -380,7 +380,7 @@ def test_a_hook_without_effect_is_named(mixin, base, options, said, caplog) -> N
     assert caplog.text.count(said) == 1
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "changed"),
     [

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from common.apps import Calls, Crash, play, quadratic_app
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.strategies import GossipResult, Teleportation
+from support.apps import Calls, Crash, play, quadratic_app
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -34,7 +34,7 @@ def newest_models(calls: Calls, round: int) -> dict[int, tuple[int, float]]:
     ],
     ids=["sequential", "concurrent", "should_stop", "evaluate_fn"],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_each_node_counts_with_its_model(every: int, start: dict[str, Any], tmp_path: Path) -> None:
     calls = Calls()
     strategy = Teleportation(ACTIVE, evaluate_every=every, folder=tmp_path / "run")
@@ -102,7 +102,7 @@ def test_a_resumed_run_has_the_same_metrics(
 
 
 @pytest.mark.parametrize("options", [{}, {"final_average": False}, {"fraction_evaluate": 0.5}])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_after_an_early_stop_only_final_models_count(options: dict[str, Any]) -> None:
     strategy = Teleportation(ACTIVE, evaluate_every=4, **options)
     result = play(strategy, quadratic_app(), NODES, ROUNDS, should_stop=lambda round, _: round == 8)

@@ -5,8 +5,6 @@ from contextlib import ExitStack
 import numpy as np
 import pytest
 
-from common.apps import Calls, initial, local_update, play, quadratic_app, to_vector
-from common.reference import dense
 from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free.errors import RosterError
 from flwr_gossip.server_free.invited import RECORD_VARIABLE, CoordinatorRecord, InvitedSite
@@ -14,7 +12,9 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies.nodes.joining import assemble
-from tapped_relay import running
+from support.apps import Calls, initial, local_update, play, quadratic_app, to_vector
+from support.reference import dense
+from support.tapped_relay import running
 
 NAMES = ["paris", "berlin", "oslo", "lima"]
 

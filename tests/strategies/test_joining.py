@@ -10,7 +10,6 @@ import pytest
 from flwr.app import ConfigRecord, Error, Message, RecordDict
 from flwr.common.constant import ErrorCode
 
-from common.apps import quadratic_app
 from flwr_gossip.server_free.errors import GossipError, ModError, RosterError
 from flwr_gossip.server_free.messages import RECORD, JoinReply
 from flwr_gossip.server_free.simulation import InProcessGrid
@@ -21,6 +20,7 @@ from flwr_gossip.strategies.nodes.joining import (
     ordered,
     read_join_reply,
 )
+from support.apps import quadratic_app
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 

@@ -14,11 +14,11 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, Re
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import over_grpc, peers, play
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.backoff import PATIENCE
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.strategies import Gossip
+from support.apps import over_grpc, peers, play
 
 pytestmark = pytest.mark.usefixtures("early_parts")
 
@@ -134,7 +134,7 @@ class App:
     ids=["in one process", "over peers"],
 )
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_generated_app_gives_the_model_of_fedavg(seed, over_peers):
     app = App.of(seed)
     expected = from_record(app.run(FedAvg, {}).arrays)

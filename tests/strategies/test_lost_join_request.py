@@ -8,11 +8,11 @@ from types import SimpleNamespace
 import pytest
 from flwr.app import Context, Message, MetricRecord, RecordDict
 
-from common.apps import Crash, CrashingApp, initial
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult
 from flwr_gossip.strategies.nodes import arrivals
+from support.apps import Crash, CrashingApp, initial
 
 
 class Failing(InProcessGrid):

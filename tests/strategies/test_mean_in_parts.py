@@ -13,8 +13,6 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 from msgspec import structs
 
-from common import apps, reference
-from common.apps import Calls, deployed, local_update, peers, play, quadratic_app, to_vector
 from flwr_gossip.clients.exchange.offers import Offers
 from flwr_gossip.server_free.arrays import trees
 from flwr_gossip.server_free.peers.client.fetch import Fetch
@@ -22,6 +20,8 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
+from support import apps, reference
+from support.apps import Calls, deployed, local_update, peers, play, quadratic_app, to_vector
 
 from .test_stop_in_segment import StoppedRun
 

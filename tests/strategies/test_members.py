@@ -13,8 +13,6 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 from msgspec.structs import replace
 from typer.testing import CliRunner
 
-from common import reference
-from common.apps import Calls, initial, local_update, quadratic_app, to_vector
 from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.messages import RECORD
@@ -30,6 +28,8 @@ from flwr_gossip.strategies.nodes.joining import Member, assemble, read_join_rep
 from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from flwr_gossip.tools.cli.app import app as cli
+from support import reference
+from support.apps import Calls, initial, local_update, quadratic_app, to_vector
 
 pytestmark = pytest.mark.usefixtures("whole_segments")
 
@@ -107,7 +107,7 @@ def test_newcomers_get_the_base_of_the_updates():
 
 
 @pytest.mark.parametrize("spec", ["one-peer-exponential", "ring", "base-graph:2", "complete"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_newcomers_change_no_earlier_round(spec):
     plan = Gossip(spec).plan(5, 30).with_live(3, [0, 1, 3]).with_live(6, range(5))
     grown = plan.with_newcomers([11] * 4).with_live(11, range(9))

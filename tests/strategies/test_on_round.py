@@ -9,9 +9,9 @@ import pytest
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord
 from flwr.serverapp import Grid
 
-from common.apps import play, quadratic_app
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.strategies import Gossip, GossipResult, TeleportationSearch
+from support.apps import play, quadratic_app
 
 NODES, ROUNDS, EVERY = 4, 11, 3
 CONCURRENT = {"max_workers": NODES}  # else each segment has a single round
@@ -38,7 +38,7 @@ class Log:
     ids=["", "evaluate_fn", "should_stop"],
 )
 @pytest.mark.parametrize("length", [None, 1, 3, 5])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_each_round_is_reported_once_with_all_its_metrics(
     length: int | None, arguments: dict[str, Any]
 ) -> None:

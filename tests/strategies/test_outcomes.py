@@ -8,7 +8,6 @@ import msgspec
 import pytest
 from flwr.app import MetricRecord
 
-from common.apps import Crash, initial, play, quadratic_app
 from flwr_gossip.addons.resume.server.journal import SavedOrder
 from flwr_gossip.server_free.backoff import Backoff
 from flwr_gossip.server_free.requests import EvaluationRequest, Mix, SegmentRequest, Train
@@ -33,6 +32,7 @@ from flwr_gossip.strategies.values.outcome import (
     merged,
 )
 from flwr_gossip.strategies.values.state import RunState
+from support.apps import Crash, initial, play, quadratic_app
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -101,7 +101,7 @@ def test_a_deleted_evaluation_stays_deleted_in_a_merged_outcome():
         lambda **options: Teleportation(3, "ring", evaluate_every=3, **options),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_outcomes_give_the_whole_result_live_merged_and_stored(make, tmp_path, monkeypatch):
     changes, apply = [], TrainingRun.apply
 
@@ -196,7 +196,7 @@ def test_fetched_models_are_released_before_the_next_segment(monkeypatch):
 
 
 @pytest.mark.parametrize("callback", ["on_round", "should_stop"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_metrics_that_a_callback_adds_are_recorded_and_saved(callback, tmp_path):
     def add(round, result):
         result.evaluate_metrics_serverapp[round] = MetricRecord({"own": round})

@@ -16,7 +16,14 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from common.apps import (
+from flwr_gossip.server_free.arrays import parts
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.topologies import Topology, from_networkx
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
+from flwr_gossip.strategies.strategy import Decentralized
+from running_clock import RunningClock
+from support.apps import (
     TIMEOUT_S,
     Calls,
     deployed,
@@ -25,14 +32,7 @@ from common.apps import (
     peers,
     to_vector,
 )
-from common.reference import dense, momentum, with_stale
-from flwr_gossip.server_free.arrays import parts
-from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.topologies import Topology, from_networkx
-from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
-from flwr_gossip.strategies.strategy import Decentralized
-from running_clock import RunningClock
+from support.reference import dense, momentum, with_stale
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 

@@ -13,8 +13,6 @@ from flwr.clientapp import ClientApp
 from flwr.clientapp.mod import LocalDpMod
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-from common import reference
-from common.apps import Calls, Crash, initial, local_update, play, quadratic_app, to_vector
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.algorithms.overlap import is_stable
 from flwr_gossip.server_free.arrays import parts
@@ -22,6 +20,8 @@ from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.topologies import Topology, from_matrix, from_spec
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
+from support import reference
+from support.apps import Calls, Crash, initial, local_update, play, quadratic_app, to_vector
 
 NODES, ROUNDS = 5, 7
 CLOSE = {"rtol": 1e-11, "atol": 1e-11}
@@ -49,7 +49,7 @@ def app_of(train: Callable[[dict[str, Any], int, int], dict[str, Any]]) -> Clien
 
 @pytest.mark.parametrize("beta", [0.0, 0.9])
 @pytest.mark.parametrize("topology", ["auto", "complete", "base-graph:1"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_numbers_are_those_of_the_reference(topology: str, beta: float) -> None:
     calls = Calls()
     result = run(Gossip(topology, overlap=True, momentum=beta, evaluate_every=3), calls=calls)
@@ -64,7 +64,7 @@ def test_the_numbers_are_those_of_the_reference(topology: str, beta: float) -> N
 
 
 @pytest.mark.parametrize("in_parts", [False, True])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_failed_training_has_no_weight(in_parts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if in_parts:
         monkeypatch.setattr(parts, "MIN_PART_BYTES", 8)
@@ -87,7 +87,7 @@ def test_a_failed_training_has_no_weight(in_parts: bool, monkeypatch: pytest.Mon
 @pytest.mark.parametrize(
     ("rounds", "update"), [(1, local_update), (4, lambda s, node, t: s + np.sin(node * t + X0))]
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_it_is_fedavg_if_the_start_does_not_matter(rounds: int, update: Any) -> None:
     ours = run(serverless(FedAvg(), overlap=True), rounds, update=update)
     theirs = run(FedAvg(), rounds, update=update)
@@ -172,7 +172,7 @@ def test_other_arrays_do_not_cost_a_node_its_start(others: dict[str, Any]) -> No
 
 
 @pytest.mark.parametrize("steps", [(4, 4, 4, 4), (1, 3, 5, 7)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_statistics_keep_up_with_those_of_fedavg(steps: tuple[int, ...]) -> None:
     def update(var: Any, node: int, round: int) -> Any:
         return 0.01 + 0.9 ** steps[node] * (var - 0.01)
@@ -276,7 +276,7 @@ def diverges(topology: Topology, beta: float) -> bool:
         ("base-graph:3", 10, 0.5, False),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_test_of_stability_foretells_the_run(
     spec: str, nodes: int, beta: float, stable: bool
 ) -> None:

@@ -13,7 +13,6 @@ import pytest
 from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-from common.apps import SIZE, deployed, initial, peers, play, quadratic_app, shifting_app, to_vector
 from flwr_gossip.server_free import overlap_advice
 from flwr_gossip.server_free.forecast import Forecast
 from flwr_gossip.server_free.runs.reader import read_run
@@ -21,6 +20,16 @@ from flwr_gossip.server_free.simulation import LogNormal, Network, OnOff
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.tools.rehearsal import rehearsal
 from flwr_gossip.tools.rehearsal.measured_clock import MeasuredSpeed
+from support.apps import (
+    SIZE,
+    deployed,
+    initial,
+    peers,
+    play,
+    quadratic_app,
+    shifting_app,
+    to_vector,
+)
 
 BYTES = 8 * SIZE
 EVEN = Network(compute_s=1.0, upload_bytes_per_s=BYTES)
@@ -56,7 +65,7 @@ def run(
 def vectorized(strategy: Any, network: Network, nodes: int, x0: Any, **options: Any) -> Any:
     pytest.importorskip("torch")
     from flwr_gossip.server_free.simulation import simulate
-    from points import Point, half_square
+    from support.points import Point, half_square
 
     data = [(np.zeros((1, 1)), np.full((1, x0.size), float(node))) for node in range(nodes)]
     options |= {"num_rounds": 10, "learning_rate": 0.1, "network": network}
@@ -74,7 +83,7 @@ def test_the_clock_advises_overlap_with_the_time_that_it_then_takes(
 
 
 @pytest.mark.parametrize(("training_s", "transfer_s"), [(4, 0.2), (0.2, 4)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_clock_says_when_it_does_not_pay(
     training_s: float, transfer_s: float, advised: Advised
 ) -> None:
@@ -85,7 +94,7 @@ def test_the_clock_says_when_it_does_not_pay(
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_there_is_no_advice_if_it_depends_on_the_task(overlap: bool, advised: Advised) -> None:
     run(Gossip(overlap=overlap), replace(EVEN, compute_s=4.0))  # 41 s against 50 s
     assert not advised()

@@ -13,8 +13,17 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from common import reference
-from common.apps import (
+from flwr_gossip.clients.exchange import Exchange
+from flwr_gossip.server_free.arrays import parts
+from flwr_gossip.server_free.errors import PeerError, PeerUnreachable
+from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.client.subprocess import _send
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.types import FetchTimeouts, ModelId, RunContext
+from flwr_gossip.strategies import Gossip
+from flwr_gossip.strategies.runtimes.shared_peer import SharedPeer
+from support import reference
+from support.apps import (
     Calls,
     Crash,
     deployed,
@@ -25,15 +34,6 @@ from common.apps import (
     quadratic_app,
     to_vector,
 )
-from flwr_gossip.clients.exchange import Exchange
-from flwr_gossip.server_free.arrays import parts
-from flwr_gossip.server_free.errors import PeerError, PeerUnreachable
-from flwr_gossip.server_free.peers.client.connect import connect
-from flwr_gossip.server_free.peers.client.subprocess import _send
-from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.peers.types import FetchTimeouts, ModelId, RunContext
-from flwr_gossip.strategies import Gossip
-from flwr_gossip.strategies.runtimes.shared_peer import SharedPeer
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("whole_segments")]
 

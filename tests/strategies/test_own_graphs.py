@@ -13,11 +13,11 @@ from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import play
 from flwr_gossip import Gossip, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from flwr_gossip.server_free.files import Journal
+from support.apps import play
 
 SITES = ["site-2", "site-1", "site-10", "site-3", "site-20"]
 CHAIN = [{0, 1}, {0, 1, 2}, {1, 2, 3}, {2, 3, 4}, {3, 4}]

@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import Calls, initial, over_grpc, peers, play, quadratic_app, to_vector
-from common.apps import local_update as update
-from common.reference import dense
 from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.simulation import Network
-from own_rules_kit import Bent, RandomSchedule, at_random, bent, recomputed, with_schedule
+from support.apps import Calls, initial, over_grpc, peers, play, quadratic_app, to_vector
+from support.apps import local_update as update
+from support.own_rules_kit import Bent, RandomSchedule, at_random, bent, recomputed, with_schedule
+from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -63,7 +63,7 @@ def test_in_one_process(seed):
     assert_is_reference(strategy, *train(strategy, nodes))
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[3:7])
 def test_over_real_peers(seed):
     strategy, nodes = draw(seed)
@@ -71,7 +71,7 @@ def test_over_real_peers(seed):
         assert_is_reference(strategy, *train(strategy, nodes, grid=over_grpc(hosts)))
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[:4])
 def test_a_model_that_is_averaged_in_parts(seed, monkeypatch):
     monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_PART_BYTES", 16)

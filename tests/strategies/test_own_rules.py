@@ -11,9 +11,6 @@ from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import FedAvg
 from safetensors.numpy import load_file
 
-from common.apps import Calls, initial, over_grpc, peers, play, quadratic_app, to_vector
-from common.apps import local_update as update
-from common.reference import dense
 from flwr_gossip import Gossip, Mixer, NodeStatus, Round, Teleportation, serverless
 from flwr_gossip.server_free import theory, topologies
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PlanError
@@ -23,8 +20,11 @@ from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.server_free.schedules import AllActive, Chosen
 from flwr_gossip.server_free.simulation import Network, OnlineTrace
 from flwr_gossip.server_free.simulation.vectorized.planners import plan_of
-from own_rules_kit import Bent, RandomSchedule, with_schedule
-from simulated_apps import run_command
+from support.apps import Calls, initial, over_grpc, peers, play, quadratic_app, to_vector
+from support.apps import local_update as update
+from support.own_rules_kit import Bent, RandomSchedule, with_schedule
+from support.reference import dense
+from support.simulated_apps import run_command
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 

@@ -11,7 +11,6 @@ import pytest
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
-from common.apps import play
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
@@ -20,6 +19,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.strategy import Decentralized
+from support.apps import play
 
 NODES, ROUNDS = 4, 6
 INITIAL = {"body": np.zeros(3), "head.w": np.full(2, 5.0), "tail": np.ones(1), "head.b": np.ones(1)}

@@ -11,7 +11,6 @@ import pytest
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord
 from safetensors import safe_open
 
-from common.apps import Calls, Crash, play, quadratic_app, to_vector
 from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.errors import NoNodesLeft, PlanError, RunError
 from flwr_gossip.server_free.flower_internals import from_record
@@ -19,6 +18,7 @@ from flwr_gossip.server_free.runs import writer as run_writer
 from flwr_gossip.server_free.runs.reader import CONFIG, METRICS, read_run
 from flwr_gossip.server_free.runs.writer import RunFolder, is_held
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
+from support.apps import Calls, Crash, play, quadratic_app, to_vector
 
 NODES = 6
 

@@ -9,14 +9,14 @@ import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp.typing import ClientAppCallable
 
-from common.apps import SHAPES, Calls, initial, local_update, play, quadratic_app, to_vector
-from common.reference import consensus_distance, dense, evaluated
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.topologies import from_matrix, from_spec
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
+from support.apps import SHAPES, Calls, initial, local_update, play, quadratic_app, to_vector
+from support.reference import consensus_distance, dense, evaluated
 
 TOLERANCE = {"float32": 1e-5, "float64": 1e-12}
 ROUNDS = 7

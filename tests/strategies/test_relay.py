@@ -20,19 +20,6 @@ import numpy as np
 import pytest
 from msgspec import structs
 
-from common.apps import (
-    Calls,
-    by_flower,
-    deployed,
-    initial,
-    local_update,
-    over_grpc,
-    play,
-    quadratic_app,
-    to_vector,
-)
-from common.offices import Office
-from common.reference import dense
 from flwr_gossip.addons.resume.supervised.training import working_on
 from flwr_gossip.server_free import outages
 from flwr_gossip.server_free.errors import PeerError, PeerUnreachable, PlanError, RosterError
@@ -51,10 +38,23 @@ from flwr_gossip.strategies.nodes.joining import Member, assemble
 from flwr_gossip.strategies.nodes.relays import Relays, open_relays
 from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.tools.report import page, read_all
-from proxies import Nat, free_port
 from running_clock import RunningClock
-from superlink import hurry, superlink, wait_until
-from tapped_relay import TappedRelay, running
+from support.apps import (
+    Calls,
+    by_flower,
+    deployed,
+    initial,
+    local_update,
+    over_grpc,
+    play,
+    quadratic_app,
+    to_vector,
+)
+from support.offices import Office
+from support.proxies import Nat, free_port
+from support.reference import dense
+from support.superlink import hurry, superlink, wait_until
+from support.tapped_relay import TappedRelay, running
 
 from ..addons.late_sites.test_wait_for import LARGE, Sites, Slow, every_third, uses
 
@@ -447,7 +447,7 @@ def test_a_relay_that_goes_down_before_round_1_is_waited_for(
 
 @pytest.mark.parametrize("wrong", ["port", "secret", "pin"])
 @pytest.mark.usefixtures("impatient_clients")
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_relay_that_the_sites_cannot_use_is_refused_before_round_1(
     relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch, wrong: str
 ) -> None:

@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, Message, MetricRecord
 
-from common.apps import play, quadratic_app
 from flwr_gossip.server_free.messages import RECORD, MissingModel, StaleModel, missing_to_table
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
-from message_fields import fields_of, set_fields
+from support.apps import play, quadratic_app
+from support.message_fields import fields_of, set_fields
 
 NODES, ROUNDS = 4, 4
 MISSING = MissingModel(1, 0, 0, 2, 2, "silent", "no sign of life", "own model")
@@ -63,7 +63,7 @@ def tampered(change: Any, node: int = 1, strategy: Any = None) -> GossipResult:
     ],
     ids=lambda value: str(value)[:40],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_field_that_cannot_be_is_the_failure_of_its_node(field: str, value: Any) -> None:
     def change(content: Any) -> None:
         set_fields(content, **{field: value})
@@ -81,7 +81,7 @@ def test_a_field_that_cannot_be_is_the_failure_of_its_node(field: str, value: An
     [b"", b"\xc1", b"\x07", b"\x81\x80\x00", b"\x81\xa1x" + b"\x91" * 100_000, "text", 7],
     ids=lambda content: repr(content)[:20],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_report_that_cannot_be_decoded_is_the_failure_of_its_node(content: Any) -> None:
     result = tampered(lambda reply: reply[RECORD].update(fields=content))
     assert list(result.failures) == [1]
@@ -90,7 +90,7 @@ def test_a_report_that_cannot_be_decoded_is_the_failure_of_its_node(content: Any
 
 
 @pytest.mark.parametrize("by_round", [{99: 1.0}, {1: 2**64 - 1}, {1: [1, 0.5]}])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_metrics_that_cannot_be_are_noted_and_cost_nothing_else(by_round: Any) -> None:
     def change(content: Any) -> None:
         if fields_of(content).get("rounds") == [1]:
@@ -133,7 +133,7 @@ def test_a_model_that_is_none_of_the_training_is_fetched_from_another_node(model
 
 
 @pytest.mark.parametrize("data", [b"", b"PK\x03\x04", b"\x93NUMPY", b"0" * 100])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_tensor_that_cannot_be_read_is_the_failure_of_its_node(data: bytes) -> None:
     def change(content: Any) -> None:
         if content.array_records:

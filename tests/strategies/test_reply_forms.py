@@ -15,7 +15,6 @@ from flwr.serverapp.exception import InconsistentMessageReplies
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 from safetensors.numpy import load_file
 
-from common.apps import over_grpc, peers
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange.notes import NAMES
 from flwr_gossip.clients.exchange.validator import ModelValidator
@@ -27,6 +26,7 @@ from flwr_gossip.server_free.peers.types import ModelId
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, serverless
+from support.apps import over_grpc, peers
 
 pytestmark = pytest.mark.usefixtures("early_parts")
 
@@ -113,7 +113,7 @@ def unfreezing(given, node, round, state):
 
 @RUNTIMES
 @pytest.mark.parametrize("update", [own_head, prefixed, as_list, reordered, short_list, unfreezing])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_replies_are_handed_out_as_by_fedavg(update, deployed, caplog):
     right = final(FedAvg(**QUIET), update, LAYERS, 5)
     strategy = serverless(FedAvg(**QUIET), rounds_per_message=5)
@@ -298,7 +298,7 @@ NORMS = {
 @pytest.mark.parametrize(
     "make", [lambda: FedAdam(eta=0.5, **QUIET), lambda: FedAvgM(server_momentum=0.9, **QUIET)]
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_server_optimizer_steps_all_arrays_and_tells_of_negative_variances(make, initial, caplog):
     assert_same(final(serverless(make()), shrinking, initial), final(make(), shrinking, initial))
     (warning,) = warnings_of(caplog)

@@ -11,8 +11,6 @@ import numpy as np
 import pytest
 from flwr.app import Message
 
-from common.apps import SIZE, Calls, Vector, initial, local_update, play, quadratic_app, to_vector
-from common.reference import dense
 from flwr_gossip.server_free.arrays.mixing import RobustMixture, mix
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import PlanError
@@ -21,8 +19,10 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
-from message_fields import set_fields
-from report_pages import page_of
+from support.apps import SIZE, Calls, Vector, initial, local_update, play, quadratic_app, to_vector
+from support.message_fields import set_fields
+from support.reference import dense
+from support.report_pages import page_of
 
 NODES, ROUNDS, LIAR = 8, 12, 5
 HONEST = [node for node in range(NODES) if node != LIAR]

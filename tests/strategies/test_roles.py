@@ -15,7 +15,6 @@ from flwr.client import NumPyClient
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import over_grpc, peers
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.algorithms import Algorithm, State
 from flwr_gossip.server_free.arrays.models import same_bits
@@ -25,6 +24,7 @@ from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.planning.codec_choice import _safe_codecs
+from support.apps import over_grpc, peers
 
 pytestmark = pytest.mark.usefixtures("early_parts")
 
@@ -196,7 +196,7 @@ def train_the_bag(model: Arrays, node: int, round: int) -> Arrays:
     ids=str,
 )
 @pytest.mark.filterwarnings("error::RuntimeWarning")
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_each_role_is_respected(options: dict[str, Any], deployed: bool) -> None:
     kind = Teleportation if "num_active" in options else Gossip
     found = final(
@@ -258,7 +258,7 @@ def test_the_state_of_an_optimizer_keeps_its_small_numbers(codec: str) -> None:
 
 
 @pytest.mark.parametrize("deployed", [False, True])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_integer_weights_are_averaged(deployed: bool, caplog: pytest.LogCaptureFixture) -> None:
     def update(model: Arrays, node: int, round: int) -> Arrays:
         return model | {"levels": model["levels"] + np.int8(5 * node), "w": model["w"] + 1}
@@ -384,7 +384,7 @@ def test_a_private_array_does_not_leave_under_another_name(
 
 
 @pytest.mark.parametrize(("codec", "deployed"), [("none", False), ("bf16", True)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_observers_get_their_shapes_in_the_first_training(codec: str, deployed: bool) -> None:
     """As in PyTorch's quantization-aware training with a range for each channel."""
 
@@ -418,7 +418,7 @@ def test_observers_get_their_shapes_in_the_first_training(codec: str, deployed: 
     ],
     ids=str,
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_layer_that_is_frozen_later_keeps_its_bits(
     options: dict[str, Any], size: int, deployed: bool
 ) -> None:
@@ -445,7 +445,7 @@ def test_a_layer_that_is_frozen_later_keeps_its_bits(
     [{"momentum": 0.9}, {"algorithm": "gradient-tracking"}, {"codec": "block-int8:lossy"}],
     ids=str,
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_variance_without_a_name_may_begin_as_zeros(options: dict[str, Any]) -> None:
     def update(model: Arrays, node: int, round: int) -> Arrays:
         assert round == 1 or model["0"].min() > 0

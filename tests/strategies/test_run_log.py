@@ -13,13 +13,13 @@ import pytest
 from flwr.app import Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
-from common.apps import Crash, play, quadratic_app
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.log_table import metric_cells
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.records import recorder, run_log
-from report_pages import page_of
+from support.apps import Crash, play, quadratic_app
+from support.report_pages import page_of
 
 ROUNDS = 20
 WIDTH = 80 - len("INFO :      ")
@@ -196,7 +196,7 @@ def test_a_failing_node_is_named_once_per_pause(log: pytest.LogCaptureFixture) -
 
 
 @pytest.mark.parametrize("error", [RuntimeError, Crash])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_failed_trainings_do_not_read_like_a_network_fault(error: type[BaseException]) -> None:
     def before_train(node: int, round: int) -> None:
         if node == 1 and 3 <= round <= 7:

@@ -25,17 +25,6 @@ from safetensors import safe_open
 from safetensors.numpy import load_file, save_file
 from typer.testing import CliRunner
 
-from common.apps import (
-    Crash,
-    by_flower,
-    initial,
-    local_update,
-    over_grpc,
-    play,
-    quadratic_app,
-    to_vector,
-)
-from common.reference import dense
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange.mean import MeanExchange
 from flwr_gossip.server_free.arrays.models import Model, content_digest
@@ -51,7 +40,18 @@ from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverle
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.cli.app import app as cli
 from flwr_gossip.tools.cli.flags import PeerOptions
-from superlink import wait_until
+from support.apps import (
+    Crash,
+    by_flower,
+    initial,
+    local_update,
+    over_grpc,
+    play,
+    quadratic_app,
+    to_vector,
+)
+from support.reference import dense
+from support.superlink import wait_until
 
 pytestmark = pytest.mark.usefixtures("whole_segments", "running_clock", "patient_probes")
 

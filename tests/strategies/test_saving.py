@@ -14,12 +14,12 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result
 from safetensors.numpy import load_file
 
-from common.apps import initial, play, quadratic_app, to_vector
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.simulation.baselines.flower_loops import recorded_starts
 from flwr_gossip.strategies import Gossip, save_result
 from flwr_gossip.tools.report import read_all
+from support.apps import initial, play, quadratic_app, to_vector
 
 NODES = 5
 

@@ -9,14 +9,14 @@ from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from common import reference
-from common.apps import local_update, over_grpc, peers, play
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.algorithms import State, get_algorithm
 from flwr_gossip.server_free.algorithms.overlap import Overlap
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.topologies import from_networkx
 from flwr_gossip.strategies import Gossip, serverless
+from support import reference
+from support.apps import local_update, over_grpc, peers, play
 
 pytestmark = pytest.mark.usefixtures("early_parts")
 
@@ -110,7 +110,7 @@ CODECS = [
 
 @pytest.mark.parametrize("options", ALGORITHMS + CODECS, ids=str)
 @pytest.mark.parametrize("rounds", [3, pytest.param(6, marks=pytest.mark.slow)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_pruned_weights_are_zero_from_the_first_round_on(options, rounds):
     check_pruned(run(Gossip(**options, **QUIET), start(1024), pruning(), rounds)[1])
 
@@ -140,7 +140,7 @@ def test_a_training_that_only_keeps_the_zeros_it_gets_keeps_the_model_pruned(opt
 
 
 @pytest.mark.parametrize("options", ALGORITHMS, ids=str)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_nodes_may_begin_to_prune_in_different_rounds_and_weights_grow_back(options):
     train, given = pruning(lambda node: 2 + node % 2, ends=6), {}
 

@@ -11,7 +11,12 @@ import pytest
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
-from common.apps import (
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.searches import Search
+from flwr_gossip.strategies import SearchResult, Teleportation, TeleportationSearch
+from flwr_gossip.strategies.strategy import Decentralized
+from support.apps import (
     Calls,
     Vector,
     deployed,
@@ -22,12 +27,7 @@ from common.apps import (
     to_record,
     to_vector,
 )
-from common.reference import dense
-from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.searches import Search
-from flwr_gossip.strategies import SearchResult, Teleportation, TeleportationSearch
-from flwr_gossip.strategies.strategy import Decentralized
+from support.reference import dense
 
 N, ROUNDS = 9, 6
 X0 = to_vector(initial("float64"))
@@ -91,7 +91,7 @@ def run(strategy: Decentralized, app: ClientApp | None = None, n: int = N, **sta
 @pytest.mark.parametrize("n", [1, 2, 9])
 @pytest.mark.parametrize("topology", ["one-peer-exponential", "ring"])
 @pytest.mark.parametrize("try_all", [False, True])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_every_candidate_trains_as_the_reference_and_the_best_wins(
     n: int, topology: str, try_all: bool
 ) -> None:
@@ -116,7 +116,7 @@ def test_without_a_final_average_single_slots_are_ranked() -> None:
 
 
 @pytest.mark.parametrize("weighting", ["equal", "examples"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_model_that_was_ranked_is_returned_by_real_peers(
     weighting: str, caplog: pytest.LogCaptureFixture
 ) -> None:

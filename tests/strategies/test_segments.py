@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from common.apps import Crash, play, quadratic_app
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
 from flwr_gossip.strategies.values.order import Policy, SegmentOrder
+from support.apps import Crash, play, quadratic_app
 
 FREE, STANDING = Policy(), Policy(stands=True, evaluate_every=10)
 

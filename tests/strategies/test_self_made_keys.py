@@ -11,14 +11,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from common.apps import Calls, deployed, initial, local_update, to_vector
-from common.offices import Office
-from common.reference import dense
 from flwr_gossip.server_free.errors import RosterError
 from flwr_gossip.server_free.peers.own_keys import KEY_FILE
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.tools.cli.flags import PeerOptions
+from support.apps import Calls, deployed, initial, local_update, to_vector
+from support.offices import Office
+from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
 Start = Callable[[PeerHost], PeerHost]

@@ -7,8 +7,6 @@ import pytest
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from common import reference
-from common.apps import Crash, CrashingApp, play
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange import shared_mean
 from flwr_gossip.clients.exchange.fetcher import Fetcher
@@ -19,6 +17,8 @@ from flwr_gossip.server_free.runs.verdict import Verdict, with_shares
 from flwr_gossip.server_free.simulation import Network, OnlineTrace, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.runtimes.simulated_time import deliveries
+from support import reference
+from support.apps import Crash, CrashingApp, play
 
 NODES = 5
 WEIGHTED = {"weighting": "examples"}
@@ -73,7 +73,7 @@ STRATEGIES = {
 
 
 @pytest.mark.parametrize("name", STRATEGIES)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_with_random_faults_the_shares_are_those_of_the_marks(name, monkeypatch):
     rng = np.random.default_rng([0, len(name)])
     lost, sizes = rng.random((NODES, NODES, 13)) < 0.3, rng.integers(0, 9, (NODES, 13))

@@ -17,19 +17,19 @@ import numpy as np
 import pytest
 from flwr.serverapp.strategy import Result
 
-from common.apps import Calls, initial, local_update, play, quadratic_app, to_vector
-from common.reference import dense
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.cli.run_commands import stop_run
+from support.apps import Calls, initial, local_update, play, quadratic_app, to_vector
+from support.reference import dense
 
 NODES, ROUNDS = 5, 12
 
 INTERRUPTED = """
 import signal, sys, time
-from common.apps import play, quadratic_app
+from support.apps import play, quadratic_app
 from flwr_gossip.strategies import Gossip
 
 # A shell lets programs in the background ignore Ctrl-C, and the tests may be one.
@@ -53,7 +53,7 @@ print("The script goes on.", signal.getsignal(signal.SIGINT) is signal.default_i
 @pytest.mark.parametrize(
     "strategy", [lambda **o: Gossip("ring", **o), lambda **o: Teleportation(3, **o)]
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_result_is_that_of_the_rounds_that_were_done(
     strategy: type[Decentralized], workers: int, evaluate_every: int, tmp_path: Path
 ) -> None:
@@ -135,7 +135,7 @@ def test_a_run_that_is_not_stopped_has_the_same_numbers(strategy: Decentralized)
 
 
 @pytest.mark.parametrize("strategy", [Gossip, partial(Teleportation, 2)], ids=["gossip", "tele"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_evaluations_during_a_run_send_no_further_models(strategy: Any) -> None:
     results = [play(strategy(evaluate_every=every), quadratic_app(), NODES, 9) for every in (1, 9)]
     often, once = (result.traffic.bytes_between_clients for result in results)

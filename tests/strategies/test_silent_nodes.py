@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from flwr.app import Message
 
-from common.apps import play, quadratic_app
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip
-from message_fields import fields_of
+from support.apps import play, quadratic_app
+from support.message_fields import fields_of
 
 HOUR = 3600.0
 NODES, GONE = 4, 3
@@ -53,7 +53,7 @@ class Leaving(InProcessGrid):
         ("when models are fetched", lambda order: order.get("sketch", False)),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_others_go_on(when: str, leaves: Callable[[dict[str, Any]], bool]) -> None:
     grid = type("Grid", (Leaving,), {"leaves": staticmethod(leaves)})
     strategy = Gossip("ring", min_available_nodes=3, join_timeout=HOUR, evaluate_every=4)

@@ -11,7 +11,6 @@ import pytest
 from flwr.app import Array, ArrayRecord, MetricRecord
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import play, shifting_app
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
@@ -20,6 +19,7 @@ from flwr_gossip.server_free.simulation.network.description import described
 from flwr_gossip.server_free.simulation.network.jobs import Flows, direct_rate
 from flwr_gossip.server_free.simulation.network.transfer_clock import SERVER, Move, TransferClock
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
+from support.apps import play, shifting_app
 
 
 def ends(network: Network, moves: list[Move], flows: Flows | None = None) -> list[float]:
@@ -93,7 +93,7 @@ def ordered(**options: Any) -> Any:
     return serverless(FedAvg(fraction_evaluate=0.0, **metrics), **options)
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [

@@ -9,10 +9,10 @@ import pytest
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import over_grpc, peers, shifting_app
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.tools.report import page, read_all
+from support.apps import over_grpc, peers, shifting_app
 
 SMALL, LARGE = 76_840, 400_000
 """Bytes of a model that four nodes exchange whole, and of one that they average in parts."""

@@ -15,10 +15,6 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 from msgspec import structs
 
-from common.apps import Calls, initial, local_update, over_grpc, quadratic_app, to_vector
-from common.offices import Office
-from common.reference import dense, overlap
-from common.tunnels import running_relay
 from flwr_gossip.clients.exchange import Exchange
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.membership import Membership
@@ -36,6 +32,10 @@ from flwr_gossip.server_free.peers.types import MAX_HOLD_S, Kind, ModelId, RunCo
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.runtimes.deployment import Deployment
+from support.apps import Calls, initial, local_update, over_grpc, quadratic_app, to_vector
+from support.offices import Office
+from support.reference import dense, overlap
+from support.tunnels import running_relay
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
 ROUNDS, STOP_IN = 24, 5

@@ -18,9 +18,6 @@ import pytest
 from flwr.app import MetricRecord
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import Calls, deployed, initial, local_update, play, quadratic_app, to_vector
-from common.offices import Office
-from common.reference import dense
 from flwr_gossip.server_free.errors import PeerUnreachable, PlanError
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -34,7 +31,10 @@ from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.strategies.values.order import SegmentOrder, Task
-from proxies import free_port
+from support.apps import Calls, deployed, initial, local_update, play, quadratic_app, to_vector
+from support.offices import Office
+from support.proxies import free_port
+from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
 

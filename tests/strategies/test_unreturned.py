@@ -14,11 +14,11 @@ from flwr.server import strategy as old
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg, FedAvgM
 
-from common.apps import over_grpc, peers
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import serverless
+from support.apps import over_grpc, peers
 
 pytestmark = pytest.mark.usefixtures("early_parts")
 

@@ -23,6 +23,6 @@ def test_an_update_makes_a_few_times_the_calls_of_fedavg(name, most, of_fedavg):
 
 
 @pytest.mark.parametrize(("nodes", "other"), [(24, ACTIVE), (256, 257)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_size_of_a_complete_graph_hardly_changes_the_calls_of_an_update(nodes, other):
     assert calls("Gossip, complete", nodes) < 1.1 * calls("Gossip, complete", other)

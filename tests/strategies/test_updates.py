@@ -10,8 +10,6 @@ from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import Crash, CrashingApp, local_update, over_grpc, peers, play
-from common.reference import dense
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.compression import Codec, coding_words, compress, decompress
@@ -22,6 +20,8 @@ from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId
 from flwr_gossip.server_free.simulation import Network, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, serverless
 from flwr_gossip.strategies.planning.codec_choice import CodecChoice
+from support.apps import Crash, CrashingApp, local_update, over_grpc, peers, play
+from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("whole_segments", "early_parts")
 
@@ -94,7 +94,7 @@ def traffic(result):
 
 @pytest.mark.parametrize("codec", [INT4, INT8])
 @pytest.mark.parametrize("rounds_per_message", [1, 4])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_only_updates_travel_and_give_the_reference(codec, rounds_per_message):
     strategy = Gossip(codec=codec, rounds_per_message=rounds_per_message, **QUIET)
     result, given = run(strategy, max_workers=NODES)
@@ -117,7 +117,7 @@ def test_a_node_that_was_idle_fetches_the_base_once():
 
 
 @pytest.mark.parametrize("fraction_train", [1.0, 0.5])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_serverless_takes_the_codec(fraction_train):
     def trained(codec):
         random.seed(1)
@@ -141,7 +141,7 @@ def fetching(monkeypatch, change):
 
 
 @pytest.mark.parametrize("first_base", ["intact", "lost", "another"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_after_a_lost_model_no_other_one_is_missing(monkeypatch, first_base):
     """Node 0 lacks a model of round 2, so that its base of round 3 is not that of the others."""
     bases = []
@@ -166,7 +166,7 @@ def test_after_a_lost_model_no_other_one_is_missing(monkeypatch, first_base):
     ("note", "kind"),
     [("", "damaged"), (f"1,9,{'0' * 64}", "damaged"), (f"1,1,{'0' * 64}", "no-base")],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_an_update_is_never_added_to_another_base(monkeypatch, note, kind):
     def change(reader, id, answer):
         return with_metadata(answer, base=note) if (reader, id) == (0, ModelId(2, 1, 1)) else answer
@@ -187,7 +187,7 @@ def test_a_node_whose_training_has_failed_fetches_no_base():
 
 
 @pytest.mark.parametrize("nodes", [3, 9])  # nine nodes in one process share the work
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_an_update_that_the_codec_keeps_gives_the_model_of_fedavg(nodes):
     """Also statistics, counters, constants and tied arrays, and after a failed training."""
     check_fedavg(nodes, SMALL, {})
@@ -384,7 +384,7 @@ def test_nodes_that_come_and_go_miss_no_base():
 
 
 @pytest.mark.parametrize(("topology", "chosen"), [("complete", INT4), ("ring", "block-int8:lossy")])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_auto_chooses_updates_only_for_an_exact_average(topology, chosen):
     strategy = Gossip(topology, codec="auto", rounds_per_message=2, **QUIET)
     result, _ = run(strategy, network=SLOW_LINKS)

@@ -16,7 +16,6 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 from msgspec import structs
 
-from common.apps import Crash, over_grpc, play, quadratic_app
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.clients.exchange.offers import Offers
@@ -37,7 +36,8 @@ from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.strategies.values.outcome import NodeChange
 from flwr_gossip.tools.report import page, read_all
 from flwr_gossip.tools.report.verdicts import headline, odd_nodes_text, problems
-from proxies import free_port
+from support.apps import Crash, over_grpc, play, quadratic_app
+from support.proxies import free_port
 
 NODES = 6
 
@@ -108,7 +108,7 @@ def three_sites(closed: Collection[int]) -> Iterator[dict[str, Any]]:
 
 @pytest.mark.usefixtures("patient_probes", "running_clock")
 @pytest.mark.parametrize("options", [{}, {"unreachable": "forward"}])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_run_without_any_exchange_is_an_error(options: dict[str, Any], tmp_path: Path) -> None:
     strategy = Gossip(folder=tmp_path / "run", peer_timeout=1.0, **options)
     with three_sites(closed=range(3)) as grid, pytest.raises(PeerUnreachable) as error:
@@ -153,7 +153,7 @@ def test_the_log_the_result_and_the_report_name_a_closed_site(
     ],
     ids=["both ways", "not read", "cannot read", "two parts", "after round 1"],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_nodes_that_are_cut_off(
     is_cut: Callable[[int, ModelId], bool],
     left_out: tuple[int, ...],
@@ -169,7 +169,7 @@ def test_nodes_that_are_cut_off(
 
 
 @pytest.mark.parametrize("seed", range(12))
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_with_random_cuts_the_nodes_left_out_are_those_without_a_mark(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -205,7 +205,7 @@ def test_a_model_that_a_failing_node_only_passes_on_is_not_its_training(
 
 @pytest.mark.parametrize("nodes", [2, NODES])
 @pytest.mark.parametrize("topology", ["ring", "star", "complete"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_node_that_fails_from_the_start(topology: str, nodes: int) -> None:
     result = run(Gossip(topology), rounds=8, nodes=nodes, failing=[0])
     assert result.verdict.left_out == without_mark(result) == (0,)
@@ -234,7 +234,7 @@ def test_a_final_model_that_nobody_has_trained(
         (lambda: TeleportationSearch(), {"rounds": 2}),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_healthy_run_raises_no_alarm(
     strategy: Callable[[], Decentralized], arguments: dict[str, Any]
 ) -> None:
@@ -322,7 +322,7 @@ def test_rounds_that_are_planned_without_a_failed_node_lack_its_model(tmp_path: 
 
 
 @pytest.mark.parametrize("topology", ["complete", "ring"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_nodes_that_the_strategy_does_not_select_are_not_missing(
     tmp_path: Path, topology: str
 ) -> None:

@@ -8,12 +8,12 @@ from collections.abc import Callable
 
 import pytest
 
-from common.apps import play, quadratic_app
 from flwr_gossip.server_free.errors import RosterError
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.support import logs
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.strategies.nodes.joining import assemble
+from support.apps import play, quadratic_app
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 

@@ -10,8 +10,6 @@ from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import local_update, over_grpc, peers, play, quadratic_app
-from common.reference import by_examples
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free import topologies
@@ -22,6 +20,8 @@ from flwr_gossip.server_free.peers.types import Missing, ModelId
 from flwr_gossip.server_free.simulation import NodeData, simulate
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
 from flwr_gossip.tools.report import read_all
+from support.apps import local_update, over_grpc, peers, play, quadratic_app
+from support.reference import by_examples
 
 pytestmark = pytest.mark.usefixtures("early_parts")
 
@@ -70,7 +70,7 @@ def final(result):
     ],
 )
 @pytest.mark.parametrize("fails", [(), ((0, ROUNDS),)], ids=["whole", "a failure at the end"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_complete_graph_is_fedavg(runtime, size, fails):
     fedavg = FedAvg(fraction_evaluate=0.0, min_available_nodes=len(SIZES))
     expected = run(fedavg, size=size, fails=fails)
@@ -91,7 +91,7 @@ def test_the_complete_graph_is_fedavg(runtime, size, fails):
     ids=["ring", "chain", "pairs", "teleportation", "teleportation in parts"],
 )
 @pytest.mark.parametrize("sizes", [SIZES, (2000, 0, 300, 1, 45)], ids=["all", "one is empty"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_numbers_of_the_reference(make, runtime, size, sizes):
     result = run(make(), sizes, size=size, runtime=runtime)
     assert not result.failures and not result.missing_models
@@ -123,7 +123,7 @@ def test_large_weights_do_not_overflow_and_counters_stay():
 
 
 @pytest.mark.parametrize("runtime", ["sequential", "peers"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_without_any_examples_the_model_stays(runtime):
     result = run(Gossip(**WEIGHTED), (0, 0, 0), size=LARGE, runtime=runtime)
     assert not result.failures and not final(result).any()
@@ -163,7 +163,7 @@ def test_the_final_model_is_the_mean_of_all_slots_and_reaches_the_server_once():
         (WEIGHTED, SIZES, 0),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_uneven_sizes_are_warned_of_once(options, sizes, count, caplog):
     with caplog.at_level(logging.WARNING, "flwr"):
         run(Gossip(**options), sizes)

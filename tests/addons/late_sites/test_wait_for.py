@@ -15,9 +15,6 @@ from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.server import strategy as old
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 
-from common.apps import Crash, CrashingApp, by_flower, over_grpc, peers
-from common.reference import late_mean
-from flower_projects import INITIAL, SIZES, Project, assert_close
 from flwr_gossip.addons.late_sites.client import stored_updates
 from flwr_gossip.addons.late_sites.closing import ReadyCount
 from flwr_gossip.addons.late_sites.server import late_sites
@@ -44,7 +41,10 @@ from flwr_gossip.tools.rehearsal.late_forecast import share_without_slow_nodes
 from flwr_gossip.tools.rehearsal.measured_clock import MeasuredSpeed
 from flwr_gossip.tools.report.page import page
 from flwr_gossip.tools.report.reading import read_all
-from stateful_sites import Killed, mortal
+from support.apps import Crash, CrashingApp, by_flower, over_grpc, peers
+from support.flower_projects import INITIAL, SIZES, Project, assert_close
+from support.reference import late_mean
+from support.stateful_sites import Killed, mortal
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes", "early_parts")
 
@@ -257,7 +257,7 @@ def test_an_update_is_reused_for_twenty_rounds_after_its_arrival():
 
 
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_any_times_outages_and_losses_give_the_reference(seed):
     network = Network(
         compute_s=LogNormal(1.0, 0.8),
@@ -342,7 +342,7 @@ def lost(caplog):
     return re.findall(r"wait_for has lost (.+) of the weight: it has left out (.+?),", caplog.text)
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sizes", "slow_s"), [((1, 1, 1, 8), 5.0), ((0, 1, 1, 100), 10.0), ((1, 1, 1, 0), 30.0)]
 )
@@ -354,7 +354,7 @@ def test_a_slow_site_of_any_size_ends_at_the_model_of_fedavg(sizes, slow_s, capl
     assert not lost(caplog)
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rounds", "weighting", "share"),
     [(3, "examples", "70 %"), (3, "equal", "25 %"), (25, "examples", "70 %")],

@@ -21,7 +21,6 @@ from flwr.client.mod import LocalDpMod as LegacyLocalDpMod
 from flwr.clientapp import ClientApp
 from flwr.clientapp.mod import LocalDpMod
 
-from common.apps import play
 from flwr_gossip.addons.privacy.client.budget import Release, total_epsilon
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import GossipError, NoNodesLeft
@@ -30,6 +29,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.runtimes.runtime import Runtime
 from flwr_gossip.tools.report import page, read_all
+from support.apps import play
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -135,7 +135,7 @@ def test_a_seed_in_the_train_function_does_not_repeat_the_noise(legacy: bool) ->
     ids=["scalar", "imaginary part", "half precision"],
 )
 @pytest.mark.filterwarnings("ignore:overflow encountered")  # in Flower's own clipping
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_every_number_is_clipped_and_gets_noise(
     start: np.ndarray, change: complex, legacy: bool
 ) -> None:
@@ -198,7 +198,7 @@ def test_a_travelling_record_is_refused_by_the_name_of_the_option() -> None:
 
 @pytest.mark.parametrize("workers", [1, 3], ids=["one by one", "in one segment"])
 @pytest.mark.parametrize("plain", [{1}, {3}, {4}, {1, 2, 3, 4}], ids=str)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_round_without_noise_leaves_no_finite_epsilon(
     plain: set[int], workers: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -212,7 +212,7 @@ def test_a_round_without_noise_leaves_no_finite_epsilon(
 
 
 @pytest.mark.parametrize("plain", [1, 3], ids=["before the first count", "after it"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_resumed_run_remembers_rounds_without_noise(plain: int, tmp_path: Path) -> None:
     pytest.importorskip("opacus")
     app = app_of(metrics=lambda node, round: {} if round == plain else OPACUS)
@@ -221,7 +221,7 @@ def test_a_resumed_run_remembers_rounds_without_noise(plain: int, tmp_path: Path
 
 
 @pytest.mark.parametrize(("returns", "limit"), [(False, None), (False, 50.0), (True, None)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_node_that_does_not_report_may_have_trained(returns: bool, limit: float | None) -> None:
     whole, trained = opacus_epsilon(10), []
 
@@ -239,7 +239,7 @@ def test_a_node_that_does_not_report_may_have_trained(returns: bool, limit: floa
 
 @pytest.mark.parametrize("plain", [1, 2], ids=["before the first count", "after it"])
 @pytest.mark.parametrize("mechanism", ["Opacus", pytest.param("LocalDpMod", marks=counted)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_round_without_noise_is_known_without_its_report(mechanism: str, plain: int) -> None:
     pytest.importorskip("opacus")
 
@@ -336,7 +336,7 @@ def test_the_noise_of_opacus_is_fresh_or_not_counted(where: str) -> None:
 @pytest.mark.parametrize("is_initialized", [False, True])
 @pytest.mark.parametrize("is_renewed", [False, True])
 @pytest.mark.parametrize("function", ["manual_seed", "manual_seed_all"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_seed_of_cuda_alone_is_noticed(
     function: str, is_renewed: bool, is_initialized: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -363,7 +363,7 @@ def test_a_seed_of_cuda_alone_is_noticed(
 
 
 @pytest.mark.parametrize("seed", ["small", "default", "large", "global", "fresh"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_seeded_opacus_has_no_epsilon_and_cannot_keep_a_maximum(
     seed: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -462,7 +462,7 @@ check(False)
 
 @pytest.mark.parametrize("steps", [2, 3, 4], ids="{} steps".format)
 @pytest.mark.parametrize("drop_last", [False, True])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_batch_size_by_examples_is_at_least_the_rate_of_opacus(
     drop_last: bool, steps: int, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -487,7 +487,7 @@ def towards_own_data(model: Arrays, node: int, round: int) -> Arrays:
 
 @pytest.mark.parametrize("workers", [1, 4], ids=["one by one", "long segments"])
 @pytest.mark.parametrize("large", [{3}, {2, 3}], ids=str)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_nodes_with_the_larger_budgets_do_not_take_over(
     large: set[int], workers: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -515,7 +515,7 @@ def test_a_node_that_stops_before_the_others_is_named(caplog: pytest.LogCaptureF
 
 
 @pytest.mark.parametrize("ends_with_first", [False, True])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_shares_if_one_budget_ends_early(ends_with_first: bool) -> None:
     app = app_of(towards_own_data, metrics=lambda node, _: OPACUS | {"dp-steps": 5 if node else 20})
     strategy = Gossip(max_epsilon=opacus_epsilon(10) + 1e-6, rounds_per_message=1)

@@ -22,8 +22,6 @@ from flwr.clientapp.mod import LocalDpMod
 from flwr.clientapp.typing import ClientAppCallable, Mod
 from scipy.stats import norm
 
-from common.apps import Calls, initial, local_update, over_grpc, play, quadratic_app, to_vector
-from common.reference import dense
 from flwr_gossip.addons.privacy.client import budget as privacy
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.outcomes import Noise
@@ -35,6 +33,8 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.report import page, read_all
+from support.apps import Calls, initial, local_update, over_grpc, play, quadratic_app, to_vector
+from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -407,7 +407,7 @@ def test_the_folder_of_a_run_has_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 8], ids=["one by one", "concurrent"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_idle_nodes_without_a_budget_still_count_in_the_metrics(workers: int) -> None:
     seen: set[int] = set()
 

@@ -22,7 +22,6 @@ from flwr.server.strategy import DifferentialPrivacyServerSideFixedClipping
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import play, quadratic_app
 from flwr_gossip.addons.privacy.client.budget import Release, total_epsilon
 from flwr_gossip.addons.resume.supervised.notes import FIRST_ATTEMPT, NOTE, trainings_folder
 from flwr_gossip.addons.resume.supervised.server_app import supervised
@@ -31,6 +30,7 @@ from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, serverless
+from support.apps import play, quadratic_app
 
 NOISE = {"dp-noise-multiplier": 4.0, "dp-sample-rate": 1.0, "dp-steps": 1}
 

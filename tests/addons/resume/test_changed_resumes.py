@@ -18,11 +18,11 @@ import pytest
 from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-from common.apps import initial, play, quadratic_app
 from flwr_gossip.addons.resume.own_state import snapshots, state_files
 from flwr_gossip.server_free.errors import CheckpointError
 from flwr_gossip.server_free.simulation import in_process
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
+from support.apps import initial, play, quadratic_app
 
 
 class App:
@@ -258,7 +258,7 @@ HISTORIES = {
 
 
 @pytest.mark.parametrize("form", HISTORIES)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_history_is_written_in_linear_space(form: str, tmp_path: Path, monkeypatch) -> None:
     make, step = HISTORIES[form]
     sizes = []

@@ -19,7 +19,6 @@ import pytest
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg, FedProx
 
-from common.apps import initial, play, quadratic_app, to_vector
 from flwr_gossip.addons.resume.own_state import state_files
 from flwr_gossip.addons.resume.own_state.values import (
     TooLarge,
@@ -29,6 +28,7 @@ from flwr_gossip.addons.resume.own_state.values import (
 )
 from flwr_gossip.server_free.errors import CheckpointError
 from flwr_gossip.strategies import Gossip, serverless
+from support.apps import initial, play, quadratic_app, to_vector
 
 NODES, ROUNDS, DIES = 4, 6, 4
 
@@ -342,7 +342,7 @@ def test_a_state_dict_is_loaded_from_copies_into_an_edited_app(tmp_path: Path) -
     assert run(resume=tmp_path) == (list(range(ROUNDS + 1)),) * 2
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("first_rounds", [ROUNDS, 2], ids=["stopped", "extended"])
 @pytest.mark.parametrize(
     "make",

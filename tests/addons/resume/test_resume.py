@@ -15,14 +15,14 @@ import numpy as np
 import pytest
 from flwr.app import ArrayRecord, MetricRecord
 
-from common.apps import Calls, initial, local_update, play, quadratic_app, to_vector
-from common.reference import dense
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.strategy import Decentralized
+from support.apps import Calls, initial, local_update, play, quadratic_app, to_vector
+from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -416,7 +416,7 @@ def test_a_record_that_was_cut_off_costs_its_segment(tmp_path: Path) -> None:
 
 KILLED = """
 import os, signal, sys
-from common.apps import initial, play, quadratic_app
+from support.apps import initial, play, quadratic_app
 from flwr_gossip.strategies import Gossip
 
 def evaluate_fn(round, arrays):

@@ -13,7 +13,6 @@ import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import Crash
 from flwr_gossip.addons.resume.client import snapshot
 from flwr_gossip.addons.resume.client.shelf import INDEX, RoundLog, Shelf
 from flwr_gossip.addons.resume.client.state_keeper import StateKeeper
@@ -26,7 +25,8 @@ from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.types import Kind, ModelId, RunContext
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
-from stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal
+from support.apps import Crash
+from support.stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal
 
 MODEL = {"w": np.zeros(1000)}
 

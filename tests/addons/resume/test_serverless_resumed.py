@@ -9,11 +9,11 @@ import pytest
 from flwr.server import strategy as old
 from flwr.serverapp.strategy import FedAvg, FedProx
 
-from common.apps import peers
-from flower_projects import Project, assert_close
 from flwr_gossip.addons.resume.server.checkpoint import Checkpoint
 from flwr_gossip.strategies import serverless
 from flwr_gossip.strategies.values.outcome import ProgressChange
+from support.apps import peers
+from support.flower_projects import Project, assert_close
 
 
 @contextmanager
@@ -62,7 +62,7 @@ def table(caplog):
 
 
 @pytest.mark.parametrize("make", [with_callbacks, old.FedAvg])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_history_has_the_rounds_before_the_checkpoint(make, tmp_path):
     with killed_after(2):
         Project().serve(serverless(make(), checkpoint=tmp_path))
@@ -101,7 +101,7 @@ def test_the_strategy_aggregates_an_evaluation_that_the_next_segment_brings(is_o
 
 
 @pytest.mark.parametrize("is_old", [False, True], ids=["message API", "old API"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_log_goes_on_where_the_killed_run_has_ended(is_old, tmp_path, caplog):
     def run(**options):
         caplog.clear()

@@ -21,7 +21,6 @@ from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 from safetensors.numpy import load_file
 
-from common.apps import initial, quadratic_app, to_vector
 from flwr_gossip.addons.resume.supervised.notes import NOTE, PROGRESS, Note, read_stored
 from flwr_gossip.addons.resume.supervised.server_app import supervised
 from flwr_gossip.addons.resume.supervised.training import working_on
@@ -35,6 +34,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, TeleportationSearch, serverless
 from flwr_gossip.strategies.nodes import joining
 from flwr_gossip.tools.report import page, read_all
+from support.apps import initial, quadratic_app, to_vector
 
 NODES, ROUNDS = 3, 5
 Main = Callable[[Any], Any]
@@ -377,7 +377,7 @@ def test_ctrl_c_keeps_the_model_and_starts_no_further_run(lab: Lab, tmp_path: Pa
     assert "The run ended early, after round 3 of 5." in page(read_all([tmp_path / "run"]))
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [

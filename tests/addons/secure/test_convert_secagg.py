@@ -15,8 +15,6 @@ from flwr.server.strategy import FedAdam, FedAvg
 from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow, SecAggWorkflow
 from typer.testing import CliRunner
 
-from common.apps import over_grpc
-from flower_projects import INITIAL, Project, assert_close
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import PlanError, RosterError
 from flwr_gossip.server_free.needs_server import why_unsupported
@@ -25,8 +23,10 @@ from flwr_gossip.strategies import serverless
 from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.planning import plan_conversion
-from script_projects import write
-from secure_sites import tls_peers
+from support.apps import over_grpc
+from support.flower_projects import INITIAL, Project, assert_close
+from support.script_projects import write
+from support.secure_sites import tls_peers
 
 PROJECT = """\
 [project]
@@ -211,7 +211,7 @@ REFUSED = {
 }
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("case", REFUSED)
 def test_any_doubt_is_refused_with_the_lines_to_change(tmp_path, case):
     reason, files = REFUSED[case]
@@ -328,7 +328,7 @@ STRATEGIES = {
 }
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", STRATEGIES)
 def test_a_workflow_gets_flowers_model_and_history(kind):
     workflow = DefaultWorkflow()

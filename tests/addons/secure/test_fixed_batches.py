@@ -9,8 +9,6 @@ import pytest
 from flwr.server import strategy as old
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedProx
 
-from common.apps import Calls, initial, over_grpc, play, quadratic_app, to_vector
-from flower_projects import SIZES, Project
 from flwr_gossip.addons.secure.server.participation import add_sums
 from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from flwr_gossip.server_free.peers.server import training_state
@@ -23,7 +21,9 @@ from flwr_gossip.server_free.sections.secure_sums import SumReport
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnlineTrace
 from flwr_gossip.strategies import Teleportation, serverless
 from flwr_gossip.strategies.values.outcome import Participation
-from secure_sites import fedavg, tls_peers
+from support.apps import Calls, initial, over_grpc, play, quadratic_app, to_vector
+from support.flower_projects import SIZES, Project
+from support.secure_sites import fedavg, tls_peers
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -142,7 +142,7 @@ def assert_model(result, expected):
 EVERYWHERE = pytest.mark.parametrize("over_peers", [False, True], ids=["in turn", "peers"])
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @EVERYWHERE
 def test_teleportation_trains_batches_and_all_evaluate_the_latest_mean(request, over_peers, caplog):
     caplog.set_level(logging.INFO)

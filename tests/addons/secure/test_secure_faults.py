@@ -5,12 +5,12 @@ from unittest.mock import patch
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import over_grpc, play, quadratic_app
-from common.secure_stage import Death, dying, losing_calls, members_by_round, own_peers
 from flwr_gossip.addons.secure.client.transport import Purpose
 from flwr_gossip.addons.secure.protocol import Step
 from flwr_gossip.strategies import serverless
 from flwr_gossip.strategies.loop.carrier import MessageCarrier
+from support.apps import over_grpc, play, quadratic_app
+from support.secure_stage import Death, dying, losing_calls, members_by_round, own_peers
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patient_probes")]
 

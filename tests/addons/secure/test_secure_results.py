@@ -11,11 +11,11 @@ from flwr.clientapp import ClientApp
 from flwr.server import strategy as old
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import play, to_vector
-from flower_projects import Project
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.strategies import Gossip, serverless
+from support.apps import play, to_vector
+from support.flower_projects import Project
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 

@@ -9,7 +9,14 @@ import pytest
 from flwr.app import Array, ArrayRecord
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-from common.apps import (
+from flwr_gossip.addons.secure.client.transport import Purpose, Transport
+from flwr_gossip.addons.secure.protocol import Skipped
+from flwr_gossip.clients import evaluation
+from flwr_gossip.clients.exchange.fetcher import Fetcher
+from flwr_gossip.server_free.peers.server.training_state import TrainingState
+from flwr_gossip.server_free.peers.types import Missing
+from flwr_gossip.strategies import Gossip, serverless
+from support.apps import (
     Calls,
     Crash,
     by_flower,
@@ -20,14 +27,7 @@ from common.apps import (
     shifting_app,
     to_vector,
 )
-from flwr_gossip.addons.secure.client.transport import Purpose, Transport
-from flwr_gossip.addons.secure.protocol import Skipped
-from flwr_gossip.clients import evaluation
-from flwr_gossip.clients.exchange.fetcher import Fetcher
-from flwr_gossip.server_free.peers.server.training_state import TrainingState
-from flwr_gossip.server_free.peers.types import Missing
-from flwr_gossip.strategies import Gossip, serverless
-from secure_sites import fedavg, tls_peers
+from support.secure_sites import fedavg, tls_peers
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -64,7 +64,7 @@ STRATEGIES = {
 }
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", STRATEGIES)
 def test_the_model_and_the_metrics_are_flowers(hosts, kind):
     strategy, start = STRATEGIES[kind]()

@@ -15,19 +15,6 @@ from flwr.server.strategy.aggregate import aggregate
 from flwr.serverapp.strategy import FedAvg
 from msgspec.structs import replace
 
-from common.apps import (
-    Calls,
-    Crash,
-    by_flower,
-    initial,
-    over_grpc,
-    peers,
-    play,
-    quadratic_app,
-    to_vector,
-)
-from common.offices import Office
-from flower_projects import Project
 from flwr_gossip.addons.secure.client.ledger import Ledger
 from flwr_gossip.clients.exchange import Exchange
 from flwr_gossip.server_free.errors import (
@@ -50,8 +37,21 @@ from flwr_gossip.strategies.runtimes.deployment import Deployment
 from flwr_gossip.tools.report.faults import failures
 from flwr_gossip.tools.report.page import page
 from flwr_gossip.tools.report.reading import read_all
-from secure_sites import fedavg, tls_peers
-from stateful_sites import Killed, mortal
+from support.apps import (
+    Calls,
+    Crash,
+    by_flower,
+    initial,
+    over_grpc,
+    peers,
+    play,
+    quadratic_app,
+    to_vector,
+)
+from support.flower_projects import Project
+from support.offices import Office
+from support.secure_sites import fedavg, tls_peers
+from support.stateful_sites import Killed, mortal
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -173,7 +173,7 @@ def test_batches_must_be_as_large_as_a_site_wants():
 
 
 @pytest.mark.parametrize("kind", ["interim reports", "ordered", "gossip"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_skipped_round_is_told_once_and_is_no_failure(hosts, kind, tmp_path, caplog):
     caplog.set_level(logging.INFO)
     options = {"secure": True, "folder": tmp_path / "run", "weighting": "examples"}
@@ -269,7 +269,7 @@ def test_site_metrics_bring_back_the_figures_of_single_nodes(tmp_path):
         {1: SumReport()},
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_an_impossible_report_on_a_sum_fails_only_its_node(hosts, false):
     class Falsifying(InProcessGrid):
         def call(self, message):
@@ -428,7 +428,7 @@ OFFENCES = {
 
 
 @pytest.mark.parametrize("offence", OFFENCES)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_strategy_that_wants_another_mean_is_stopped(offence):
     calls, (hooks, text) = Calls(), OFFENCES[offence]
     with pytest.raises(PlanError, match=f"Own .*{text}") as caught:

@@ -9,12 +9,12 @@ from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-from common.apps import over_grpc, play, to_vector
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.simulation import Network, OnlineTrace
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
-from secure_sites import tls_peers
+from support.apps import over_grpc, play, to_vector
+from support.secure_sites import tls_peers
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -95,7 +95,7 @@ CASES = {
 }
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_clients_in_turn_get_the_bits_of_a_run_over_peers(hosts, case):
     strategy, trouble, start = CASES[case]
@@ -164,7 +164,7 @@ def test_a_rehearsal_in_turn_forecasts_the_traffic_of_that_simulation():
     assert forecast == pytest.approx(run().traffic.bytes_between_clients, rel=0.02)
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("start", [{}, ORDERED], ids=["planned", "ordered"])
 def test_a_round_takes_nine_steps_and_an_evaluation_four(start):
     def seconds(num_rounds, **options):

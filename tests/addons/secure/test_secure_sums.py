@@ -11,8 +11,6 @@ import pytest
 from flwr.app import MetricRecord
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import initial, over_grpc, play, quadratic_app, to_vector
-from common.secure_members import Violation
 from flwr_gossip.addons.secure import masks, notes
 from flwr_gossip.addons.secure.keys import AttemptKeys
 from flwr_gossip.addons.secure.masks import MODULUS, Vector, added_up
@@ -35,13 +33,15 @@ from flwr_gossip.server_free.arrays.roles import Roles
 from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.sections.secure_sums import Secure
 from flwr_gossip.strategies import serverless
-from secure_sites import fedavg, tls_peers
 from secure_states import Privacy, Progress, RetriesAfterRelease
+from support.apps import initial, over_grpc, play, quadratic_app, to_vector
+from support.secure_members import Violation
+from support.secure_sites import fedavg, tls_peers
 
 # ----- the search over all states; benchmarks/secure_states.py has the larger ones
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "search",
     [
@@ -79,7 +79,7 @@ class JoinsAnyGroup(Member):
         return None if members > {self.node} else Skipped("alone")
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("search", "fault"),
     [
@@ -277,7 +277,7 @@ def test_the_parser_raises_only_wire_errors():
     assert kinds.keys() == {WireError, *notes.Note.__args__}
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(30), range(30, 400)])
 def test_false_messages_raise_nothing_and_leave_no_member_waiting(seeds):
     kinds = Counter()
@@ -387,7 +387,7 @@ def test_values_that_cannot_be_summed_stay_at_their_node():
     assert report.withheld == ("batches", "site", "done", "only 0", "extra")
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "reply",
     [
@@ -413,7 +413,7 @@ def test_statements_cannot_make_a_member_without_metrics_build_a_huge_head():
     assert len(heads.head(NO_MODEL)) < notes.MOST_WORDS
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(300), range(300, 5000)])
 def test_a_false_statement_can_only_keep_metrics_out_of_the_sum(seeds):
     metrics = {"loss": 0.5, "by_class": [1, 2], "num-examples": 7}

@@ -14,10 +14,6 @@ from flwr.server import strategy as old
 from flwr.serverapp import strategy as new
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedProx
 
-import flower_projects
-from common.apps import CrashingApp, over_grpc, play
-from common.secure_stage import Death, dying
-from flower_projects import Project
 from flwr_gossip.addons.secure.client.transport import Purpose
 from flwr_gossip.addons.secure.masks import Vector, added_up, stream_of
 from flwr_gossip.addons.secure.noise import (
@@ -35,7 +31,11 @@ from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.sections.secure_sums import SharedNoise
 from flwr_gossip.strategies import serverless
 from flwr_gossip.tools.report import page, read_all
-from secure_sites import tls_peers
+from support import flower_projects
+from support.apps import CrashingApp, over_grpc, play
+from support.flower_projects import Project
+from support.secure_sites import tls_peers
+from support.secure_stage import Death, dying
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -180,7 +180,7 @@ class Halving(FedAvg):
         return to_record({"w": arrays["w"].numpy() / 2}), metrics
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "inner", "grid"),
     [
@@ -199,7 +199,7 @@ def test_without_noise_it_is_flowers_result_for_equal_weights(grid, kind, inner)
     assert found.privacy[0].epsilon == BOTH_INFINITE
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(("side", "over_peers"), [("Client", False), ("Server", True)])
 def test_the_old_api_gets_flowers_result(monkeypatch, request, side, over_peers):
     kind = getattr(old, f"DifferentialPrivacy{side}SideFixedClipping")

@@ -12,7 +12,6 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
 from msgspec.structs import replace
 
-from common.apps import Calls, by_flower, initial, over_grpc, play, quadratic_app, to_vector
 from flwr_gossip.addons.secure.client import site_rules
 from flwr_gossip.addons.secure.client.ledger import Ledger
 from flwr_gossip.addons.secure.protocol import OTHER_CONDITIONS, Step
@@ -32,8 +31,9 @@ from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.loop.carrier import MessageCarrier
 from flwr_gossip.tools.report.faults import failures
 from flwr_gossip.tools.report.reading import read_all
-from secure_sites import fedavg, tls_peers
-from tapped_relay import running
+from support.apps import Calls, by_flower, initial, over_grpc, play, quadratic_app, to_vector
+from support.secure_sites import fedavg, tls_peers
+from support.tapped_relay import running
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 

@@ -14,9 +14,9 @@ from flwr.server import strategy as old_strategies
 from flwr.server.strategy.aggregate import aggregate, aggregate_inplace
 from flwr.serverapp.strategy import FedAvg
 
-from flower_projects import Project, assert_close
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.strategies import serverless
+from support.flower_projects import Project, assert_close
 
 
 def layers(models):
@@ -177,7 +177,7 @@ RULES = [
 
 
 @pytest.mark.parametrize("rule", RULES)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_weighted_mean_is_that_of_a_server(rule):
     project = Project(rounds=3)
     ours = project.start(serverless(message_api(rule)))

@@ -11,11 +11,11 @@ from flwr.server import strategy as old
 from flwr.serverapp.strategy import FedAvg
 from flwr.serverapp.strategy.strategy_utils import sample_nodes
 
-from flower_projects import INITIAL, Project, assert_close
 from flwr_gossip.server_free.errors import NoNodesLeft, PlanError
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.server_free.simulation import LogNormal, Network, OnlineTrace, OnOff
 from flwr_gossip.strategies import serverless
+from support.flower_projects import INITIAL, Project, assert_close
 
 LARGE = [np.linspace(-1.0, 1.0, 40_000)]
 """Large enough to be averaged in parts."""
@@ -70,7 +70,7 @@ def both(make, network, **arguments):
 
 
 @pytest.mark.parametrize("loss", [0.0, 0.2])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_same_nodes_train_and_fail_as_with_a_server(loss):
     network = Network(compute_s=LogNormal(1.0, 0.5), latency_s=0.1, loss_probability=loss)
     _, strategy = both(lambda: Eventful(fraction_train=0.5), network, num_nodes=6)
@@ -153,7 +153,7 @@ def test_the_traffic_is_that_of_real_peers(make):
     ("options", "compute_s", "messages"),
     [({}, 10, 2), ({"rounds_per_message": 2}, 10, 4), ({}, 200, 3)],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_each_lease_costs_a_message(options, compute_s, messages):
     result, _ = run(serverless(Own(), **options), Network(compute_s=compute_s, message_s=1.0))
     assert result.simulated_seconds == 5 * compute_s + messages

@@ -12,8 +12,6 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, Re
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedProx, Strategy
 from safetensors.numpy import load_file
 
-from common.apps import Crash, by_flower, peers
-from flower_projects import EVERYWHERE, Project, assert_close
 from flwr_gossip.addons.serverless.client.ordered_exchange import OrderedExchange
 from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free.errors import GossipError, PlanError
@@ -24,6 +22,8 @@ from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.values.order import SegmentOrder
+from support.apps import Crash, by_flower, peers
+from support.flower_projects import EVERYWHERE, Project, assert_close
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes", "early_parts")
 
@@ -83,7 +83,7 @@ def test_each_mean_is_computed_once(fraction_evaluate, carrier):
 
 @EVERYWHERE
 @pytest.mark.parametrize(("reads", "orders", "sent"), [((1, 2, 3, 4, 5), 1, 5), ((2, 4), 3, 3)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_mean_that_is_read_in_each_round_comes_with_the_evaluation(
     reads, orders, sent, over_peers, monkeypatch
 ):
@@ -116,7 +116,7 @@ def test_a_mean_that_no_code_reads_stays_at_the_nodes():
 
 @EVERYWHERE
 @pytest.mark.parametrize("fractions", [(1.0, 0.0), (0.3, 1.0), (0.5, 0.3)], ids=str)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_large_models_follow_every_decision(fractions, over_peers):
     def make():
         return Eventful(fraction_train=fractions[0], fraction_evaluate=fractions[1])
@@ -210,7 +210,7 @@ def test_a_proxy_runs_the_strategy_inside_it():
 @pytest.mark.parametrize(
     "make", [lambda: serverless(FedAvg()), lambda: serverless(Eventful()), lambda: Gossip("ring")]
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_result_can_be_pickled_like_flowers(make):
     result = Project().start(make())
     loaded = pickle.loads(pickle.dumps(result))  # noqa: S301
@@ -253,7 +253,7 @@ def test_with_a_checkpoint_every_mean_must_be_the_optimizers(tmp_path):
 
 @EVERYWHERE
 @pytest.mark.parametrize("more", [-2, 2])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_start_of_the_project_decides_on_the_number_of_rounds(more, over_peers):
     class Longer(FedAvg):
         def start(self, grid, initial_arrays, rounds):
@@ -324,7 +324,7 @@ def test_the_log_says_when_the_server_gets_the_model_of_one_node(caplog):
 
 @EVERYWHERE
 @pytest.mark.parametrize("first", [1, 3])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_start_of_the_project_may_run_flowers_loop_twice(first, over_peers):
     seen = []
 
@@ -449,7 +449,7 @@ def test_an_earlier_mean_that_is_lost_is_not_replaced_by_another_model(monkeypat
 
 @pytest.mark.parametrize("last", [1, 2, 3, 4, 5])
 @pytest.mark.parametrize("killed", [False, True], ids=["ended", "killed"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_run_resumes_with_the_model_of_its_strategy(last, killed, tmp_path):
     def interrupt(round, arrays):
         if round > last:
@@ -470,7 +470,7 @@ def test_a_run_resumes_with_the_model_of_its_strategy(last, killed, tmp_path):
 
 @EVERYWHERE
 @pytest.mark.parametrize("fraction_evaluate", [0.0, 1.0])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_client_that_crashes_costs_only_its_reply(fraction_evaluate, over_peers):
     def crash(node, round):
         if (node, round) in {(1, 2), (1, 3), (2, 5)}:
@@ -569,7 +569,7 @@ def test_a_loop_outside_start_is_stopped_before_it_sends_a_model():
     ids=lambda options: "-".join(map(str, *options.items())),
 )
 @EVERYWHERE
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_options_work_with_every_decision(options, over_peers):
     def run(wrap, **project):
         random.seed(1)

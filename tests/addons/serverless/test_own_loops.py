@@ -5,9 +5,9 @@ import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg, Result
 
-from flower_projects import EVERYWHERE, Project, assert_close
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.strategies import serverless
+from support.flower_projects import EVERYWHERE, Project, assert_close
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 

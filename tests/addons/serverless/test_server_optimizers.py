@@ -11,14 +11,14 @@ from flwr.common import ndarrays_to_parameters
 from flwr.server import strategy as old
 from flwr.serverapp import strategy as new
 
-import flower_projects
-from common.apps import Crash, CrashingApp
-from flower_projects import INITIAL, Project, assert_close
 from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.server_free.algorithms import server_optimizers
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.peers.types import Missing
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
+from support import flower_projects
+from support.apps import Crash, CrashingApp
+from support.flower_projects import INITIAL, Project, assert_close
 
 SETTINGS = {
     "FedAvgM": {"server_learning_rate": 0.7, "server_momentum": 0.6},
@@ -83,7 +83,7 @@ def project(place, monkeypatch):
 
 
 @pytest.mark.parametrize("name", SETTINGS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_message_api_trains_evaluates_and_ends_as_with_a_server(name):
     def run(wrap):
         return Project().start(
@@ -99,7 +99,7 @@ def test_the_message_api_trains_evaluates_and_ends_as_with_a_server(name):
 
 
 @pytest.mark.parametrize("name", SETTINGS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_old_api_ends_as_with_a_server(name):
     def run(wrap):
         initial = ndarrays_to_parameters(INITIAL)
@@ -111,7 +111,7 @@ def test_the_old_api_ends_as_with_a_server(name):
 
 @ALL_PLACES
 @FRACTIONS
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_trainings_that_fail_here_and_there_or_everywhere(project, fraction):
     everywhere = {(node, round) for node in range(5) for round in (2, 5, 8)}
     project.failures = frozenset({(0, 1), (0, 3), (3, 6), *everywhere})
@@ -131,7 +131,7 @@ def test_many_simulated_nodes(fraction):
 
 @ALL_PLACES
 @FRACTIONS
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_node_that_crashes_returns_to_the_current_moments(project, fraction):
     project.rounds = 10
     node = Teleportation(3).plan(5, 10).active(3)[0]
@@ -182,7 +182,7 @@ def test_nodes_that_the_strategy_leaves_out(project):
 
 @PLACES
 @FRACTIONS
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_resumed_run_has_the_moments(project, fraction, tmp_path):
     with ExitStack() as stack:
         grid = project._grid(stack, project._message_app())
@@ -194,7 +194,7 @@ def test_a_resumed_run_has_the_moments(project, fraction, tmp_path):
 
 @PLACES
 @FRACTIONS
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_only_nodes_that_lack_the_state_fetch_it(project, fraction, monkeypatch):
     fetched, kept_by = [], Fetcher.kept_by
 

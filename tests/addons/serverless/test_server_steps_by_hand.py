@@ -6,8 +6,8 @@ from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server.strategy import FedAvg
 from flwr.server.strategy.aggregate import aggregate
 
-from flower_projects import INITIAL, Project, assert_close
 from flwr_gossip.strategies import serverless
+from support.flower_projects import INITIAL, Project, assert_close
 
 
 def by_hand(pairs):
@@ -38,7 +38,7 @@ class Stepping(FedAvg):
 
 
 @pytest.mark.parametrize("mean", [aggregate, by_hand, of_the_largest_site])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_steps_in_place_give_flowers_model(mean):
     found, _ = Project(rounds=3).serve(serverless(Stepping(mean)))
     wanted, _ = Project(rounds=3).serve(Stepping(mean))
@@ -60,7 +60,7 @@ class Lagging(Stepping):
 
 
 @pytest.mark.parametrize("kind", [Lagging, Stepping])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_what_is_kept_of_a_mean_survives_a_resume(kind, tmp_path, caplog):
     Project(rounds=2).serve(serverless(kind(by_shares), checkpoint=tmp_path))
     found, _ = Project(rounds=4).serve(serverless(kind(by_shares), resume=tmp_path))

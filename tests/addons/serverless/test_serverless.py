@@ -9,10 +9,10 @@ import pytest
 from flwr.app import Array, ConfigRecord, MetricRecord
 from flwr.serverapp.strategy import FedAvg, FedMedian, FedProx, Result
 
-from flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.strategies import GossipResult, serverless
-from report_pages import page_of
+from support.flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
+from support.report_pages import page_of
 
 HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
 
@@ -70,7 +70,7 @@ class OwnLoop(FedAvg):
 @EVERYWHERE
 @pytest.mark.parametrize("evaluate_fn", [None, total])
 @pytest.mark.parametrize("make", [FedAvg, lambda: FedProx(proximal_mu=0.2)], ids=["avg", "prox"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_result_is_that_of_the_strategy(make, evaluate_fn, over_peers):
     failures = frozenset({(1, 2), (1, 3), (0, 5)})
     theirs = Project(failures=failures).start(make(), evaluate_fn=evaluate_fn)
@@ -255,7 +255,7 @@ def test_kept_messages_and_arguments_have_the_model_of_their_round():
 
 @EVERYWHERE
 @pytest.mark.parametrize("when", [0, 2, 5])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_change_of_the_mean_in_place_counts(when, over_peers):
     def shrink(round, arrays):
         if round == when:
@@ -318,7 +318,7 @@ def doing(deed, rounds=(3,)):
 
 @EVERYWHERE
 @pytest.mark.parametrize("deed", [drop, repeat, reweigh, scale, discard, read_and_discard])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_nodes_follow_another_aggregation(deed, over_peers):
     rounds = (1, 3, 4)
     ours = Project(over_peers=over_peers).start(serverless(doing(deed, rounds)))
@@ -343,7 +343,7 @@ def test_reading_a_single_model_stops_the_run_and_names_the_line(deed):
         (scale, "changes or replaces the averaged model"),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_sparse_topology_cannot_follow_another_aggregation(deed, text):
     with pytest.raises(PlanError, match=f"{text}.* in round 3. With the topology 'ring'"):
         Project().start(serverless(doing(deed), topology="ring"))

@@ -11,12 +11,12 @@ from flwr.server import History, Server, SimpleClientManager
 from flwr.server.strategy import FaultTolerantFedAvg, FedAvg, FedProx, Krum
 from flwr.server.strategy.aggregate import aggregate
 
-from flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
-from flower_state import changes, snapshot
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import is_serving
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.strategies import serverless
+from support.flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
+from support.flower_state import changes, snapshot
 
 
 def schedule(round):
@@ -73,7 +73,7 @@ def assert_same(ours, theirs):
     ],
     ids=["avg", "prox", "tolerant", "saving"],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_model_history_and_configs_are_those_of_the_strategy(make, over_peers):
     failures = frozenset({(1, 2), (0, 5)})
     theirs, ours = Project(failures=failures), Project(failures=failures, over_peers=over_peers)
@@ -223,7 +223,7 @@ def test_an_error_of_an_own_server_ends_the_run_when_the_grid_is_closed(over_pee
 
 
 @pytest.mark.parametrize("skipped", [{1}, {3, 4, 5}])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_rounds_without_clients_leave_the_model_as_it_is(skipped):
     class Skipping(FedAvg):
         def configure_fit(self, server_round, parameters, client_manager):

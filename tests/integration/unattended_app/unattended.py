@@ -1,6 +1,7 @@
 """An app that knows nothing of checkpoints. A round waits while its file ``hold-ROUND`` exists."""
 
 import json
+import logging
 import os
 import time
 from pathlib import Path
@@ -58,6 +59,8 @@ def main(grid: Grid, context: Context) -> None:
     config = context.run_config
     folder = Path(str(config["folder"]))
     (folder / "pid").write_text(str(os.getpid()))
+    # Flower's own log ends with a stop.
+    logging.getLogger("flwr").addHandler(logging.FileHandler(folder / f"{context.run_id}.log"))
     strategy = serverless(Decaying(fraction_evaluate=0.0), folder=folder / "run")
     if config["plain"]:
         strategy = Gossip("complete", fraction_evaluate=0.0, folder=folder / "run")

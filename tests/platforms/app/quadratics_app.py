@@ -1,10 +1,10 @@
-"""The quadratics of ``benchmarks/common/apps.py`` as a Flower app."""
+"""The quadratics of ``tests/support/apps.py`` as a Flower app."""
 
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
-from common.apps import initial, quadratic_app
 from flwr_gossip.strategies import Gossip
+from support.apps import initial, quadratic_app
 
 client = quadratic_app()
 server = ServerApp()

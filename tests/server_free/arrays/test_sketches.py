@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from common.reference import consensus_distance
 from flwr_gossip.server_free.arrays import sketches
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.arrays.sketches import NUM_BUCKETS, estimate, sketch
+from support.reference import consensus_distance
 
 
 def flat(values: np.ndarray) -> Model:

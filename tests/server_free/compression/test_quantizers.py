@@ -52,7 +52,7 @@ def bound(name: str, values: Array) -> Array:
 
 @pytest.mark.parametrize("name", NAMES)
 @given(data=st.data(), seed=st.none() | st.integers(0, 1000))
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_rounding_errors_are_within_the_stated_bounds(
     name: str, data: Any, seed: int | None
 ) -> None:
@@ -64,7 +64,7 @@ def test_rounding_errors_are_within_the_stated_bounds(
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_stochastic_rounding_is_unbiased(name: str, dtype: type) -> None:
     values = np.random.default_rng(0).normal(size=300).astype(dtype)
     draws = [

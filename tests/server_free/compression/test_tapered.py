@@ -54,7 +54,7 @@ def sent(codec, h, z=None):
     ),
     round=st.integers(0, 9),
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_errors_are_within_the_stated_bounds(quantizer, own, steps, values, round):
     errors = np.abs(returned(quantizer, values, round).astype(np.float64) - values)
     peak = float(np.abs(values).max(initial=0))

@@ -1,4 +1,4 @@
-"""A thousand nonsensical inputs to a real peer; ``benchmarks/fuzz_peer.py`` throws more."""
+"""A thousand nonsensical inputs to a real peer; ``tests/support/fuzz_peer.py`` throws more."""
 
 from __future__ import annotations
 

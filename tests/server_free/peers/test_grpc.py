@@ -49,7 +49,7 @@ from flwr_gossip.server_free.peers.wire import (
     raw_publish_whole,
     unpack,
 )
-from proxies import Proxy, free_port, mute_socket
+from support.proxies import Proxy, free_port, mute_socket
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -253,7 +253,7 @@ def test_a_connection_that_stalls_once_is_used_again(
 
 
 @pytest.mark.parametrize("cuts", [1, 2])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_broken_transfer_is_retried_once(
     cuts: int,
     host: PeerHost,
@@ -631,7 +631,7 @@ def test_a_peer_that_breaks_off_and_then_wants_more_tokens_is_given_up(
         {"requester": 2},
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_token_is_bound_to_the_request(
     changes: dict[str, Any], host: PeerHost, stub: Asking, publish: Callable[..., None]
 ) -> None:

@@ -40,7 +40,7 @@ def tasks_and_timers() -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("numbers", [1_000, 1_000_000])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_nothing_outlives_its_transfer(numbers: int) -> None:
     """Checked for a small model, sent as a message, and a large one, through shared memory."""
     model = {"w": np.arange(numbers, dtype=np.float32)}

@@ -23,7 +23,7 @@ from flwr_gossip.server_free.peers.late_models import AwaitedModel, final_metada
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import RunContext, final_id
 from flwr_gossip.server_free.runs.saved_models import ModelInfo, list_models
-from proxies import free_port
+from support.proxies import free_port
 
 KEY = b"k" * 32
 LONGEST_S = 120.0

@@ -16,7 +16,6 @@ import numpy as np
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from common.attacks.strangers import head
 from flwr_gossip.server_free.arrays.serialization import encode
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers import wire as frames
@@ -28,6 +27,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import WIRE_VERSION, FetchTimeouts, ModelId, RunContext
 from flwr_gossip.server_free.peers.wire import parse, raw_fetch
 from running_clock import RunningClock
+from support.attacks.strangers import head
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 

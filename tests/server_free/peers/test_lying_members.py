@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from common.attacks.members import BEHAVIOURS, HostilePeer
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
+from support.attacks.members import BEHAVIOURS, HostilePeer
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 

@@ -11,13 +11,13 @@ import grpc
 import numpy as np
 import pytest
 
-from common.offices import Office
 from flwr_gossip.server_free.arrays.serialization import encode
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers import wire as frames
 from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import ModelId, RunContext, TlsFiles
+from support.offices import Office
 
 DOCS = Path(__file__).parents[2] / "security_claims.md"
 FIRST = ModelId(1, 0, 0)

@@ -17,7 +17,6 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from common.offices import Office
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers import own_keys
@@ -30,6 +29,7 @@ from flwr_gossip.server_free.peers.tls import channel_credentials
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.peers.wire import CHANNEL_OPTIONS, fetch_request, raw_fetch
 from flwr_gossip.server_free.reachability import Relayed
+from support.offices import Office
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 

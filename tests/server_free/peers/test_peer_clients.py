@@ -536,7 +536,7 @@ def test_a_reader_of_a_peer_is_not_missing_there(make_ring: Callable[..., Any]) 
 
 
 @pytest.mark.parametrize("num_hosts", [1, 6])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_only_the_readers_of_a_node_that_hangs_give_up(
     num_hosts: int, make_ring: Callable[..., Any], in_background: Callable[..., Any]
 ) -> None:

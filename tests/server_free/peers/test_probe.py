@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from common.offices import Office
 from flwr_gossip.server_free.peers.client import probe as probing
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
@@ -19,7 +18,8 @@ from flwr_gossip.server_free.peers.server import network_service as network
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import RunContext, TlsFiles
 from flwr_gossip.server_free.reachability import Unreachable
-from proxies import Proxy, free_port, mute_socket
+from support.offices import Office
+from support.proxies import Proxy, free_port, mute_socket
 
 pytestmark = pytest.mark.usefixtures("patient_probes")
 

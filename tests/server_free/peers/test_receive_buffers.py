@@ -86,7 +86,7 @@ VIEWS: dict[str, Callable[[NDArray[np.uint8]], Any]] = {
 
 
 @pytest.mark.parametrize("view_of", VIEWS.values(), ids=VIEWS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_buffer_with_a_remaining_view_is_not_reused(
     buffers: ReceiveBuffers, view_of: Callable[[NDArray[np.uint8]], Any]
 ) -> None:

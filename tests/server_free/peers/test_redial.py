@@ -14,7 +14,6 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from common.tunnels import running_relay
 from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers import wire
 from flwr_gossip.server_free.peers.client import node_peers, redial
@@ -25,7 +24,8 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tunnel import server, site
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.reachability import RelayAccess, Relayed
-from proxies import Nat
+from support.proxies import Nat
+from support.tunnels import running_relay
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -123,7 +123,7 @@ WAYS = {
 
 
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_connection_is_forgotten_between_two_models(sites: Any, way: str) -> None:
     is_relayed, forgetful = WAYS[way]
     run = sites(is_relayed)
@@ -135,7 +135,7 @@ def test_a_connection_is_forgotten_between_two_models(sites: Any, way: str) -> N
 
 
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_connection_is_forgotten_while_the_holder_trains(
     sites: Any, way: str, in_background: Any
 ) -> None:

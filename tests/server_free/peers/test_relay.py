@@ -13,7 +13,6 @@ import grpc
 import numpy as np
 import pytest
 
-from common.offices import Office
 from flwr_gossip.server_free.peers import wire as frames
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.peer_pb2_grpc import RelayStub
@@ -21,7 +20,8 @@ from flwr_gossip.server_free.peers.server import forwarding as relay
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.reachability import Relayed
-from proxies import free_port, mute_socket
+from support.offices import Office
+from support.proxies import free_port, mute_socket
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 

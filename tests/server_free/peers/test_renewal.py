@@ -12,12 +12,12 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
-from common.offices import Office
 from flwr_gossip.server_free.peers.client.connect import connect, describe
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tls import check_files
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
-from proxies import Proxy
+from support.offices import Office
+from support.proxies import Proxy
 
 FIRST = ModelId(1, 0, 0)
 

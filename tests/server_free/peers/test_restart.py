@@ -16,8 +16,6 @@ import numpy as np
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from common.apps import Calls, initial, local_update, play, quadratic_app, to_vector
-from common.reference import dense
 from flwr_gossip.server_free.arrays.models import content_digest, with_metadata
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.client.local_peer import LocalPeerClient
@@ -33,7 +31,9 @@ from flwr_gossip.server_free.peers.types import (
 from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
-from proxies import free_port
+from support.apps import Calls, initial, local_update, play, quadratic_app, to_vector
+from support.proxies import free_port
+from support.reference import dense
 
 CLI = [sys.executable, "-m", "flwr_gossip.tools.cli.app", "peer", "--insecure"]
 READY_S = 250.0

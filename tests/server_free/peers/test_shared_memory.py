@@ -146,7 +146,7 @@ def calls_to(name: str, calls: list[str]) -> Any:
         ([600_000, 600_001], 1, ["HandOver", "Publish", "Publish"]),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_models_that_are_published_together_share_calls_and_arrive_unchanged(
     base: Path, monkeypatch: pytest.MonkeyPatch, sizes: list[int], most_files: int, expected: Any
 ) -> None:
@@ -287,7 +287,7 @@ def test_files_of_models_that_were_dropped_are_closed(host: PeerHost, base: Path
 
 @pytest.mark.parametrize("spare_bytes", [0, 1 << 30])
 @pytest.mark.parametrize("thread_bytes", [0, 1 << 30])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_later_models_of_any_size_reuse_the_files_of_dropped_ones(
     host: PeerHost, monkeypatch: pytest.MonkeyPatch, spare_bytes: int, thread_bytes: int
 ) -> None:

@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from common.offices import Office
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect, describe
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import (
@@ -23,6 +22,7 @@ from flwr_gossip.server_free.peers.types import (
     RunContext,
     TlsFiles,
 )
+from support.offices import Office
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 

@@ -20,8 +20,6 @@ import pytest
 import trustme
 from msgspec.structs import replace
 
-import fuzz_relay
-from common.tunnels import RUN, Relay, echo_site, open_tunnel, running_relay, who_answers
 from flwr_gossip.server_free.errors import PlanError, WireError
 from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
 from flwr_gossip.server_free.peers.tunnel import connection, protocol, server, site, tickets
@@ -38,7 +36,9 @@ from flwr_gossip.server_free.peers.tunnel.protocol import (
 from flwr_gossip.server_free.peers.tunnel.proxies import Proxy, find_proxy
 from flwr_gossip.server_free.peers.tunnel.server import Limits, RelayServer
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE, Ticket, Token, find_token
-from proxies import Nat
+from support import fuzz_relay
+from support.proxies import Nat
+from support.tunnels import RUN, Relay, echo_site, open_tunnel, running_relay, who_answers
 
 IMPATIENT = Limits(register_s=0.05)
 
@@ -286,7 +286,7 @@ def quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("quick_pings")
 @pytest.mark.parametrize("has_proxy", [False, True])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_holder_whose_connection_is_forgotten_still_gets_the_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: Any, has_proxy: bool
 ) -> None:

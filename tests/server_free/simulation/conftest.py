@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from common.reference import with_algorithm
 from flwr_gossip.server_free.plans import Plan
+from support.reference import with_algorithm
 
 
 @dataclass(frozen=True)

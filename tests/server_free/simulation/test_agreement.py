@@ -15,11 +15,11 @@ import pytest
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
-from common.reference import weights
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.topologies import from_matrix, from_networkx
 from flwr_gossip.strategies import Gossip, Teleportation
+from support.reference import weights
 
 torch = pytest.importorskip("torch")
 from flwr_gossip.server_free.simulation import simulate  # noqa: E402
@@ -97,7 +97,7 @@ def in_process(problem: Any, strategy: Any) -> tuple[Any, dict[int, Any]]:
     [*STRATEGIES, Gossip(overlap=True), Gossip("complete", overlap=True, momentum=0.9)],
     ids=lambda one: f"{one.describe()} {one.settings.method}",
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_three_runtimes_agree_on_one_problem(strategy: Any, make_problem: MakeProblem) -> None:
     problem = make_problem(SIZES)
     plan = strategy.plan(len(SIZES), ROUNDS)
@@ -116,7 +116,7 @@ def test_three_runtimes_agree_on_one_problem(strategy: Any, make_problem: MakePr
 
 
 @each_strategy
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_history_is_that_of_the_reference(strategy: Any, make_problem: MakeProblem) -> None:
     problem = make_problem(SIZES)
     inputs, targets = problem.data[1]

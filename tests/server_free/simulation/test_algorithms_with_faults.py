@@ -11,8 +11,6 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from common.apps import SIZE, Calls, initial, play, quadratic_app, to_vector
-from common.reference import Train, Vector, with_algorithm
 from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.server_free.algorithms import GradientTracking
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -22,7 +20,9 @@ from flwr_gossip.server_free.simulation import Network, Timeline, simulate
 from flwr_gossip.server_free.topologies import from_networkx
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
-from points import Point, half_square
+from support.apps import SIZE, Calls, initial, play, quadratic_app, to_vector
+from support.points import Point, half_square
+from support.reference import Train, Vector, with_algorithm
 
 NODES, ROUNDS, RATE = 5, 9, 0.3
 X0 = to_vector(initial("float64"))
@@ -75,7 +75,7 @@ def check_clients(result: GossipResult, calls: Calls, train: Train = update) -> 
 
 
 @pytest.mark.parametrize("make", ALL.values(), ids=ALL)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_missing_models_in_the_vectorized_runtime(make: Make) -> None:
     plan = make().plan(NODES, ROUNDS)
     expected = with_algorithm(plan, X0, update, ROUNDS, dropped(plan))
@@ -84,7 +84,7 @@ def test_missing_models_in_the_vectorized_runtime(make: Make) -> None:
 
 @pytest.mark.parametrize("make", ALL.values(), ids=ALL)
 @pytest.mark.parametrize("over_grpc", [False, True])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_missing_models_at_clients(
     make: Make, over_grpc: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -112,14 +112,14 @@ def test_missing_models_at_clients(
 
 
 @pytest.mark.parametrize("make", GOSSIP.values(), ids=GOSSIP)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_node_that_returns_in_the_vectorized_runtime(make: Make) -> None:
     plan = make().plan(NODES, ROUNDS).with_live(4, [0, 2, 3, 4]).with_live(7, range(NODES))
     np.testing.assert_allclose(vectorized(plan), with_algorithm(plan, X0, update, ROUNDS), **CLOSE)
 
 
 @pytest.mark.parametrize("make", GOSSIP.values(), ids=GOSSIP)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_client_that_fails_and_returns(make: Make) -> None:
     def fail(node: int, round: int) -> None:
         if (node, round) == (1, 3):
@@ -149,7 +149,7 @@ def test_the_error_of_an_absence_fades_if_gradient_tracking_forgets() -> None:
 
 
 @pytest.mark.parametrize("name", ["momentum", "exact diffusion", "gradient tracking"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_simulate_warns_once_if_missing_models_bias_an_algorithm(
     name: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.simulation.app_folder import run_flower_app
-from simulated_apps import run_command
+from support.simulated_apps import run_command
 
 CLIENT = """
 import numpy as np

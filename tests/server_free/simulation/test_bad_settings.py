@@ -92,7 +92,7 @@ class Branching(nn.Linear):
         ({"test_data": (torch.zeros(0, 3), torch.zeros(0))}, "allowed is 1 sample or more"),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_settings_that_cannot_be(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(PlanError, match=message):
         run(**changes)

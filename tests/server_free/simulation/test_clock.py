@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from common.reference import dense, weights
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.plans import VACANT, Plan
@@ -21,6 +20,7 @@ from flwr_gossip.server_free.simulation.network.distributions import LogNormal
 from flwr_gossip.server_free.simulation.network.networks import Network
 from flwr_gossip.server_free.simulation.network.timeline import Step, Timeline, untrained_edges
 from flwr_gossip.server_free.topologies import Topology
+from support.reference import dense, weights
 
 SIZE = 100
 TIMEOUT_S = 10.0

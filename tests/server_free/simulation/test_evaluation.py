@@ -43,7 +43,7 @@ def by_hand(problem: Any, state: Any, inputs: Any, targets: Any) -> tuple[float,
 
 
 @pytest.mark.parametrize("samples", [40, 5000])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_slots_and_their_mean_are_evaluated(make_problem: MakeProblem, samples: int) -> None:
     problem = make_problem(SIZES)
     inputs, targets = test_data(problem, samples)

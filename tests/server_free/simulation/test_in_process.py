@@ -14,10 +14,10 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 from flwr.supercore.task_identity import TaskIdentity
 
-from common.apps import initial, local_update, play, quadratic_app, to_record, to_vector
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation
+from support.apps import initial, local_update, play, quadratic_app, to_record, to_vector
 
 NODES = 6
 
@@ -40,7 +40,7 @@ def counting_app(seen: dict[int, list[int]], contexts: list[Any]) -> ClientApp:
 
 
 @pytest.mark.parametrize("workers", [1, NODES])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_state_stays_with_its_node_and_a_node_without_state_leaves_nothing(workers: int) -> None:
     seen: dict[int, list[int]] = {}
     contexts: list[Any] = []

@@ -11,7 +11,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from common.reference import weights
 from flwr_gossip.server_free.compression import Codec, Direct
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.simulation import (
@@ -28,8 +27,9 @@ from flwr_gossip.server_free.topologies import from_networkx
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.report.reading import read_all
-from points import Point, half_square
-from report_pages import page_of
+from support.points import Point, half_square
+from support.reference import weights
+from support.report_pages import page_of
 
 N, ROUNDS, RATE = 7, 9, 0.4
 TARGETS = np.random.default_rng(0).normal(size=(N, 3))
@@ -69,7 +69,7 @@ STRATEGIES = [
 
 @pytest.mark.parametrize("strategy", STRATEGIES, ids=lambda strategy: strategy.describe())
 @pytest.mark.parametrize("replan_every", [None, 3])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_losses_are_those_of_the_reference(
     strategy: Decentralized, replan_every: int | None
 ) -> None:

@@ -9,14 +9,14 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from common.reference import dense
 from flwr_gossip.server_free import theory
 from flwr_gossip.server_free.errors import ModelError, PlanError
 from flwr_gossip.server_free.searches import Search
 from flwr_gossip.server_free.simulation import Network, NodeData, simulate_search
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
-from points import Point, half_square
+from support.points import Point, half_square
+from support.reference import dense
 
 N, ROUNDS = 9, 5
 
@@ -37,7 +37,7 @@ def quadratics(
 
 
 @pytest.mark.parametrize("topology", ["one-peer-exponential", "ring"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_each_candidate_has_the_numbers_of_its_pass(topology: str) -> None:
     b, data = quadratics(N, 3)
     x0 = np.arange(3.0)

@@ -24,7 +24,6 @@ from flwr.serverapp.strategy import FedAdam, FedAvg, Result, Strategy
 from safetensors import safe_open
 from safetensors.numpy import load_file
 
-from common.apps import initial, quadratic_app, to_vector
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.runs import Run, read_run
 from flwr_gossip.server_free.runs.writer import is_held
@@ -33,8 +32,9 @@ from flwr_gossip.server_free.simulation.baselines.flower_loops import recorded_s
 from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.tools.report import read_all
 from flwr_gossip.tools.report.verdicts import remarks
-from simulated_apps import run_app_in_process
-from source_tree import ROOT
+from support.apps import initial, quadratic_app, to_vector
+from support.simulated_apps import run_app_in_process
+from support.source_tree import ROOT
 
 NODES = 5
 

@@ -7,13 +7,13 @@ import pytest
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
-from common.apps import over_grpc, peers
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, simulate
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
-from points import Point, half_square
+from support.apps import over_grpc, peers
+from support.points import Point, half_square
 
 N, ROUNDS, RATE = 6, 7, 0.4
 SHAPES = {"w": (20, 30), "b": (7,)}

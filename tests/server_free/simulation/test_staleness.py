@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 import torch
 
-from common.reference import weights, with_stale
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.algorithms import State
 from flwr_gossip.server_free.messages import StaleModel
@@ -22,7 +21,8 @@ from flwr_gossip.server_free.simulation import (
 )
 from flwr_gossip.server_free.simulation.network.timeline import Step
 from flwr_gossip.strategies import Gossip
-from points import Point, half_square
+from support.points import Point, half_square
+from support.reference import weights, with_stale
 
 N, RATE = 8, 0.4
 TARGETS = np.random.default_rng(0).normal(size=(N, 3))
@@ -93,7 +93,7 @@ def test_a_training_with_slow_nodes_ends_in_time() -> None:
     ],
     ids=["one is slow", "all differ"],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_models_are_those_of_the_reference(
     topology: str, replan_every: int | None, network: Network
 ) -> None:
@@ -124,7 +124,7 @@ def test_models_are_those_of_the_reference(
 
 @pytest.mark.parametrize("topology", ["ring", "one-peer-exponential", "complete"])
 @pytest.mark.parametrize("seed", [1, 4])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_on_a_bad_network_and_with_momentum(topology: str, seed: int) -> None:
     network = Network(
         compute_s=LogNormal(1.0, 1.0),
@@ -157,7 +157,7 @@ def test_on_a_bad_network_and_with_momentum(topology: str, seed: int) -> None:
 
 
 @pytest.mark.parametrize("topology", TOPOLOGIES)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_with_equally_fast_nodes_nothing_changes(topology: str) -> None:
     network = Network(compute_s=0.3)
     waiting = run(Gossip(topology), 20, network=network)

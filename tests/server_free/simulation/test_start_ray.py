@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from flwr_gossip.server_free.errors import PlanError
-from harness import local_servers
+from support import local_servers
 
 ray = pytest.importorskip("ray")
 from flwr_gossip.server_free.simulation.sharded import start_ray  # noqa: E402

@@ -103,7 +103,7 @@ def to_all(grid):
         (Network(latency_s=2 - 2 * np.eye(4)), 3),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_both_apis_take_the_time_of_download_training_and_upload(network, round_s):
     expected = pytest.approx(3 * round_s, rel=0.01)  # records have headers
     assert fedavg(network).simulated_seconds == expected
@@ -140,7 +140,7 @@ def test_each_start_begins_at_zero_also_with_a_grid_in_the_call():
 
 
 @pytest.mark.parametrize(("limit", "rounds"), [(2, 2), (2.9, 2)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_max_seconds_ends_with_the_last_round_that_fits(limit, rounds):
     result = fedavg(Network(), rounds=10**9, max_seconds=limit)
     assert value(result) == pytest.approx(rounds)

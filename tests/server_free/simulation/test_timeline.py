@@ -114,7 +114,7 @@ SLOW_LINKS = Network(
     ],
     ids=["ring", "one-peer-exponential", "groups of 8", "16 of 64 active", "64 of 64 active"],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_rounds_in_15_minutes_over_slow_links(plan: Plan, expected: int) -> None:
     # Nodes that train together exchange in waves: 0.1 s of training, then 1, 2 or 7 models of
     # 341,416 bytes at 100 kB/s.

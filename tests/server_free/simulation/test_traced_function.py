@@ -25,7 +25,7 @@ MODELS = {
 
 @pytest.mark.parametrize("layers", MODELS.values(), ids=MODELS)
 @pytest.mark.parametrize("slots", [1, 6])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_gradients_are_the_same_bits(layers: Any, slots: int) -> None:
     torch.manual_seed(0)
     model = BatchedModel(

@@ -70,7 +70,7 @@ def test_the_last_models_travel_whole_if_the_graph_is_not_complete() -> None:
 
 
 @pytest.mark.parametrize(("nodes", "num_parts"), [(16, 3), (40, 16), (300, 2)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_clock_plays_the_edges_that_forecasts_count(nodes: int, num_parts: int) -> None:
     sent = Counter[int]()
     for _, term, owner, count in edges(trees.tree((1.0,) * nodes, num_parts)):
@@ -141,7 +141,7 @@ def test_the_models_of_a_cell_without_next_holders_count() -> None:
 
 
 @pytest.mark.parametrize("part_bytes", [MIN_STREAMED_BYTES, parts.MIN_PART_BYTES])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_slow_node_owns_nothing_once_it_was_timed(part_bytes: int) -> None:
     size = 16 * part_bytes
     network = Network(upload_bytes_per_s=[1e5] + [1e6] * 15)
@@ -151,7 +151,7 @@ def test_a_slow_node_owns_nothing_once_it_was_timed(part_bytes: int) -> None:
 
 @pytest.mark.parametrize("nodes", [4, 8, 18])
 @pytest.mark.parametrize("spread_s", [0.0, 0.05, 2.0])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_equal_lines_keep_equal_work_whoever_has_trained_first(nodes: int, spread_s: float) -> None:
     # Small parts are timed only by readers that come after them, so each reader times other ones.
     compute_s = [0.2 + spread_s * (7 * node % nodes) / nodes for node in range(nodes)]
@@ -161,7 +161,7 @@ def test_equal_lines_keep_equal_work_whoever_has_trained_first(nodes: int, sprea
 
 
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_every_round_ends_on_a_rough_network(seed: int) -> None:
     network = Network.mobile(availability=OnOff(20, 8), loss_probability=0.03, seed=seed)
     schedule = Teleport(30, 20, seed=seed) if seed % 2 else AllActive(20)

@@ -65,7 +65,7 @@ def run(problem: Any, strategy: Any, **options: Any) -> Any:
 
 
 @pytest.mark.parametrize("plan", PLANS.values(), ids=PLANS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_full_batches_give_the_reference(plan: Plan, make_problem: MakeProblem) -> None:
     problem = make_problem(SIZES)
     wanted = problem.reference(plan, learning_rate=0.3)
@@ -74,7 +74,7 @@ def test_full_batches_give_the_reference(plan: Plan, make_problem: MakeProblem) 
 
 @pytest.mark.parametrize("options", OPTIMIZERS.values(), ids=OPTIMIZERS)
 @pytest.mark.parametrize("plan", list(PLANS.values())[-4:], ids=list(PLANS)[-4:])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_optimizers_are_those_of_torch(
     plan: Plan, options: dict[str, Any], make_problem: MakeProblem
 ) -> None:
@@ -102,7 +102,7 @@ LOSSES: dict[str, Callable[[Any, Any], Any]] = {
 
 
 @pytest.mark.parametrize("loss", LOSSES.values(), ids=LOSSES)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_any_loss_gives_the_reference_on_uneven_data(
     loss: Callable[[Any, Any], Any], make_problem: MakeProblem
 ) -> None:
@@ -350,7 +350,7 @@ def test_memory_is_that_of_the_slots_not_of_the_nodes() -> None:
         ),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_torch_is_imported_only_where_it_is_needed(code: str, wanted: str) -> None:
     command = [sys.executable, "-c", f"import sys; {code}"]
     done = subprocess.run(command, capture_output=True, text=True)

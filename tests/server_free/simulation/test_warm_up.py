@@ -38,7 +38,7 @@ def test_each_worker_warms_up_once():
 @pytest.mark.parametrize(
     "make", [FedAvg, Gossip, lambda: Teleportation(2), lambda: serverless(FedAvg()), None]
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_no_strategy_pays_for_the_first_call(make, monkeypatch):
     spent = []
     monkeypatch.setattr(time, "perf_counter", lambda: float(sum(spent)))

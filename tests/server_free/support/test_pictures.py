@@ -46,7 +46,7 @@ def test_a_picture_is_written_atomically(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "start"), [("a.svg", b"<?xml"), ("a.pdf", b"%PDF"), ("A.PNG", b"\x89PNG")]
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_suffix_selects_the_format(tmp_path: Path, name: str, start: bytes) -> None:
     save_picture(line(), tmp_path / name)
     assert (tmp_path / name).read_bytes().startswith(start)

@@ -9,11 +9,11 @@ from types import SimpleNamespace
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import over_grpc, peers, play, quadratic_app
 from flwr_gossip.server_free.support import repeats
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.repeats import SHOWN, without_repeats
 from flwr_gossip.strategies import Gossip, serverless
+from support.apps import over_grpc, peers, play, quadratic_app
 
 LOGGER = logging.getLogger("flwr")
 

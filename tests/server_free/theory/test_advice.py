@@ -50,7 +50,7 @@ def fewest(found: Recommendation, strategy: str, spec: str) -> int:
     ("num_nodes", "ring", "teleported_ring", "one_peer", "teleported_one_peer"),
     [(25, 490, 74, 79, 63), (100, 2458, 78, 85, 62)],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_rounds_are_those_of_the_reference_table(
     num_nodes: int, ring: int, teleported_ring: int, one_peer: int, teleported_one_peer: int
 ) -> None:
@@ -145,7 +145,7 @@ def assert_in_order(candidates: list[Candidate], tie: float) -> None:
 
 @pytest.mark.parametrize("num_nodes", [1, 2, 3, 7, 16, 31, 36])
 @pytest.mark.parametrize("heterogeneity", [0.0, 1.0])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_within_a_limit_the_order_is_by_rounds_and_among_equals_by_traffic(
     num_nodes: int, heterogeneity: float
 ) -> None:
@@ -155,7 +155,7 @@ def test_within_a_limit_the_order_is_by_rounds_and_among_equals_by_traffic(
 
 @pytest.mark.parametrize("num_nodes", [1, 2, 3, 7, 31, 100])
 @pytest.mark.parametrize("heterogeneity", [0.0, 1.0])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_without_a_limit_few_rounds_are_not_bought_with_many_neighbours(
     num_nodes: int, heterogeneity: float
 ) -> None:
@@ -212,7 +212,7 @@ def test_no_candidate_is_there_twice() -> None:
 
 
 @pytest.mark.parametrize("num_nodes", [1, 12, 31])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_every_candidate_is_a_strategy_that_can_be_pasted(num_nodes: int) -> None:
     found = recommend(num_nodes)
     for one in found.candidates:

@@ -10,7 +10,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from common.reference import dense
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
@@ -24,6 +23,7 @@ from flwr_gossip.server_free.theory.moments import (
 )
 from flwr_gossip.server_free.theory.responses import mode_response
 from flwr_gossip.server_free.topologies import Topology, from_spec
+from support.reference import dense
 
 Vector = NDArray[np.float64]
 

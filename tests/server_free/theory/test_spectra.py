@@ -77,7 +77,7 @@ def test_a_graph_has_the_same_spectrum_without_its_formula(spec: str, n: int) ->
     ("spec", "n"),
     [("ring", 2_101), ("exponential", 2_100), ("one-peer-exponential", 2_100), ("chain", 2_050)],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_iteration_on_a_large_sparse_matrix_finds_the_closed_form(spec: str, n: int) -> None:
     topology = from_spec(spec, num_nodes=n)
     bare = without_formula(topology)

@@ -30,7 +30,7 @@ ONE_PEER = "one-peer-exponential"
         (ONE_PEER, 1600, 0.0486, 87, 87),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_gossip_needs_the_rounds_of_the_table(
     spec: str, n: int, rate: float, rounds: int, tuned: int
 ) -> None:
@@ -53,7 +53,7 @@ def test_gossip_needs_the_rounds_of_the_table(
         (ONE_PEER, 1600, 128, 62, 62),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_teleportation_needs_the_rounds_of_the_table(
     spec: str, n: int, k: int, rounds: int, tuned: int
 ) -> None:
@@ -96,7 +96,7 @@ def plain_search(topology: Topology, n: int | None, target: float) -> int:
         ("random-regular:3", 8, None, 0.05),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_search_misses_no_earlier_round(
     spec: str, k: int, n: int | None, target: float
 ) -> None:

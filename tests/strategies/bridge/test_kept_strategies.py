@@ -17,15 +17,15 @@ from flwr.server.workflow import DefaultWorkflow
 from flwr.serverapp import strategy as new
 from flwr.serverapp.strategy.strategy_utils import sample_nodes
 
-from common.apps import initial, quadratic_app
-from common.reference import by_examples, dense
-from flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
 from flwr_gossip import Gossip, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import SearchResult, TeleportationSearch
+from support.apps import initial, quadratic_app
+from support.flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
+from support.reference import by_examples, dense
 
 X0 = np.concatenate([array.ravel() for array in INITIAL])
 BOTH = pytest.mark.parametrize(
@@ -342,7 +342,7 @@ def test_an_own_choice_of_idle_nodes_stops_teleportation():
 # --- the search -------------------------------------------------------------------------------
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "over_peers"),
     [

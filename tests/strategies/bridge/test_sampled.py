@@ -7,9 +7,9 @@ import re
 import pytest
 from flwr.serverapp.strategy import FedAvg, Strategy
 
-from common.apps import Calls, play, quadratic_app
 from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free.errors import PlanError
+from support.apps import Calls, play, quadratic_app
 
 NODES = 12
 

@@ -7,7 +7,14 @@ import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord
 
-from common.apps import (
+from flwr_gossip import Teleportation
+from flwr_gossip.clients.exchange import fallback
+from flwr_gossip.server_free.errors import PeerUnreachable
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.strategies.control.machine.control import Control
+from flwr_gossip.strategies.nodes.arrivals import Arrivals
+from flwr_gossip.strategies.runtimes.deployment import Deployment
+from support.apps import (
     Calls,
     Crash,
     by_flower,
@@ -20,15 +27,8 @@ from common.apps import (
     quadratic_app,
     to_vector,
 )
-from common.reference import for_devices
-from flwr_gossip import Teleportation
-from flwr_gossip.clients.exchange import fallback
-from flwr_gossip.server_free.errors import PeerUnreachable
-from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.strategies.control.machine.control import Control
-from flwr_gossip.strategies.nodes.arrivals import Arrivals
-from flwr_gossip.strategies.runtimes.deployment import Deployment
-from superlink import wait_until
+from support.reference import for_devices
+from support.superlink import wait_until
 
 
 @pytest.mark.slow

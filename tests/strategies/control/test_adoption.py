@@ -17,7 +17,6 @@ import pytest
 from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import Crash, initial, to_vector
 from flwr_gossip.addons.privacy.client import budget as privacy
 from flwr_gossip.addons.resume.client import saved_rounds
 from flwr_gossip.addons.resume.server import adoption, earlier_order
@@ -32,7 +31,8 @@ from flwr_gossip.server_free.support.logs import size_text
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.control.grid import Stopwatch
 from flwr_gossip.strategies.nodes import joining
-from stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal, wait_until
+from support.apps import Crash, initial, to_vector
+from support.stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal, wait_until
 
 pytestmark = [pytest.mark.usefixtures("patient_probes", "running_clock"), pytest.mark.slow]
 

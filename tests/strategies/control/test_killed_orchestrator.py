@@ -11,7 +11,7 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.strategies import Gossip, serverless
-from stateful_sites import Killed, assert_same, deployed_sites, mortal
+from support.stateful_sites import Killed, assert_same, deployed_sites, mortal
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
 

@@ -22,18 +22,6 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Error, Message, MetricR
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import (
-    TIMEOUT_S,
-    CrashingApp,
-    initial,
-    local_update,
-    over_grpc,
-    peers,
-    quadratic_app,
-    to_vector,
-    unreachable_server,
-)
-from common.reference import dense
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.lease import has_lease, send_interim
 from flwr_gossip.server_free.errors import ModError, RosterError
@@ -53,6 +41,18 @@ from flwr_gossip.strategies.nodes.interims import Interims
 from flwr_gossip.strategies.nodes.joining import assemble
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
 from flwr_gossip.strategies.runtimes import deployment as runtime
+from support.apps import (
+    TIMEOUT_S,
+    CrashingApp,
+    initial,
+    local_update,
+    over_grpc,
+    peers,
+    quadratic_app,
+    to_vector,
+    unreachable_server,
+)
+from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -160,7 +160,7 @@ def test_the_initial_arrays_come_with_the_lease_and_are_not_kept(monkeypatch) ->
     assert result.traffic.bytes_through_server > 2 * model.nbytes
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("is_chosen", [False, True])
 def test_a_node_that_stays_idle_gets_no_initial_arrays(is_chosen: bool, monkeypatch) -> None:
     sizes, app = order_sizes(monkeypatch), ClientApp(mods=[gossip_mod])
@@ -378,7 +378,7 @@ def test_a_client_keeps_no_message_alive() -> None:
 @pytest.mark.parametrize(
     ("options", "lease_s", "num_leases"), [({"rounds_per_message": 2}, 600.0, 2), ({}, 0.0, 3)]
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_leases_end_together_between_two_rounds(options, lease_s, num_leases, monkeypatch) -> None:
     monkeypatch.setattr(terms, "LEASE_S", lease_s)
     with deployment(quadratic_app()) as grid:
@@ -465,7 +465,7 @@ def test_a_segment_that_flower_carries_after_a_cut_has_the_timeout_of_all_its_ro
     assert waits[0] == 2
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_leases_that_are_due_end_while_the_code_of_the_project_waits(monkeypatch) -> None:
     def wait_for_the_supernodes() -> None:
         with monkeypatch.context() as patch:
@@ -519,7 +519,7 @@ def test_a_crash_costs_one_message_and_the_node_gets_a_new_lease() -> None:
     assert grid.carried == [{JOIN: 1, LEASE: 2, "query": 1}, {JOIN: 1, LEASE: 1}]
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_node_that_crashes_outside_a_training_gets_its_private_layers_again(caplog) -> None:
     app, seen = ClientApp(mods=[gossip_mod]), []
 
@@ -626,7 +626,7 @@ def test_new_leases_do_not_wait_for_a_machine_that_has_died(monkeypatch, caplog)
 
 
 @pytest.mark.parametrize("max_workers", [1, 2])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_grid_with_fewer_workers_than_nodes_has_no_leases(max_workers: int) -> None:
     with peers(3) as hosts:
         options = over_grpc(hosts) | {"max_workers": max_workers}

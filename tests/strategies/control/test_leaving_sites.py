@@ -19,7 +19,6 @@ import pytest
 from flwr.app import MetricRecord
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import Calls, Crash, initial, over_grpc, peers, quadratic_app, to_vector
 from flwr_gossip.server_free.runs.reader import REMOVED, STOP, read_config, read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Teleportation, serverless
@@ -27,6 +26,7 @@ from flwr_gossip.strategies.loop import minimum
 from flwr_gossip.strategies.nodes import arrivals
 from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
 from flwr_gossip.strategies.runtimes.deployment import Deployment
+from support.apps import Calls, Crash, initial, over_grpc, peers, quadratic_app, to_vector
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes", "running_clock")]
 

@@ -20,7 +20,6 @@ from flwr.app import ArrayRecord, Context, Message, MetricRecord
 from flwr.serverapp.strategy import FedAvg
 from safetensors.numpy import load_file
 
-from common.apps import TIMEOUT_S, Calls, initial, play, quadratic_app, to_vector
 from flwr_gossip.clients import gossip_mod, last_model
 from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.clients.exchange.offers import Offers
@@ -36,8 +35,9 @@ from flwr_gossip.strategies.control.grid import Stopwatch, patch_of
 from flwr_gossip.strategies.control.machine import hearing, terms
 from flwr_gossip.strategies.control.machine.control import Control
 from flwr_gossip.strategies.runtimes.deployment import Deployment
-from message_fields import fields_of
-from superlink import SuperLink, hurry, superlink, wait_until
+from support.apps import TIMEOUT_S, Calls, initial, play, quadratic_app, to_vector
+from support.message_fields import fields_of
+from support.superlink import SuperLink, hurry, superlink, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes", "idle_clock")]
 

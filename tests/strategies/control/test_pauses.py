@@ -18,17 +18,6 @@ from flwr.serverapp.strategy import FedAvg
 from grpc import StatusCode
 from grpc.aio import AioRpcError, Metadata
 
-from common.apps import (
-    Calls,
-    by_flower,
-    initial,
-    local_update,
-    over_grpc,
-    peers,
-    quadratic_app,
-    to_vector,
-)
-from common.reference import dense
 from flwr_gossip.clients import assembly
 from flwr_gossip.clients.lease import pauses, serving
 from flwr_gossip.server_free import outages, quorum
@@ -47,7 +36,18 @@ from flwr_gossip.strategies.control.machine.terms import Terms
 from flwr_gossip.strategies.nodes import arrivals
 from flwr_gossip.strategies.nodes.pause_watch import PauseWatch
 from flwr_gossip.strategies.runtimes.deployment import Deployment
-from split_network import SERVER, SplitNetwork, split_network
+from support.apps import (
+    Calls,
+    by_flower,
+    initial,
+    local_update,
+    over_grpc,
+    peers,
+    quadratic_app,
+    to_vector,
+)
+from support.reference import dense
+from support.split_network import SERVER, SplitNetwork, split_network
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes", "idle_clock")]
 

@@ -9,7 +9,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from common.apps import (
+from flwr_gossip.clients.exchange.fallback import Fallback
+from flwr_gossip.server_free.peers.types import ModelId
+from flwr_gossip.strategies import Gossip
+from flwr_gossip.strategies.nodes import arrivals
+from support.apps import (
     Calls,
     Crash,
     initial,
@@ -20,11 +24,7 @@ from common.apps import (
     quadratic_app,
     to_vector,
 )
-from common.reference import dense
-from flwr_gossip.clients.exchange.fallback import Fallback
-from flwr_gossip.server_free.peers.types import ModelId
-from flwr_gossip.strategies import Gossip
-from flwr_gossip.strategies.nodes import arrivals
+from support.reference import dense
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes")]
 

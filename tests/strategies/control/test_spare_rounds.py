@@ -13,7 +13,14 @@ import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import (
+from flwr_gossip.clients.lease import serving
+from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
+from flwr_gossip.strategies.planning.renewal import Renewal
+from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
+from flwr_gossip.strategies.runtimes.deployment import Deployment
+from support.apps import (
     Calls,
     by_flower,
     initial,
@@ -23,15 +30,8 @@ from common.apps import (
     quadratic_app,
     to_vector,
 )
-from common.reference import dense
-from flwr_gossip.clients.lease import serving
-from flwr_gossip.server_free.runs import read_run
-from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.strategies.planning.renewal import Renewal
-from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
-from flwr_gossip.strategies.runtimes.deployment import Deployment
-from split_network import SERVER, SplitNetwork, split_network
+from support.reference import dense
+from support.split_network import SERVER, SplitNetwork, split_network
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes", "idle_clock")]
 

@@ -17,18 +17,6 @@ import pytest
 from flwr.app import ConfigRecord, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import (
-    Calls,
-    Crash,
-    by_flower,
-    initial,
-    local_update,
-    over_grpc,
-    peers,
-    quadratic_app,
-    to_vector,
-)
-from common.reference import dense
 from flwr_gossip.clients.lease import reporter
 from flwr_gossip.server_free.errors import NoNodesLeft, RosterError
 from flwr_gossip.server_free.messages import RECORD, MissingModel
@@ -42,6 +30,18 @@ from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverle
 from flwr_gossip.strategies.control.machine import terms
 from flwr_gossip.strategies.nodes import arrivals
 from flwr_gossip.strategies.runtimes.deployment import Deployment
+from support.apps import (
+    Calls,
+    Crash,
+    by_flower,
+    initial,
+    local_update,
+    over_grpc,
+    peers,
+    quadratic_app,
+    to_vector,
+)
+from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
 

@@ -318,7 +318,6 @@ def lines_until(process: subprocess.Popen[str], text: str, within_s: float = END
     return "".join(seen)
 
 
-@pytest.mark.integration
 @pytest.mark.slow
 def test_a_real_supernode(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """It takes the options, tries a SuperLink that is not there, and stops when told to."""
@@ -346,7 +345,6 @@ def test_a_real_supernode(start: Start, monkeypatch: pytest.MonkeyPatch) -> None
     assert not re.search(r'File ".*(clients|server_free|flwr_gossip)/', errors)
 
 
-@pytest.mark.integration
 @pytest.mark.slow
 def test_a_real_supernode_that_refuses_its_options(start: Start) -> None:
     process = start(
@@ -369,7 +367,7 @@ def test_a_real_supernode_that_refuses_its_options(start: Start) -> None:
         ("watch", ["RUN is the folder that a run prints"]),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_help_says_what_the_arguments_are_and_which_extra_is_needed(
     command: str, says: list[str]
 ) -> None:
@@ -383,7 +381,7 @@ def test_help_says_what_the_arguments_are_and_which_extra_is_needed(
 @pytest.mark.parametrize(
     "command", ["peer", "supernode", "simulate", "convert", "topology", "report", "watch"]
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_help_fills_the_lines_of_a_narrow_terminal(
     command: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

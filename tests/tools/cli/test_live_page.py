@@ -18,7 +18,7 @@ import pytest
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.runs.pending import PendingSegment, write_pending
 from flwr_gossip.tools.cli.web import serve_report
-from run_samples import write_sample
+from support.run_samples import write_sample
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.tools.cli.app import app
-from simulated_apps import run_app_in_process, run_command
+from support.simulated_apps import run_app_in_process, run_command
 
 
 @pytest.fixture(autouse=True)

@@ -130,7 +130,7 @@ def table(lines: list[str]) -> list[str]:
 @pytest.mark.parametrize(
     ("api", "strategy"), [("new", "FedAvg"), ("new", "serverless"), ("old", "FedAvg")]
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_each_round_is_a_row_with_the_simulated_time(
     api: str, strategy: str, simulate: Simulate, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from flwr_gossip.server_free.runs.reader import RunConfig
 from flwr_gossip.server_free.runs.writer import RunFolder, RunWriter
 from flwr_gossip.tools.cli.app import app
-from run_samples import sample_config, write_sample
+from support.run_samples import sample_config, write_sample
 
 RUNNING = replace(sample_config(), status="running", ended=None)
 Start = Callable[..., Path]

@@ -141,7 +141,7 @@ def test_sizes_are_short(count: float, text: str) -> None:
 
 
 @pytest.mark.parametrize("num_nodes", [1, 2, 7])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_any_number_of_nodes_gets_advice(num_nodes: int) -> None:
     assert "strategy = " in run("--nodes", str(num_nodes))
 

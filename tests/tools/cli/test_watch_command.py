@@ -21,7 +21,7 @@ from flwr_gossip.server_free.runs.reader import CONFIG, RunConfig
 from flwr_gossip.server_free.runs.rows import EndRow, Row
 from flwr_gossip.server_free.runs.writer import RunFolder, RunWriter
 from flwr_gossip.tools.cli.app import app
-from run_samples import sample_config, sample_rows, write_sample, write_simulated
+from support.run_samples import sample_config, sample_rows, write_sample, write_simulated
 
 # A shell lets programs in the background ignore Ctrl-C, and the tests may be one.
 PROGRAM = """

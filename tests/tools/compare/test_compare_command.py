@@ -25,8 +25,8 @@ from flwr_gossip.tools.compare.trials import Trials
 from flwr_gossip.tools.compare.values import CONVERTED, OWN, Entrant, Goal, Mixing, Trial
 from flwr_gossip.tools.compare.wording import code_of
 from flwr_gossip.tools.convert.planning import plan_conversion
-from source_tree import ROOT
-from styled_projects import styled_project
+from support.source_tree import ROOT
+from support.styled_projects import styled_project
 
 COMMAND = [sys.executable, "-m", "flwr_gossip.tools.cli"]
 NODES = 6

@@ -35,7 +35,7 @@ from flwr_gossip.tools.compare.values import (
 from flwr_gossip.tools.compare.wording import code_of, name_of
 from flwr_gossip.tools.report import read_all
 from flwr_gossip.tools.report.race import race_of
-from report_pages import write_on_network
+from support.report_pages import write_on_network
 
 NODES = 8
 FEDAVG = StrategyFacts(

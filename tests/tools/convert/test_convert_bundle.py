@@ -16,8 +16,8 @@ from flwr_gossip.tools.cli.new import new_app
 from flwr_gossip.tools.convert.command import convert_app
 from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.scripts.old_bundles import warn_of_old_bundle
-from script_projects import write
-from source_tree import ROOT
+from support.script_projects import write
+from support.source_tree import ROOT
 
 pytestmark = pytest.mark.filterwarnings("ignore:GitWildMatchPattern")  # from Flower's builder
 

@@ -14,7 +14,7 @@ from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.convert import conversion
 from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.planning import plan_conversion
-from simulated_apps import run_app_in_process
+from support.simulated_apps import run_app_in_process
 
 PROJECT = """\
 [project]
@@ -253,7 +253,7 @@ def test_the_strategy_is_wrapped_where_it_is_used(code: str, tmp_path: Path) -> 
         "ServerAppComponents(Server(client_manager=SimpleClientManager()), config)",
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_converted_server_fn_trains_without_a_server(
     returned: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

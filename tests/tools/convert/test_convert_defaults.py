@@ -10,8 +10,8 @@ from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.convert.old_flower import _missing
 from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.planning import plan_conversion
-from script_projects import write
-from simulated_apps import run_app_in_process
+from support.script_projects import write
+from support.simulated_apps import run_app_in_process
 
 PROJECT = """\
 [project]

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.convert.packaging import dependency
-from script_projects import write
+from support.script_projects import write
 
 SERVER = "import flwr as fl\nfl.server.start_server()\n"
 CLIENT = "import flwr as fl\nfl.client.start_client(client=None)\n"

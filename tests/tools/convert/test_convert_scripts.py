@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from flwr_gossip.clients.cli.convert import convert_app, plan_conversion
-from script_projects import PAIR, SIMULATED, SIMULATION, by_hand, write
-from simulated_apps import run_app_in_process
+from support.script_projects import PAIR, SIMULATED, SIMULATION, by_hand, write
+from support.simulated_apps import run_app_in_process
 
 SERVER = "import flwr as fl\nfl.server.start_server()\n"
 HEAD = "import os, sys, click, flwr as fl\n"

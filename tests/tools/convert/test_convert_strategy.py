@@ -7,7 +7,6 @@ import pytest
 from flwr.server.strategy import FedAvg
 from safetensors.numpy import load_file
 
-from common.reference import dense
 from flwr_gossip import Gossip, serverless
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
@@ -16,9 +15,10 @@ from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.planning import plan_conversion
 from flwr_gossip.tools.scripts.apps import _wrapped
-from script_projects import write
-from simulated_apps import run_app_in_process, run_command
-from styled_projects import MESSAGE_CLIENT, MESSAGE_SERVER, STYLES, app_with, styled_project
+from support.reference import dense
+from support.script_projects import write
+from support.simulated_apps import run_app_in_process, run_command
+from support.styled_projects import MESSAGE_CLIENT, MESSAGE_SERVER, STYLES, app_with, styled_project
 
 NODES, ROUNDS = 6, 3
 SAMPLED, AUTO = 'num_active="sampled"', 'average_every="auto"'

@@ -10,7 +10,7 @@ from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.cli.node_configs import node_configs
 from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.planning import plan_conversion
-from script_projects import write
+from support.script_projects import write
 
 PROJECT = """
 [project]

@@ -9,7 +9,7 @@ import pytest
 from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.packaging.poetry import specifier
 from flwr_gossip.tools.convert.packaging.project_table import with_project_table
-from script_projects import write
+from support.script_projects import write
 
 LIST = "# ours\nnumpy>=1.26  # arrays\n\npandas[excel] \\\n  ==2.2.0\ntqdm; os_name == 'nt'\n"
 LISTED = ["numpy>=1.26", "pandas[excel]  ==2.2.0", "tqdm; os_name == 'nt'"]

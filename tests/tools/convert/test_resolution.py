@@ -9,7 +9,7 @@ import pytest
 from flwr_gossip.tools.convert.command import convert_app
 from flwr_gossip.tools.convert.packaging import dependency, resolution
 from flwr_gossip.tools.convert.packaging.resolution import resolve
-from script_projects import write
+from support.script_projects import write
 
 SCRIPTS = {
     "server.py": "import flwr as fl\nfl.server.start_server()\n",

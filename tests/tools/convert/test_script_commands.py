@@ -9,8 +9,8 @@ import pytest
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.planning import plan_conversion
-from script_projects import write
-from simulated_apps import run_app_in_process
+from support.script_projects import write
+from support.simulated_apps import run_app_in_process
 
 SERVER = "import flwr as fl\nfl.server.start_server()\n"
 CLIENT = "import os, sys, flwr as fl\nfl.client.start_client(client=None)\n"

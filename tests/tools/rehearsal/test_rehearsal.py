@@ -19,8 +19,6 @@ from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import Calls, by_flower, initial, over_grpc, peers, play, quadratic_app, to_vector
-from flower_projects import EVERYWHERE, Project
 from flwr_gossip.clients import evaluation, gossip_mod, reports
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record
@@ -40,6 +38,8 @@ from flwr_gossip.strategies.records import run_log
 from flwr_gossip.strategies.runtimes import deployment
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.rehearsal import rehearsal
+from support.apps import Calls, by_flower, initial, over_grpc, peers, play, quadratic_app, to_vector
+from support.flower_projects import EVERYWHERE, Project
 
 NODES, ROUNDS = 6, 40
 
@@ -157,7 +157,7 @@ class ByRound(Gossip):
         (ByRound, {}),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_start_of_a_process_is_not_charged_to_every_evaluation(
     kind: type[Gossip], options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -214,7 +214,7 @@ def test_a_callback_of_serverless_adds_no_traffic_between_the_nodes() -> None:
 @EVERYWHERE
 @pytest.mark.usefixtures("running_clock", "patient_probes")
 @pytest.mark.parametrize("fraction", [1.0, 0.5])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_traffic_of_a_strategy_that_orders_each_step(fraction: float, over_peers: bool) -> None:
     def run(**options: Any) -> Any:
         project = Project(rounds=3, initial=[np.ones(30_000)], over_peers=over_peers)
@@ -300,7 +300,7 @@ def test_combinations_that_make_no_sense_are_refused() -> None:
 
 
 @pytest.mark.parametrize(("topology", "is_advised"), [("complete", True), ("ring", False)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_updates_are_advised_only_for_an_exact_average(
     topology: str, is_advised: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

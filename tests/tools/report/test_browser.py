@@ -8,10 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from browser import CHROMIUM, Browser
 from flwr_gossip.tools.report import read_all, write_report
-from report_pages import HOSTILE, write_eventful, write_fedavg, write_hostile, write_on_network
-from run_samples import sample_config, write_sample, write_simulated
+from support.browser import CHROMIUM, Browser
+from support.report_pages import (
+    HOSTILE,
+    write_eventful,
+    write_fedavg,
+    write_hostile,
+    write_on_network,
+)
+from support.run_samples import sample_config, write_sample, write_simulated
 
 pytestmark = [
     pytest.mark.slow,

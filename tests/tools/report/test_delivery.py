@@ -79,7 +79,7 @@ def ordered(**options: Any) -> Any:
     return serverless(FedAvg(fraction_train=0.5), **options)
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("at_server", [True, False])
 @pytest.mark.parametrize("make", [ring, teleportation, planned, ordered])
 def test_the_arrival_is_the_end_of_a_run_that_stops_there(

@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 from flwr_gossip.server_free.runs.rows import EndRow
 from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.report import page, read_all
-from report_pages import page_of, parsed, write_fedavg, write_hostile
-from run_samples import sample_config, write_sample
+from support.report_pages import page_of, parsed, write_fedavg, write_hostile
+from support.run_samples import sample_config, write_sample
 
 
 def call(*arguments: object) -> tuple[int, str]:

@@ -11,8 +11,6 @@ import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import Calls, Crash, play, quadratic_app
-from flower_projects import Project
 from flwr_gossip.server_free.messages import SITS_OUT, MissingModel
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeerClient
 from flwr_gossip.server_free.peers.types import Kind
@@ -27,8 +25,10 @@ from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, s
 from flwr_gossip.tools.report import page, read_all
 from flwr_gossip.tools.report.activity import ABSENT, FAILED, IDLE, TRAINED, activity_of
 from flwr_gossip.tools.report.graph import graph_of
-from report_pages import HOSTILE, page_of, rows_of, write_fedavg
-from run_samples import sample_config, write_sample
+from support.apps import Calls, Crash, play, quadratic_app
+from support.flower_projects import Project
+from support.report_pages import HOSTILE, page_of, rows_of, write_fedavg
+from support.run_samples import sample_config, write_sample
 
 JUMP = "only the last point is the mean model"
 
@@ -83,7 +83,7 @@ def fetched(monkeypatch):
         (Teleportation, [4], 6, 9),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_edges_and_cells_are_those_of_the_run(kind, arguments, nodes, rounds, fetched, tmp_path):
     calls = Calls()
     result = play(kind(*arguments, folder=tmp_path), quadratic_app(calls), nodes, rounds)

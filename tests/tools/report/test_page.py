@@ -11,8 +11,8 @@ import pytest
 
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.tools.report import page, read_all
-from report_pages import HOSTILE, page_of, parsed, rows_of, write_fedavg, write_hostile
-from run_samples import sample_config, write_sample, write_simulated
+from support.report_pages import HOSTILE, page_of, parsed, rows_of, write_fedavg, write_hostile
+from support.run_samples import sample_config, write_sample, write_simulated
 
 
 @pytest.fixture(scope="module")

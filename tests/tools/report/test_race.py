@@ -27,8 +27,8 @@ from flwr_gossip.tools.report.charts import colors, draw
 from flwr_gossip.tools.report.race import Race, race_of
 from flwr_gossip.tools.report.simulated_network import assumptions
 from flwr_gossip.tools.report.verdicts import failures
-from report_pages import parsed, rows_of, write_fedavg, write_on_network
-from run_samples import sample_config, write_sample
+from support.report_pages import parsed, rows_of, write_fedavg, write_on_network
+from support.run_samples import sample_config, write_sample
 
 
 def race(root: Path, gossip: dict[str, Any], target: str | None = None, **fedavg: Any) -> Race:

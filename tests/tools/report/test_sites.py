@@ -30,8 +30,8 @@ from flwr_gossip.tools.report.sites import (
     sites,
 )
 from flwr_gossip.tools.report.verdicts import remarks, verdict
-from report_pages import page_of, rows_of, write_fedavg
-from run_samples import sample_config, write_sample
+from support.report_pages import page_of, rows_of, write_fedavg
+from support.run_samples import sample_config, write_sample
 
 
 def write_pair(

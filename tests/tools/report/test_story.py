@@ -14,8 +14,15 @@ from flwr_gossip.tools.report.charts import draw
 from flwr_gossip.tools.report.faults import failures
 from flwr_gossip.tools.report.story import MAX_LANES, story_of
 from flwr_gossip.tools.report.verdicts import odd_nodes, problems
-from report_pages import HOSTILE, parsed, rows_of, write_eventful, write_fedavg, write_on_network
-from run_samples import sample_config, write_sample
+from support.report_pages import (
+    HOSTILE,
+    parsed,
+    rows_of,
+    write_eventful,
+    write_fedavg,
+    write_on_network,
+)
+from support.run_samples import sample_config, write_sample
 
 
 @pytest.fixture(scope="module")

@@ -23,8 +23,8 @@ from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.tools.report import Reading, page, read_all
 from flwr_gossip.tools.report.verdicts import nodes_below, odd_nodes, problems, remarks, verdict
-from report_pages import write_fedavg
-from run_samples import sample_config, write_sample
+from support.report_pages import write_fedavg
+from support.run_samples import sample_config, write_sample
 
 GOOD = (0.95, 0.96, 0.95, 0.94)
 

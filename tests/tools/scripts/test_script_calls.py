@@ -11,7 +11,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.support.tracebacks import with_place
 from flwr_gossip.strategies import serverless
 from flwr_gossip.tools.scripts import apps
-from script_projects import write
+from support.script_projects import write
 
 HEAD = """
 import json, sys, threading

@@ -10,8 +10,8 @@ from flwr.common import parameters_to_ndarrays
 from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.planning import plan_conversion
-from script_projects import restarted, write
-from simulated_apps import run_app_in_process
+from support.script_projects import restarted, write
+from support.simulated_apps import run_app_in_process
 
 HEAD = """
 import multiprocessing, threading
@@ -70,7 +70,7 @@ def plan(folder, files, child="threading.Thread"):
 
 @pytest.mark.parametrize("child", ["threading.Thread", "multiprocessing.Process"])
 @pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_each_node_runs_one_child_of_the_same_split(tmp_path, layout, child):
     conversion = plan(tmp_path, LAYOUTS[layout], child)
     assert (dict(conversion.obstacles), conversion.num_nodes) == ({}, 3)

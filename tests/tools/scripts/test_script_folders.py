@@ -8,7 +8,7 @@ from flwr.cli.build import build_fab_from_disk
 from flwr.cli.install import install_from_fab
 
 from flwr_gossip.server_free.errors import PlanError
-from script_projects import restarted, write
+from support.script_projects import restarted, write
 
 PROJECT = """
 [project]
@@ -64,7 +64,7 @@ def read(app, of_run="", of_node=None):
     "path",
     ["'a.csv'", BESIDE, "loader.FILE", "reader.FILE", "sys.argv[0], '..', 'a.csv').resolve("],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_files_are_found_in_project_dir(tmp_path, path):
     app = installed(tmp_path, path)
     (tmp_path / "project/tools/loader.py").write_text("raise SystemExit('not of this run')")

@@ -11,7 +11,7 @@ from flwr_gossip.clients import Scripts, gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import serverless
 from flwr_gossip.tools.scripts import randomness
-from script_projects import restarted, write
+from support.script_projects import restarted, write
 
 CLIENT = """
 import random

@@ -19,7 +19,7 @@ from flwr_gossip.strategies import serverless
 from flwr_gossip.tools.scripts import apps
 from flwr_gossip.tools.scripts.folders import Folders
 from flwr_gossip.tools.scripts.process import Process
-from script_projects import PAIR, SIMULATED, SIMULATION, by_hand, write
+from support.script_projects import PAIR, SIMULATED, SIMULATION, by_hand, write
 
 COMMANDS = {"server-command": "server.py", "client-command": "client.py --site {partition-id+1}"}
 ALONE = {"server-command": "main.py"}

@@ -23,7 +23,7 @@ from flwr_gossip.server_free.peers.own_keys import KEY_FILE
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, ModelId, RunContext
 from flwr_gossip.server_free.reachability import RelayAccess
-from proxies import Nat
+from support.proxies import Nat
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -90,7 +90,7 @@ def test_one_handshake_challenge_and_test_of_the_route_serve_all_rounds(
 
 
 @pytest.mark.parametrize("change", ["own key", "holder's key", "address"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_connection_that_no_longer_fits_is_not_used(
     pair: Pair, tmp_path: Path, change: str
 ) -> None:

@@ -18,9 +18,6 @@ import grpc
 import numpy as np
 import pytest
 
-from common.attacks.orders import Middleman
-from common.offices import Office
-from common.tunnels import running_relay
 from flwr_gossip.server_free.errors import PeerError, PeerUnreachable, WireError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers import wire
@@ -39,7 +36,10 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tunnel import server, site
 from flwr_gossip.server_free.peers.types import WIRE_VERSION, ModelId, RunContext
 from flwr_gossip.server_free.reachability import Relayed
-from proxies import Nat, free_port
+from support.attacks.orders import Middleman
+from support.offices import Office
+from support.proxies import Nat, free_port
+from support.tunnels import running_relay
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -241,7 +241,7 @@ def test_a_line_returns_without_waiting_for_an_attempt_from_the_outage(
 
 
 @pytest.mark.usefixtures("hasty", "far")
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("mishap", ["none", "forget"])
 def test_a_large_order_takes_several_connections_and_keeps_its_place(
     stack: ExitStack, mishap: str, monkeypatch: pytest.MonkeyPatch
@@ -265,7 +265,7 @@ def test_a_large_order_takes_several_connections_and_keeps_its_place(
 
 
 @pytest.mark.usefixtures("far")
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_stripes_arrive_if_the_first_must_wait_for_the_connections_of_the_others(
     stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -28,13 +28,13 @@ from flwr.common.constant import ErrorCode
 from flwr.common.serde import message_from_proto, message_to_proto
 from flwr.proto.message_pb2 import Message as ProtoMessage
 
-from common.bad_lines import Line, Network
-from common.workers import rss_bytes
 from flwr_gossip.clients.user.records import records_of
 from flwr_gossip.server_free.files import TemporaryFolder
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
 from harness.local_processes import free_port
+from support.bad_lines import Line, Network
+from support.workers import rss_bytes
 
 __all__ = ["Machine", "MakeApp", "ProcessGrid", "machines", "usage"]
 

@@ -35,7 +35,7 @@ from harness.local_processes import (
     start,
     tail,
 )
-from harness.local_servers import (
+from support.local_servers import (
     Certificates,
     SuperLink,
     Value,

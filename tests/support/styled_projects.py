@@ -1,6 +1,6 @@
 """One tiny unconverted project for six nodes, in each of Flower's styles."""
 
-from script_projects import write
+from support.script_projects import write
 
 PROJECT = """\
 [project]

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from harness.services import NGINX, NO_NGINX
+from support.services import NGINX, NO_NGINX
 
 
 def require_nginx() -> None:

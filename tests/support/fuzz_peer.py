@@ -1,6 +1,6 @@
 """Send malformed requests to a real peer process, and check that it survives.
 
-    python benchmarks/fuzz_peer.py --runs 10000
+    python tests/support/fuzz_peer.py --runs 10000
 
 The inputs cover every method of both services, over gRPC and as raw bytes: random bytes, damaged
 valid requests, hostile names, numbers and shapes, huge declared lengths, invalid tokens, and
@@ -38,7 +38,6 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
-from common.workers import peak_bytes, rss_bytes
 from flwr_gossip.server_free.arrays.serialization import Chunk, Decoder
 from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
@@ -47,6 +46,7 @@ from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.peers.wire import pack, unpack
+from support.workers import peak_bytes, rss_bytes
 
 KEY = b"k" * 32
 GOOD = ModelId(1, 0, 0)

@@ -2,7 +2,7 @@
 
 ``hostile.py`` starts this file as a process for each run:
 
-    python benchmarks/common/attacks/strangers.py BEHAVIOUR HOST:PORT RECORDED
+    python tests/support/attacks/strangers.py BEHAVIOUR HOST:PORT RECORDED
 
 It prints a line when the attack is under way, and ends when its input is closed or after
 ``LIMIT_S``. RECORDED is a request, in hex, that a member of another run has already used.

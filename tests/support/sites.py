@@ -7,12 +7,12 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from harness import firewalls
-from harness.local_flower import Certificates, Program, SuperLink, Value, superlink, supernode
 from harness.local_processes import private_folder, program_path, read, start
-from harness.local_servers import READY_S, environment
-from harness.machines import Machine, Machines
-from harness.services import issue
+from support import firewalls
+from support.local_flower import Certificates, Program, SuperLink, Value, superlink, supernode
+from support.local_servers import READY_S, environment
+from support.machines import Machine, Machines
+from support.services import issue
 
 PEER_PORT, RELAY_PORT = 9400, 9443
 

@@ -30,7 +30,7 @@ from flwr_gossip.server_free.runs.verdict import Verdict
 from flwr_gossip.server_free.simulation.network.description import described
 from flwr_gossip.server_free.simulation.network.networks import Network
 from flwr_gossip.tools.report import page, read_all
-from run_samples import sample_config, sample_rows, write_sample
+from support.run_samples import sample_config, sample_rows, write_sample
 
 HOSTILE = "<script>alert(1)</script>\"'&\x07\ud800$x_1$]]>"
 """A name that would run a script, end a tag or break the encoding if it were not escaped."""

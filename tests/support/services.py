@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from string import Template
 
-from harness.local_flower import Certificates, SuperLink, register
 from harness.local_processes import LocalError, Program, read, start
-from harness.local_servers import ONE_PORT, QUIET, environment
+from support.local_flower import Certificates, SuperLink, register
+from support.local_servers import ONE_PORT, QUIET, environment
 
-EXAMPLE = Path(__file__).resolve().parents[1] / "multi_machine"
+EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "multi_machine"
 SYSTEMD_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
 NGINX = shutil.which("nginx") or shutil.which("nginx", path=SYSTEMD_PATH)
 NO_NGINX = "nginx is not installed: apt-get install nginx"

@@ -1,6 +1,6 @@
 """Send malformed messages to a relay on loopback, and check that it survives.
 
-    python benchmarks/fuzz_relay.py --runs 10000
+    python tests/support/fuzz_relay.py --runs 10000
 
 The inputs are random bytes outside and inside TLS, wrong lengths, deep nesting, and messages with
 damaged bytes or with fields of the wrong type or size. They come as a connection's first message,
@@ -29,11 +29,11 @@ from typing import Any
 
 import msgspec
 
-from common.tunnels import Relay, echo_site, open_tunnel, running_relay, who_answers
 from flwr_gossip.server_free.peers.tunnel import protocol
 from flwr_gossip.server_free.peers.tunnel.connection import Connection
 from flwr_gossip.server_free.peers.tunnel.protocol import Accepted, Answer, Hold, Read, Rejected
 from flwr_gossip.server_free.support.logs import LOGGER
+from support.tunnels import Relay, echo_site, open_tunnel, running_relay, who_answers
 
 HARMLESS = {"refused", "closed"}
 ODD = (None, True, -1, 1 << 63, 1e308, "", "\0", "x" * 300, b"", b"x" * 33, [], [[]], {}, {"": 0})

@@ -7,11 +7,11 @@ from collections.abc import Callable, Collection, Mapping
 import numpy as np
 from numpy.typing import ArrayLike
 
-from common.reference import Code, Train, Vector, choco, dense, with_algorithm
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.compression import Codec, compress, decompress
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.support.rng import random_words
+from support.reference import Code, Train, Vector, choco, dense, with_algorithm
 
 __all__ = ["reference"]
 

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from harness import machines
 from harness.local_processes import read, start
-from harness.machines import Machine, add_namespace, configure
+from support import machines
+from support.machines import Machine, add_namespace, configure
 
 # All private networks have the same addresses, as those of most homes do.
 GATEWAY, INSIDE = "192.168.1.1", "192.168.1.2"

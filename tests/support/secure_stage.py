@@ -19,7 +19,6 @@ import numpy as np
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from common.apps import Crash, CrashingApp, over_grpc, play
 from flwr_gossip.addons.secure.client.transport import Purpose, Transport
 from flwr_gossip.addons.secure.protocol import Step, Turn
 from flwr_gossip.clients import gossip_mod
@@ -28,6 +27,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.network_service import NetworkService
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 from flwr_gossip.strategies import serverless
+from support.apps import Crash, CrashingApp, over_grpc, play
 
 __all__ = ["Death", "LostCalls", "dying", "losing_calls", "members_by_round", "own_peers"]
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 
-from common.fault_stage import Fault
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
+from support.fault_stage import Fault
 
 __all__ = ["DEADLINE_S", "ROUNDS", "SCENARIOS", "Scenario"]
 

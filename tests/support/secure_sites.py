@@ -4,8 +4,8 @@ from contextlib import ExitStack, contextmanager
 
 import numpy as np
 
-from common.apps import initial, local_update, to_vector
 from flwr_gossip.server_free.peers.server.host import PeerHost
+from support.apps import initial, local_update, to_vector
 
 
 @contextmanager

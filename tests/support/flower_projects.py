@@ -13,9 +13,9 @@ from flwr.clientapp import ClientApp
 from flwr.server import Server, ServerAppComponents, ServerConfig, SimpleClientManager
 from flwr.serverapp import ServerApp
 
-from common.apps import CrashingApp, over_grpc, peers
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
+from support.apps import CrashingApp, over_grpc, peers
 
 SIZES = [10, 300, 25, 70, 5, 140]
 INITIAL = [np.linspace(-1.0, 1.0, 6).reshape(2, 3), np.zeros(2)]

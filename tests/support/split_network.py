@@ -11,7 +11,7 @@ from flwr_gossip.server_free.messages import JoinReply
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import RunContext
-from proxies import Nat
+from support.proxies import Nat
 
 SERVER = -1
 

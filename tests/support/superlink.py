@@ -14,8 +14,6 @@ import pytest
 from flwr.app import Error, Message
 from flwr.clientapp import ClientApp
 
-from common.apps import TIMEOUT_S, over_grpc
-from common.bad_lines import Line, Network
 from flwr_gossip.server_free.flower_internals import ErrorCode, unavailable
 from flwr_gossip.server_free.messages import RECORD, JoinReply
 from flwr_gossip.server_free.peers.orders import line, service, stream
@@ -25,6 +23,8 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies.control import keeper
 from flwr_gossip.strategies.control.machine import control, hearing, lease, terms
+from support.apps import TIMEOUT_S, over_grpc
+from support.bad_lines import Line, Network
 
 OFFLINE_S = 1.6
 """The time after which the SuperLink misses a node that is cut off."""

@@ -16,7 +16,6 @@ import numpy as np
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 
-from common.apps import Crash, CrashingApp, initial, local_update, over_grpc, to_record, to_vector
 from flwr_gossip.addons.resume.server.checkpoint import Checkpoint
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange import Exchange
@@ -30,6 +29,7 @@ from flwr_gossip.strategies import GossipResult
 from flwr_gossip.strategies.loop.carrier import MessageCarrier
 from flwr_gossip.strategies.loop.segment_metrics import SegmentMetrics
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
+from support.apps import Crash, CrashingApp, initial, local_update, over_grpc, to_record, to_vector
 
 PATIENCE_S = 100.0
 

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
-from common.tunnels import running_relay
 from flwr_gossip.server_free.peers.addresses import parse_host_port
 from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.tunnel.connection import Connection, cancel, race, serve
-from proxies import free_port
+from support.proxies import free_port
+from support.tunnels import running_relay
 
 
 class TappedRelay:

@@ -1,6 +1,6 @@
 """Writes a sample of everything that this version stores, for all later versions to open.
 
-    python tests/stored_data.py
+    python tests/support/stored_data.py
 
 This adds ``compatibility/stored/VERSION.tar.xz`` and an entry in ``versions.json`` beside it. The
 archive's ``expected.json`` has the right results, as computed by the version that wrote it. Its
@@ -38,9 +38,9 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.strategies import serverless
-from own_rules_kit import Bent, at_random
+from support.own_rules_kit import Bent, at_random
 
-STORED = Path(__file__).parent / "compatibility" / "stored"
+STORED = Path(__file__).parents[1] / "compatibility" / "stored"
 NODES = 4
 SAVED = 4
 """The round of the checkpoints. Their runs die in the segment after it."""

@@ -12,10 +12,10 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from harness import firewalls
 from harness.local_processes import Program, processes_of, program_path, read, start
-from harness.machines import Machine
-from harness.sites import PEER_PORT
+from support import firewalls
+from support.machines import Machine
+from support.sites import PEER_PORT
 
 READY_S = 300.0
 CALL_S = 900.0

@@ -25,9 +25,6 @@ from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordD
 from flwr.clientapp import ClientApp
 from numpy.typing import NDArray
 
-from common.apps import Vector, local_update
-from common.process_grid import Machine, ProcessGrid, machines
-from common.reference import weights
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.files import write_whole
 from flwr_gossip.server_free.messages import MissingModel
@@ -36,6 +33,9 @@ from flwr_gossip.server_free.peers.client.deadlines import FetchDeadline
 from flwr_gossip.server_free.peers.types import FetchTimeouts, ModelId
 from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.strategies import GossipResult
+from support.apps import Vector, local_update
+from support.process_grid import Machine, ProcessGrid, machines
+from support.reference import weights
 
 __all__ = ["Fault", "Stage", "difference", "initial", "replay", "staged", "traces"]
 

@@ -18,7 +18,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness.cables import Cable, new_end
+from support.cables import Cable, new_end
 
 COMMAND_S = 20.0
 CLONE_NEWNET = 0x40000000

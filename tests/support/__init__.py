@@ -1,0 +1,1 @@
+"""Support for the tests and benchmarks: the reference, apps, fuzzers and test deployments."""
