@@ -57,7 +57,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import a file that is slow as a whole for ``make test``, which may lack its packages."""
+    """Keep ``make test`` from importing files that are slow as a whole; they may need torch."""
     if config.getoption("markexpr") != "not slow" or not collection_path.match("test_*.py"):
         return None
     marks = re.search(r"(?ms)^pytestmark = .*?\n\n", collection_path.read_text())
