@@ -36,8 +36,8 @@ from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Settings, Teleportation, TeleportationSearch, serverless
 from flwr_gossip.strategies.runtimes.shared_peer import SharedPeer
 from flwr_gossip.strategies.settings import Options
+from own_rules_kit import Bent
 from support.apps import Calls, over_grpc, peers, play, quadratic_app, to_vector
-from support.own_rules_kit import Bent
 
 NODES, ROUNDS = 4, 3
 NETWORK = Network(upload_bytes_per_s=100, latency_s=0.1, message_s=1.0)

@@ -21,6 +21,7 @@ from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.plans import Plan, holders
 from flwr_gossip.server_free.simulation import Network, OnlineTrace
+from own_rules_kit import Bent
 from support import reference
 from support.apps import (
     Calls,
@@ -32,7 +33,6 @@ from support.apps import (
     peers,
     play,
 )
-from support.own_rules_kit import Bent
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 

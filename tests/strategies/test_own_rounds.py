@@ -13,9 +13,9 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.simulation import Network
+from own_rules_kit import Bent, RandomSchedule, at_random, bent, recomputed, with_schedule
 from support.apps import Calls, initial, over_grpc, peers, play, quadratic_app, to_vector
 from support.apps import local_update as update
-from support.own_rules_kit import Bent, RandomSchedule, at_random, bent, recomputed, with_schedule
 from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")

@@ -20,9 +20,9 @@ from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.server_free.schedules import AllActive, Chosen
 from flwr_gossip.server_free.simulation import Network, OnlineTrace
 from flwr_gossip.server_free.simulation.vectorized.planners import plan_of
+from own_rules_kit import Bent, RandomSchedule, with_schedule
 from support.apps import Calls, initial, over_grpc, peers, play, quadratic_app, to_vector
 from support.apps import local_update as update
-from support.own_rules_kit import Bent, RandomSchedule, with_schedule
 from support.reference import dense
 from support.simulated_apps import run_command
 

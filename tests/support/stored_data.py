@@ -38,7 +38,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.strategies import serverless
-from support.own_rules_kit import Bent, at_random
+from own_rules_kit import Bent, at_random
 
 STORED = Path(__file__).parents[1] / "compatibility" / "stored"
 NODES = 4
