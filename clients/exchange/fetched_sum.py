@@ -21,12 +21,12 @@ AnyMixture = Mixture | RobustMixture | WeightedMixture
 
 
 def new_mixture(
-    options: ExchangeOptions, own: int, is_exact: bool, in_parts: bool = False
+    options: ExchangeOptions, own: int, is_exact: bool, in_parts: bool, by_number: bool
 ) -> Mixture | WeightedMixture:
     """Return an empty mixture with the run's weighting; ``is_exact`` if a group averages so."""
     if options.weighted_by:
-        return WeightedMixture(own, is_exact, options.roles, in_parts)
-    return Mixture(own, roles=options.roles, in_parts=in_parts)
+        return WeightedMixture(own, is_exact, options.roles, in_parts, by_number)
+    return Mixture(own, roles=options.roles, in_parts=in_parts, by_number=by_number)
 
 
 def mean_examples(terms: Iterable[tuple[Notes, int]]) -> float | None:

@@ -173,8 +173,11 @@ class MeanSums:
             del answer  # before the next model is received
 
     def _new_terms(self) -> _Terms:
-        in_parts = bool(self.offers.num_parts) or self.offers.plan._averages(self.offers.round)
-        mixture = new_mixture(self.options, VACANT, is_exact=True, in_parts=in_parts)
+        in_parts = bool(self.offers.num_parts)
+        by_number = self.offers.plan._averages(self.offers.round)
+        mixture = new_mixture(
+            self.options, VACANT, is_exact=True, in_parts=in_parts, by_number=by_number
+        )
         id = ModelId(self.offers.round, 0, self._node, Kind.MEAN)
         return _Terms(Sum(mixture), id, self.offers.validator.signature, len(self.team.slots))
 

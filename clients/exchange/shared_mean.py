@@ -181,8 +181,11 @@ class SharedMean:
     ) -> tuple[_Mean, NotArrived, Heard]:
         """Fetch and add all models; also return what this node reports on behalf of all readers."""
         sources, before = self.plan.row(slot, round), self.link.traffic
-        adds_alike = self.compressor.needs_same_sums or self.plan._averages(round)
-        terms = Sum(new_mixture(self.options, VACANT, is_exact=True, in_parts=adds_alike))
+        in_parts = self.compressor.needs_same_sums
+        by_number = self.plan._averages(round)
+        terms = Sum(
+            new_mixture(self.options, VACANT, is_exact=True, in_parts=in_parts, by_number=by_number)
+        )
         sizes = {}
         names = set()  # of the arrays of each model
         models = {}

@@ -87,7 +87,9 @@ class WholeModels(Averaging):
         sources = plan.row(slot, round)
         if not (adds_alike or (self.is_ordered and is_exact)):
             sources = in_turn(sources, slot)
-        mixture: AnyMixture = new_mixture(self.options, slot, is_exact, in_parts=adds_alike)
+        mixture: AnyMixture = new_mixture(
+            self.options, slot, is_exact, in_parts=adds_alike, by_number=plan._averages(round)
+        )
         if plan.robust:
             mixture = RobustMixture(slot, plan.robust, self.options.roles)
         terms, own, rounds = self._added(mixture, sources, round)

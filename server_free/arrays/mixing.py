@@ -77,12 +77,14 @@ class Mixture(Struct):
     after their turn. The order affects the rounding, so it must not depend on who arrives first.
     Without ``own_gets_rest``, the weights are always divided by their sum. Constants cannot be
     recognized by their slices, so ``in_parts`` keeps the bits of all that the models share.
+    ``by_number`` does that for each number, so it does not matter where the slices end.
     """
 
     own: int
     own_gets_rest: bool = True
     roles: Roles = BY_NAME
     in_parts: bool = False
+    by_number: bool = False
     _own_model: Model = {}
     _sums: dict[str, _Sum] = {}
     _placeholders: dict[str, Array] = {}
@@ -103,7 +105,8 @@ class Mixture(Struct):
             self._own_model = model
         for name, array in model.items():
             if name not in self._sums:
-                self._sums[name] = _Sum(array.dtype, self.roles.is_averaged(name, array))
+                kind = _RunningMean if self.by_number else _Sum
+                self._sums[name] = kind(array.dtype, self.roles.is_averaged(name, array))
             added = self._sums[name]
             share = 1.0 - late_share if late_share and not self.roles.is_trained(name, array) else 1
             # The node has not trained yet, or not in this round.
@@ -121,10 +124,7 @@ class Mixture(Struct):
     def scale(self, factor: float) -> None:
         """Multiply the weights of the models so far by ``factor``."""
         for added in self._sums.values():
-            if added.weight and added.total is not None:
-                added.total *= factor
-            added.weight *= factor
-            added.postponed = [weight * factor for weight in added.postponed]
+            added.scale(factor)
 
     def finish(self) -> dict[str, Array]:
         """Return the mixed model; can be called only once."""
@@ -173,6 +173,13 @@ class _Sum(Struct):
             self.common = None
         self._add(array, weight)
 
+    def scale(self, factor: float) -> None:
+        """Multiply the weights so far by ``factor``."""
+        if self.weight and self.total is not None:
+            self.total *= factor
+        self.weight *= factor
+        self.postponed = [weight * factor for weight in self.postponed]
+
     def result(self, divisor: float) -> Array:
         """Return the sum, divided by ``divisor``, in the dtype of the tensor."""
         if self.common is not None:
@@ -199,6 +206,35 @@ class _Sum(Struct):
             for start in range(0, flat.size, BLOCK):
                 part = slice(start, start + BLOCK)
                 total[part] += np.multiply(flat[part], weight, dtype=wide)
+
+
+class _RunningMean(_Sum):
+    """Keeps the mean so far as its ``total``. A number that all terms share keeps its bits."""
+
+    def add(self, array: Array, weight: float) -> None:
+        """Move the mean toward ``array``, by its share of the weights so far."""
+        self.weight += weight
+        if self.total is None:
+            if self.common is None or same_bits(array, self.common):
+                self.common = array
+                return
+            self.total = self.common.astype(np.result_type(self.dtype, np.float32), order="C")
+        self.common = None
+        share = weight / self.weight
+        total, flat = self.total.reshape(-1), array.reshape(-1)
+        for start in range(0, flat.size, BLOCK):
+            mean, term = total[start : start + BLOCK], flat[start : start + BLOCK]
+            moved = np.multiply(term, share, dtype=mean.dtype)
+            moved += np.multiply(mean, 1.0 - share, dtype=mean.dtype)
+            np.putmask(mean, mean != term, moved)
+
+    def scale(self, factor: float) -> None:
+        """Multiply the weights so far by ``factor``, which leaves their mean as it is."""
+        self.weight *= factor
+
+    def result(self, divisor: float) -> Array:
+        """Return the mean, which is divided already."""
+        return super().result(1.0)
 
 
 def sums_in_turn(arrays: Sequence[Array]) -> Array:

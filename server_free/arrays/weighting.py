@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from logging import WARNING
 from typing import Any
 
@@ -59,16 +60,16 @@ class WeightedMixture:
     is_exact: bool
     roles: Roles = BY_NAME
     in_parts: bool = False
+    by_number: bool = False
     _mixture: Mixture = field(init=False)
     _unit: float = 0.0  # the q of a model that gets its weight in W
     _untrained: Mixture = field(init=False)  # for the case that no model has examples
     _has_own: bool = False
 
     def __post_init__(self) -> None:
-        self._mixture = Mixture(
-            self.own, own_gets_rest=False, roles=self.roles, in_parts=self.in_parts
-        )
-        self._untrained = Mixture(self.own, roles=self.roles, in_parts=self.in_parts)
+        new = partial(Mixture, roles=self.roles, in_parts=self.in_parts, by_number=self.by_number)
+        self._mixture = new(self.own, own_gets_rest=False)
+        self._untrained = new(self.own)
 
     @property
     def needs_own(self) -> bool:

@@ -34,7 +34,7 @@ from support.apps import (
     play,
 )
 
-pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
+pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes", "equal_lines")
 
 SEEDS = range(int(os.environ.get("FLWR_GOSSIP_TEST_SEEDS", "12")))
 IN_PARTS = 80_000  # numbers of a model that three or more nodes average in parts
@@ -60,6 +60,7 @@ class Case:
     error: type = RuntimeError
     has_counter: bool = False
     at_server: bool = True
+    untrained: int = 0  # numbers at the start of the array, like the rows of unused words
 
     def strategy(self, **options):
         options = {"average_every": self.every, "folder": "", **dict(self.options), **options}
@@ -113,7 +114,8 @@ def run(case, strategy=None, grid=None, calls=None, **start):
         if (node, round) in case.failures:
             raise case.error("the site is down")
         calls.given[node, round] = model["w"].copy()
-        model["w"] = local_update(model["w"], node, round)
+        kept, trained = np.split(model["w"], [case.untrained])
+        model["w"] = np.concatenate([kept, local_update(trained, node, round)])
         if case.has_counter:
             model["bn.num_batches_tracked"] = model["bn.num_batches_tracked"] + 1 + node
         content["arrays"] = record_of(model)
@@ -192,6 +194,18 @@ def test_real_peers_get_the_reference_and_the_bits_of_the_simulation(seed):
     # Other rounds on "complete" are added in another order if they travel in parts.
     if not case.failures and dict(case.options).get("topology") != "complete":
         assert result.digest == run(case)[0].digest
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "case", [Case(active=3, nodes=4), Case(options=(("weighting", "examples"),), at_server=False)]
+)
+def test_the_bits_of_a_partly_trained_array_do_not_depend_on_its_parts(case):
+    case = replace(case, every=1, rounds=2, size=IN_PARTS, untrained=IN_PARTS // 2)
+    result, _ = deployed(case)
+    assert result.digest == run(case)[0].digest
+    moved = result.arrays["w"].numpy() != np.linspace(1, 2, IN_PARTS)
+    assert np.flatnonzero(moved).tolist() == list(range(case.untrained, IN_PARTS))
 
 
 @pytest.mark.slow

@@ -189,3 +189,25 @@ def test_sums_in_turn_have_the_bits_of_mixtures(count: int, shape: tuple, dtype:
         for slot in np.roll(range(count), -own):
             mixture.add(slot, {"w": arrays[slot]}, 1 / count)
         assert sums[own].tobytes() == mixture.finish()["w"].tobytes()
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
+def test_a_mean_by_number_has_the_same_bits_whole_and_in_slices(dtype):
+    arrays = np.random.default_rng(0).normal(size=(5, 40_000)).astype(dtype)
+    arrays[0, :3] = -np.inf, -0.0, np.finfo(dtype).max
+    arrays[:, :1000] = arrays[0, :1000]
+    arrays[:3, :2000] = arrays[0, :2000]
+    weights = [0.1, 0.3, 0.05, 0.2, 0.15]
+
+    def mean(terms):
+        mixture = Mixture(0, own_gets_rest=False, by_number=True)
+        for slot, term in enumerate(terms):
+            mixture.add(slot, {"w": term}, weights[slot])
+        return mixture.finish()["w"]
+
+    whole = mean(arrays)
+    slices = [mean(part) for part in np.split(arrays, [500, 1500], axis=1)]
+    assert whole.tobytes() == np.concatenate(slices).tobytes()
+    assert whole[:1000].tobytes() == arrays[0, :1000].tobytes()
+    right = np.average(arrays[:, 3:], axis=0, weights=weights)
+    np.testing.assert_allclose(whole[3:], right, rtol=0, atol=8 * np.finfo(dtype).eps)
