@@ -324,12 +324,9 @@ def formats() -> list[stored.Format]:
 
 
 def releases() -> dict[str, Any]:
-    """Return title -> the numbers of the formats and protocols, for each release and this version.
-
-    The samples of a release are recorded as VERSION+COMMIT. The others were never released.
-    """
+    """Return title -> the numbers of formats and protocols, for each release and this version."""
     recorded = json.loads((COMPATIBILITY / "stored" / "versions.json").read_text("utf-8"))
-    names = [name for name in recorded if "+" in name or name == list(recorded)[-1]]
+    names = list(recorded)
     versions = [name.partition("+")[0] for name in names]
     return {
         name if versions.count(version) > 1 else version: recorded[name]

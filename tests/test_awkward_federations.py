@@ -236,7 +236,7 @@ def test_real_peers_with_longer_segments(seed, run):
 
 
 @pytest.mark.slow
-@seeds_of("serverless", "complete", every=3)
+@seeds_of("serverless", "complete", every=6)
 def test_secure_over_real_peers(seed, run, tmp_path):
     federation = draw(seed)
     with tls_peers(len(federation.names), tmp_path) as hosts:

@@ -58,7 +58,7 @@ print(*sorted(addons))
 def loaded_addons(tmp_path, deleted):
     package = tmp_path / "flwr_gossip"
     shutil.copytree(ROOT / "src" / "flwr_gossip", package, ignore=lambda *_: deleted)
-    path = os.pathsep.join(map(str, [tmp_path, ROOT / "benchmarks", ROOT / "tests"]))
+    path = os.pathsep.join(map(str, [tmp_path, ROOT / "tests"]))
     command = [sys.executable, "-c", PROGRAM, str(package)]
     variables = os.environ | {"PYTHONPATH": path}
     return subprocess.check_output(command, env=variables, cwd=tmp_path, text=True, timeout=600)

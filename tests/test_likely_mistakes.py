@@ -11,12 +11,12 @@ from __future__ import annotations
 import json
 import logging
 import re
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Any
 
 import numpy as np
 import pytest
-import torch
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.client import NumPyClient
 from flwr.client.mod import secaggplus_mod
@@ -33,8 +33,6 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
 from support.apps import initial, play, quadratic_app
-
-NET = torch.nn.Linear(3, 2)
 
 
 def metrics(**values: Any) -> RecordDict:
@@ -192,7 +190,7 @@ MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
     ),
     # Arguments.
     "a state_dict": (
-        lambda: run(app_of(), arrays=NET.state_dict()),
+        lambda: run(app_of(), arrays=OrderedDict(weight=np.ones((2, 3)))),
         r"initial_arrays is of type OrderedDict, .*ArrayRecord\(model\.state_dict\(\)\)",
     ),
     "a dict": (
@@ -354,10 +352,13 @@ def test_a_legacy_client_without_evaluate(log: pytest.LogCaptureFixture) -> None
     assert re.search(r"no node evaluated .*not implement `evaluate`.*fraction_evaluate=0", line)
 
 
+@pytest.mark.slow
 def test_a_model_in_bfloat16_is_told_to_convert_it() -> None:
+    import torch
+
     def train(msg: Message, ctxt: Context) -> Message:
         arrays = ArrayRecord(torch.nn.Linear(3, 2, dtype=torch.bfloat16).state_dict())
         return Message(RecordDict({"arrays": arrays}), reply_to=msg)
 
     with pytest.raises(GossipError, match=r'BFloat16.*\.float\(\); see "Models in bfloat16"'):
-        play(Gossip(), app_of(train), 2, 3, ArrayRecord(NET.state_dict()))
+        play(Gossip(), app_of(train), 2, 3, ArrayRecord(torch.nn.Linear(3, 2).state_dict()))

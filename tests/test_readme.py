@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch
 import trustme
 from typer.testing import CliRunner
 
@@ -85,7 +84,10 @@ def test_the_grid_with_a_network_runs() -> None:
     assert 3 * 5 < result.simulated_seconds < 60
 
 
+@pytest.mark.slow
 def test_the_vectorized_runtime_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    import torch
+
     monkeypatch.chdir(tmp_path)
     rng = np.random.default_rng(0)
     inputs, labels = rng.normal(size=(60, 5)), rng.integers(0, 3, 60)

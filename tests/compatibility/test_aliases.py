@@ -7,13 +7,11 @@ from dataclasses import fields, replace
 from pathlib import Path
 
 import pytest
-import torch
 
 from flwr_gossip.server_free import theory
 from flwr_gossip.server_free.messages import MissingModel
 from flwr_gossip.server_free.runs import Run, sorted_rows
 from flwr_gossip.server_free.runs.rows import EndRow, MissingModelRow
-from flwr_gossip.server_free.simulation.vectorized.batched import Layout
 from flwr_gossip.strategies import GossipResult, SearchResult
 
 
@@ -48,7 +46,12 @@ def test_the_command_line_runs_as_a_module(
     assert capsys.readouterr().out.startswith("flwr-gossip ")
 
 
+@pytest.mark.slow
 def test_a_layout_packs_and_unpacks_models() -> None:
+    import torch
+
+    from flwr_gossip.server_free.simulation.vectorized.batched import Layout
+
     model = torch.nn.Linear(3, 2)
     layout = Layout.of(dict(model.named_parameters()))
     found = layout.unpacked(layout.compact(layout.row_of(model)[None])[0])

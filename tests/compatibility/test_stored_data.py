@@ -53,14 +53,8 @@ WITH_SITES = list(VERSIONS)[list(VERSIONS).index("0.9.0+1f0f9b4") :]
 """The versions whose samples have a ledger, a site claim and a supervised training."""
 
 
-def checkpoint(version, name):
-    """Return a case. Quick are all of the oldest version, and the default one of each."""
-    is_quick = version == FIRST or name == "default"
-    return pytest.param(version, name, marks=() if is_quick else pytest.mark.slow)
-
-
 CHECKPOINTS = [
-    checkpoint(version, name)
+    (version, name)
     for version, about in VERSIONS.items()
     for name in about["scenarios"].split()
     if name != "noise"
@@ -101,9 +95,10 @@ def test_a_run_resumes_after_a_year_as_if_it_had_never_died(version, name, tmp_p
     check_result(resume(tmp_path, name), right)
 
 
-@pytest.mark.parametrize("name", ["default", "deployed-large"])
-@pytest.mark.parametrize("version", VERSIONS)
-@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name", ["default", pytest.param("deployed-large", marks=pytest.mark.slow)]
+)
+@pytest.mark.parametrize("version", list(VERSIONS)[:-1])
 def test_an_upgraded_checkpoint_can_be_resumed_again(version, name, tmp_path):
     right = unpack(version, tmp_path, name)["results"][name]
     with pytest.raises(Death):

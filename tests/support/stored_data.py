@@ -1,11 +1,13 @@
 """Writes a sample of everything that this version stores, for all later versions to open.
 
-    python tests/support/stored_data.py
+    PYTHONPATH=tests python -m support.stored_data
 
-This adds ``compatibility/stored/VERSION.tar.xz`` and an entry in ``versions.json`` beside it. The
-archive's ``expected.json`` has the right results, as computed by the version that wrote it. Its
-keys belong to runs that existed only for this purpose. Add scenarios, but never change one: the
-samples of earlier versions are resumed with them.
+This writes ``compatibility/stored/VERSION.tar.xz`` and an entry in ``versions.json`` beside it,
+anew until the version is released.
+
+The archive's ``expected.json`` has the right results, as computed by the version that wrote it.
+Its keys belong to runs that existed only for this purpose. Add scenarios, but never change one:
+the samples of earlier versions are resumed with them.
 """
 
 import ast
@@ -401,7 +403,7 @@ def write_archive(path):
     socket.gethostname = lambda: "example"
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         write_samples()
-        with tarfile.open(path, "x:xz") as archive:
+        with tarfile.open(path, "w:xz") as archive:
             for file in sorted(Path().rglob("[!.]*.*")):
                 member = tarfile.TarInfo(file.as_posix())  # without the name of a user
                 member.size = file.stat().st_size
@@ -434,8 +436,9 @@ def recorded():
 
 if __name__ == "__main__":
     version = flwr_gossip.__version__
-    if version in recorded():
-        sys.exit(f"Version {version} has its samples. Raise the version in pyproject.toml first.")
+    changelog = (STORED.parents[2] / "CHANGELOG.md").read_text()
+    if f"## [{version}] - unreleased" not in changelog:
+        sys.exit(f"Version {version} is released. Raise it in CHANGELOG.md and pyproject.toml.")
     write_archive((STORED / f"{version}.tar.xz").absolute())
     versions = recorded() | {version: numbers() | {"scenarios": " ".join(SCENARIOS)}}
     (STORED / "versions.json").write_text(json.dumps(versions, indent=1) + "\n")
