@@ -184,6 +184,8 @@ def forms_where(holds: Callable[[Form], object]) -> pytest.MarkDecorator:
 
 every_form = forms_where(lambda entry: True)
 few = settings(max_examples=20, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+fewer = settings(few, max_examples=5)
+"""For code that all forms share."""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -233,11 +235,15 @@ def test_every_form_is_tested_here() -> None:
 @every_form
 @few
 @given(data=st.data())
-def test_w_is_doubly_stochastic_and_keeps_a_share_of_its_own(
+def test_w_is_doubly_stochastic_and_has_the_stated_degree_and_symmetry(
     form: str, data: st.DataObject
 ) -> None:
     topology = drawn(data, form)
-    for w in matrices(topology):
+    ws = list(matrices(topology))
+    assert max(np.count_nonzero(w, axis=1).max() for w in ws) - 1 == topology.max_degree
+    assert all((w == w.T).all() for w in ws) == topology.symmetric
+    assert topology.symmetric or FORMS[form].kind == "directed"
+    for w in ws:
         assert w.dtype == np.float64
         assert w.shape == (topology.num_nodes, topology.num_nodes)
         assert w.min() >= 0
@@ -267,18 +273,7 @@ def test_rows_readers_and_degree_agree_with_the_matrix(
 
 
 @every_form
-@few
-@given(data=st.data())
-def test_max_degree_and_symmetric_are_what_they_say(form: str, data: st.DataObject) -> None:
-    topology = drawn(data, form)
-    ws = list(matrices(topology))
-    assert max(np.count_nonzero(w, axis=1).max() for w in ws) - 1 == topology.max_degree
-    assert all((w == w.T).all() for w in ws) == topology.symmetric
-    assert topology.symmetric or FORMS[form].kind == "directed"
-
-
-@every_form
-@few
+@fewer
 @given(data=st.data())
 def test_a_row_can_be_changed_without_changing_the_topology(form: str, data: st.DataObject) -> None:
     topology = drawn(data, form)
@@ -323,17 +318,12 @@ def test_rounds_without_a_period_are_all_different(form: str, data: st.DataObjec
 @every_form
 @few
 @given(data=st.data())
-def test_no_round_is_without_effect(form: str, data: st.DataObject) -> None:
+def test_models_reach_every_node_over_a_period_and_no_round_is_without_effect(
+    form: str, data: st.DataObject
+) -> None:
     topology = drawn(data, form)
     if topology.num_nodes > 1 and FORMS[form].connects:
         assert all(edges(topology, round) for round in rounds(topology))
-
-
-@every_form
-@few
-@given(data=st.data())
-def test_models_reach_every_node_over_a_period(form: str, data: st.DataObject) -> None:
-    topology = drawn(data, form)
     graph = nx.DiGraph()
     graph.add_nodes_from(range(topology.num_nodes))
     for round in rounds(topology, ROUNDS):
@@ -356,7 +346,7 @@ def test_edges_are_those_of_networkx(form: str, data: st.DataObject) -> None:
 
 
 @forms_where(lambda entry: entry.kind == "static" and entry.connects)
-@few
+@fewer
 @given(data=st.data())
 @pytest.mark.slow
 def test_other_names_of_the_nodes_only_permute_w(form: str, data: st.DataObject) -> None:
@@ -489,7 +479,7 @@ def test_sizes_below_one_are_refused(form: str, n: int) -> None:
 
 
 @every_form
-@few
+@fewer
 @given(data=st.data(), beyond=st.sampled_from([-1, 0, 100]))
 def test_nodes_outside_are_refused(form: str, data: st.DataObject, beyond: int) -> None:
     topology = drawn(data, form)

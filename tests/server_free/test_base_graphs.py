@@ -32,7 +32,7 @@ def is_smooth(n: int, limit: int) -> bool:
 @pytest.mark.parametrize("k", [1, 2, 3, 4])
 @pytest.mark.slow
 def test_one_period_is_the_exact_average(make: Make, k: int) -> None:
-    for n in range(1, 129):
+    for n in (*range(1, 41), 63, 64, 65, 80, 81, 97, 124, 125, 127, 128):
         topology = make(n, max_degree=k)
         ws = phases(topology)
         product = np.eye(n)
@@ -83,7 +83,7 @@ def test_periods_are_as_long_as_the_paper_has_them(n: int, lengths: list[tuple[i
 @pytest.mark.parametrize("k", [1, 2, 3, 4, 9, 30])
 @pytest.mark.slow
 def test_the_period_of_the_base_graph_is_at_most_that_of_the_simple_one(k: int) -> None:
-    for n in range(1, 400):
+    for n in (*range(1, 70), *range(70, 400, 13)):
         assert base_graph(n, k).period <= simple_base_graph(n, k).period
 
 

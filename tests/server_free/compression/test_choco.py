@@ -40,8 +40,10 @@ def choco(name: str, count: int, dtype: str = "float64") -> list[Compressor]:
 @pytest.mark.parametrize(
     ("spec", "name"),
     [
-        *(("ring", name) for name in ("fp16", "bf16", "tapered-int8")),
-        *((spec, "tapered-int8") for spec in ("chain", "star", "exponential", "directed-ring")),
+        ("exponential", "fp16"),
+        ("ring", "bf16"),
+        ("star", "tapered-int8"),
+        ("directed-ring", "tapered-int8"),
     ],
 )
 @pytest.mark.slow

@@ -2,31 +2,19 @@
 
 from __future__ import annotations
 
-import importlib.util
-import sys
 from pathlib import Path
-from typing import Any
 
+import grpc
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-SCRIPT = Path(__file__).parents[3] / "benchmarks" / "fuzz_peer.py"
-
-
-@pytest.fixture(scope="module")
-def fuzz_peer() -> Any:
-    spec = importlib.util.spec_from_file_location("fuzz_peer", SCRIPT)
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules["fuzz_peer"] = module  # dataclasses look there
-    spec.loader.exec_module(module)
-    return module
+from support import fuzz_peer
 
 
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="memory is read from /proc")
 @pytest.mark.slow
-def test_invalid_requests_are_refused_and_use_up_no_resources(fuzz_peer: Any) -> None:
+def test_invalid_requests_are_refused_and_use_up_no_resources() -> None:
     report = fuzz_peer.fuzz(1_000, seed=1)
     assert report.wrong == []
     assert report.inputs == 1_000
@@ -36,11 +24,11 @@ def test_invalid_requests_are_refused_and_use_up_no_resources(fuzz_peer: Any) ->
 
 
 @pytest.mark.slow
-def test_the_fuzzer_notices_a_model_that_is_served(fuzz_peer: Any) -> None:
+def test_the_fuzzer_notices_a_model_that_is_served() -> None:
     with fuzz_peer.running_peer() as peer:
         fuzz_peer.publish_good(peer)
         good = fuzz_peer.good_request(peer.address, fuzz_peer.challenge_of(peer))
-        with fuzz_peer.grpc.insecure_channel(peer.address) as channel:
+        with grpc.insecure_channel(peer.address) as channel:
             path = "/flwr_gossip.peers.Peer/Fetch"
             outcome = fuzz_peer.throw(channel, path, False, [good.SerializeToString()])
     assert outcome == "SERVED"
@@ -50,12 +38,12 @@ NETWORK = [f"/flwr_gossip.peers.Peer/{name}" for name in ("Fetch", "Ask", "Probe
 
 
 @pytest.mark.slow
-def test_any_bytes_are_refused(fuzz_peer: Any) -> None:
+def test_any_bytes_are_refused() -> None:
     """Hypothesis reduces failures to a small example: raw bytes, or a valid request with some."""
     with fuzz_peer.running_peer() as peer:
         fuzz_peer.publish_good(peer)
         good = fuzz_peer.good_request(peer.address).SerializeToString()
-        with fuzz_peer.grpc.insecure_channel(peer.address) as channel:
+        with grpc.insecure_channel(peer.address) as channel:
 
             @settings(max_examples=300)
             @given(

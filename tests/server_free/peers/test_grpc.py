@@ -56,7 +56,7 @@ pytestmark = pytest.mark.usefixtures("running_clock")
 KEY = b"k" * 32
 FIRST, SECOND = ModelId(1, 0, 0), ModelId(2, 0, 0)
 PATIENT = FetchTimeouts(silence_s=10, start_s=20, ceiling_s=20)
-HASTY = FetchTimeouts(silence_s=3, start_s=0.6, ceiling_s=1)
+HASTY = FetchTimeouts(silence_s=30, start_s=0.6, ceiling_s=1)
 """Gives up soon on a live peer of this process."""
 DEAF = FetchTimeouts(silence_s=0.5, start_s=20, ceiling_s=20)
 """Gives up soon on a peer that never answers."""
@@ -285,14 +285,14 @@ def test_a_transfer_may_take_longer_than_a_silence(
     """Only silence has a deadline, because nobody knows how long a transfer may take."""
     model = {"w": np.random.default_rng(0).random(600_000)}
     publish(FIRST, model)
-    with closing(Proxy(host.address, rate=1.2e6)) as proxy:  # 4 s for it
+    with closing(Proxy(host.address, rate=8e5)) as proxy:  # 6 s for it
         link = open_link(own, member(1, proxy.address, own.address))
-        [answer] = link.fetch([FIRST], FetchTimeouts(3, 3, 3))
+        [answer] = link.fetch([FIRST], FetchTimeouts(5, 5, 5))
     np.testing.assert_array_equal(answer["w"], model["w"])
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("count", "numbers", "rate"), [(12, 60_000, 8e5), (1, 400_000, 3e5)])
+@pytest.mark.parametrize(("count", "numbers", "rate"), [(12, 60_000, 4.8e5), (1, 400_000, 1.8e5)])
 def test_a_slow_line_is_no_silence(host, own, publish, open_link, count, numbers, rate) -> None:
     """Parts queue up in one connection, and a socket's buffer hides that a line is slow."""
     model = {"w": np.random.default_rng(0).random(numbers)}
@@ -301,7 +301,7 @@ def test_a_slow_line_is_no_silence(host, own, publish, open_link, count, numbers
         publish(id, model)
     with closing(Proxy(host.address, rate=rate)) as proxy:
         link = open_link(own, member(1, proxy.address, own.address))
-        answers = link.fetch(ids, FetchTimeouts(3, 60, 60, transfer_s=60))
+        answers = link.fetch(ids, FetchTimeouts(5, 60, 60, transfer_s=60))
     assert [one for one in answers if isinstance(one, Missing)] == []
 
 
@@ -340,7 +340,7 @@ def test_reports_about_nodes_that_do_not_exist_are_ignored(
     messages = [states.SerializeToString(), frame.SerializeToString()]
     with closing(_Liar(*messages)) as liar:
         link = open_link(own, member(1, liar.address, own.address, own.address))
-        missing(link, FIRST, FetchTimeouts(4, 4, 4))
+        missing(link, FIRST, PATIENT)
         assert set(link.known_missing) <= {0, 2}
 
 
@@ -412,7 +412,7 @@ def test_a_peer_that_lies_is_damaged_and_never_an_exception(
 ) -> None:
     with closing(_Liar(*messages)) as liar:
         link = open_link(own, member(1, liar.address, own.address))
-        answer = missing(link, FIRST, FetchTimeouts(4, 4, 4))
+        answer = missing(link, FIRST, PATIENT)
         assert answer.kind in ("damaged", "refused", "unreachable")
 
 
@@ -608,7 +608,7 @@ def test_a_peer_that_always_wants_another_token_is_given_up(
         frame = pb.FetchFrame(challenge=bytes(size)).SerializeToString()
         with closing(_Liar(frame)) as liar:
             link = open_link(own, member(1, liar.address, own.address))
-            assert missing(link, FIRST, FetchTimeouts(4, 4, 4)).kind == "damaged"
+            assert missing(link, FIRST, PATIENT).kind == "damaged"
 
 
 def test_a_peer_that_breaks_off_and_then_wants_more_tokens_is_given_up(
@@ -618,7 +618,7 @@ def test_a_peer_that_breaks_off_and_then_wants_more_tokens_is_given_up(
     half = [header(4, "float32", 1, crc32=[1, 2]), b"fo"]
     with closing(_Liar(challenge, first=half)) as liar:
         link = open_link(own, member(1, liar.address, own.address))
-        assert missing(link, FIRST, FetchTimeouts(4, 4, 4)).kind == "damaged"
+        assert missing(link, FIRST, PATIENT).kind == "damaged"
 
 
 @pytest.mark.parametrize(
@@ -882,7 +882,7 @@ def test_nothing_is_left_behind() -> None:
 def test_a_host_can_stop_while_fetches_wait(in_background: Callable[..., Any]) -> None:
     host = PeerHost().start()
     link = connect(host.local_address, member(1, host.address))
-    result = in_background(lambda: missing(link, FIRST, FetchTimeouts(3, 20, 20)))
+    result = in_background(lambda: missing(link, FIRST, FetchTimeouts(5, 20, 20)))
     time.sleep(0.3)
     host.stop()
     host.stop()

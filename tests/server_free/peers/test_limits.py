@@ -80,7 +80,7 @@ def is_closed(connection: socket.socket) -> bool:
 def test_a_reader_that_accepts_no_data_is_cut_off(
     start: Callable[[], PeerHost], monkeypatch: pytest.MonkeyPatch, running_clock: RunningClock
 ) -> None:
-    monkeypatch.setattr(network_service, "WRITE_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(network_service, "WRITE_TIMEOUT_S", 5.0)
     host = start()
     host.open("t", KEY)
     host.mailbox.put("t", FIRST, encode({"w": np.zeros(10_000_000, np.float32)}))
@@ -92,14 +92,14 @@ def test_a_reader_that_accepts_no_data_is_cut_off(
         assert parse(pb.FetchFrame, next(call)).WhichOneof("frame") == "header"
         # Meanwhile the peer serves other readers.
         with connect(host.local_address, member(host)) as link:
-            [whole] = link.fetch([FIRST], FetchTimeouts(5, 5, 5))
+            [whole] = link.fetch([FIRST], FetchTimeouts(WAIT_S))
             assert whole["w"].size == 10_000_000
-        running_clock.sleep(1.5)
+        running_clock.sleep(6.5)
         with pytest.raises(grpc.RpcError) as caught:
             for _ in call:
                 pass
     assert caught.value.code() == grpc.StatusCode.DEADLINE_EXCEEDED
-    assert "the reader accepted no data for 0.5 s" in caught.value.details()
+    assert "the reader accepted no data for 5 s" in caught.value.details()
 
 
 def test_a_connection_without_a_handshake_is_closed(
@@ -233,18 +233,18 @@ def test_an_overloaded_peer_is_not_taken_for_dead(
 
     monkeypatch.setattr(network_service.NetworkService, "Fetch", overloaded)
     monkeypatch.setattr(network_service.NetworkService, "Ask", overloaded)
-    host, timeouts = start(), FetchTimeouts(silence_s=2.0, start_s=WAIT_S, ceiling_s=WAIT_S)
+    host, timeouts = start(), FetchTimeouts(silence_s=5.0, start_s=WAIT_S, ceiling_s=WAIT_S)
     with (
         connect(host.local_address, RunContext("t", KEY, 0, "s", (host.address,))) as holder,
         connect(start().local_address, member(host)) as reader,
     ):
         for id in (FIRST, ModelId(2, 0, 0)):  # before and after the holder was seen at work
             holder.publish(id, {"w": np.ones(3)}, [1])
-            refusals = 9  # with the pauses, they take longer than silence_s
+            refusals = 11  # with the pauses, they take longer than silence_s
             (model,) = reader.fetch([id], timeouts)
             np.testing.assert_array_equal(model["w"], np.ones(3))
         refusals = 1000
-        (late,) = reader.fetch([ModelId(3, 0, 0)], FetchTimeouts(2.0, 0.1, 0.1))
+        (late,) = reader.fetch([ModelId(3, 0, 0)], FetchTimeouts(5.0, 0.1, 0.1))
         assert late.kind == "late" and "was overloaded for" in late.reason
 
 

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("running_clock")
 
 FIRST, SECOND = ModelId(1, 0, 0), ModelId(2, 0, 0)
 MODEL = {"layer.weight": np.arange(1000, dtype=np.float32)}
-HASTY = FetchTimeouts(silence_s=5, start_s=0.1, ceiling_s=5)
+HASTY = FetchTimeouts(silence_s=30, start_s=0.1, ceiling_s=5)
 
 
 def member(host: PeerHost, node: int, **changes: object) -> RunContext:

@@ -31,12 +31,15 @@ from flwr_gossip.server_free.peers.wire import CHANNEL_OPTIONS, fetch_request, r
 from flwr_gossip.server_free.reachability import Relayed
 from support.offices import Office
 
-pytestmark = pytest.mark.usefixtures("running_clock")
+pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
 FIRST = ModelId(1, 0, 0)
 MODEL = {"w": np.arange(1000, dtype=np.float32)}
 PATIENT = FetchTimeouts(silence_s=30)
-HASTY = FetchTimeouts(silence_s=0.5, start_s=0.3)
+HASTY = FetchTimeouts(silence_s=30, start_s=0.3)
+"""Gives up soon on a live peer that does not know the reader."""
+DEAF = FetchTimeouts(silence_s=0.5, start_s=0.3)
+"""Gives up soon on a peer that never answers."""
 Start = Callable[..., PeerHost]
 
 
@@ -98,7 +101,9 @@ def test_a_channel_accepts_only_the_pinned_peer(start: Start) -> None:
     run = run_of(holder, reader, other)
     publish(other, replace(run, node=2))
     swapped = replace(run, node=1, addresses=(other.address, reader.address, holder.address))
-    assert read(reader, swapped, 1, HASTY).startswith("unreachable")
+    assert read(reader, swapped, 1, FetchTimeouts(silence_s=5, start_s=0.3)).startswith(
+        "unreachable"
+    )
     with connect(reader.local_address, swapped) as link:
         (found,) = link.probe([0])
     assert found.kind == "certificate" and "another key" in found.reason
@@ -110,7 +115,7 @@ def test_a_site_with_a_ca_accepts_no_self_made_certificate(start: Start, tmp_pat
     for holder, reader in ((issued, own), (own, issued)):
         run = replace(run_of(holder, reader), training=holder.address)
         publish(holder, run)
-        assert read(reader, run, 1, HASTY).startswith(("unreachable", "refused", "silent"))
+        assert read(reader, run, 1, DEAF).startswith(("unreachable", "refused", "silent"))
 
 
 @pytest.mark.slow
@@ -121,19 +126,19 @@ def test_a_reader_waits_until_the_holder_has_the_list(
     run, waited, not_started = run_of(holder, reader), threading.Event(), fetch.Fetch._not_started
 
     def watch(self: fetch.Fetch) -> Missing | None:
-        if self.deadline.last_heard > self.deadline.began + 2:  # longer than a dead peer gets
+        if self.deadline.last_heard > self.deadline.began + 5:  # longer than a dead peer gets
             waited.set()
         return not_started(self)
 
     monkeypatch.setattr(fetch.Fetch, "_not_started", watch)
     with connect(reader.local_address, replace(run, node=1)) as link:
         assert link.probe([0]) == []
-    result = in_background(lambda: read(reader, run, 1, FetchTimeouts(silence_s=2)))
+    result = in_background(lambda: read(reader, run, 1, FetchTimeouts(silence_s=5)))
     assert waited.wait(60)
     publish(holder, run)
     assert result() == "served"
     holder.stop()
-    assert read(reader, run, 1, FetchTimeouts(silence_s=0.5)).startswith("unreachable")
+    assert read(reader, run, 1, DEAF).startswith("unreachable")
 
 
 @pytest.mark.parametrize("kind", ["own key", "CA"])
@@ -162,7 +167,6 @@ def test_a_removed_site_is_cut_off_within_a_stream(start: Start, tmp_path: Path,
             next(call(fetch_request(asking, FIRST, 30, challenge)))
 
 
-@pytest.mark.usefixtures("idle_clock")
 def test_a_member_relays_for_members_only(start: Start) -> None:
     holder, reader, relay = start(), start(), start()
     run = replace(run_of(holder, reader, relay), relayed=(Relayed(1, 0, 2),))

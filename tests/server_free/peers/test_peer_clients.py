@@ -28,7 +28,7 @@ from running_clock import RunningClock
 pytestmark = pytest.mark.usefixtures("running_clock")
 
 PATIENT = FetchTimeouts(silence_s=10, start_s=20, ceiling_s=20)
-HASTY = FetchTimeouts(silence_s=3, start_s=0.6, ceiling_s=1)
+HASTY = FetchTimeouts(silence_s=30, start_s=0.6, ceiling_s=1)
 """Gives up soon on a live peer."""
 over_a_network = pytest.mark.parametrize("make_host", ["grpc"], indirect=True)
 """For what cannot happen within one process, where all nodes share one host."""
@@ -193,10 +193,10 @@ def test_a_holder_that_works_may_take_longer_than_silence_and_start(
 ) -> None:
     ring = make_ring(2)
     reader, holder = ring.link(1), ring.link(0)
-    timeouts = FetchTimeouts(silence_s=2.5, start_s=0.5, ceiling_s=20)
+    timeouts = FetchTimeouts(silence_s=5, start_s=0.5, ceiling_s=20)
     result = in_background(lambda: one(reader, at(1, 0), timeouts))
     ring.await_reader(0)
-    running_clock.sleep(3)
+    running_clock.sleep(5.5)
     holder.publish(at(1, 0), model(5), readers=[1])
     assert result()["w"][0] == 5
 
@@ -250,14 +250,14 @@ def test_the_time_in_which_a_holder_waits_for_others_is_not_counted_against_it(
     """Node 2 waits for node 1 before it works; the reader asks for the models of both."""
     ring = make_ring(3)
     reader, first, second = (ring.link(node) for node in range(3))
-    timeouts = FetchTimeouts(silence_s=10, start_s=10, ceiling_s=2)
+    timeouts = FetchTimeouts(silence_s=10, start_s=10, ceiling_s=6)
     result = in_background(lambda: reader.fetch([at(1, 1), at(1, 2)], timeouts))
-    waiting = in_background(lambda: one(second, at(1, 1), timeouts))
+    waiting = in_background(lambda: one(second, at(1, 1)))
     ring.await_reader(2)
-    running_clock.sleep(1.4)
+    running_clock.sleep(3.5)
     first.publish(at(1, 1), model(1), readers=[0, 2])
     waiting()
-    running_clock.sleep(1)
+    running_clock.sleep(3.7)
     second.publish(at(1, 2), model(2), readers=[0])
     assert [answer["w"][0] for answer in result()] == [1, 2]
 
@@ -535,7 +535,9 @@ def test_a_reader_of_a_peer_is_not_missing_there(make_ring: Callable[..., Any]) 
     assert ring.hosts[0].mailbox.known_missing("t", "s") == {}
 
 
-@pytest.mark.parametrize("num_hosts", [1, 6])
+@pytest.mark.parametrize(
+    ("make_host", "num_hosts"), [("memory", 1), ("grpc", 1), ("grpc", 6)], indirect=["make_host"]
+)
 @pytest.mark.slow
 def test_only_the_readers_of_a_node_that_hangs_give_up(
     num_hosts: int, make_ring: Callable[..., Any], in_background: Callable[..., Any]
@@ -544,7 +546,7 @@ def test_only_the_readers_of_a_node_that_hangs_give_up(
     ring = make_ring(num_hosts)
     if num_hosts == 1:
         ring.addresses = ring.addresses * 6
-    timeouts = FetchTimeouts(silence_s=10, start_s=10, ceiling_s=3)
+    timeouts = FetchTimeouts(silence_s=10, start_s=10, ceiling_s=5)
     hung = threading.Event()
 
     def play(node: int, link: Any) -> list[tuple[int, int, int, str]]:

@@ -92,7 +92,7 @@ def test_a_line_that_breaks_once_is_tried_again(stack: ExitStack) -> None:
 def test_all_that_can_be_wrong_with_an_address(
     stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("flwr_gossip.server_free.peers.client.node_peers.PROBE_S", 2.5)
+    monkeypatch.setattr("flwr_gossip.server_free.peers.client.node_peers.PROBE_S", 5.0)
     monkeypatch.setattr(probing, "DIAGNOSE_S", 1.0)
     closed = f"127.0.0.1:{free_port()}"
     mute = stack.enter_context(mute_socket())
@@ -105,7 +105,7 @@ def test_all_that_can_be_wrong_with_an_address(
         (0, 4, "no address"),
     ]
     assert [one.kind for one in found] == ["refused", "timed-out", "no-such-name", "no-such-name"]
-    assert "did not answer within 2.5 s" in found[1].reason
+    assert "did not answer within 5 s" in found[1].reason
     assert "'no-such-host.invalid' does not resolve" in found[2].reason
 
 

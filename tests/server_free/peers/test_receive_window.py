@@ -33,7 +33,7 @@ NBYTES = 4 * NUMBERS
 MOST_HELD = 3
 """The own model, the one that is being added, and one that arrived before its turn."""
 PATIENT = FetchTimeouts(silence_s=10, start_s=20, ceiling_s=20)
-HASTY = FetchTimeouts(silence_s=3, start_s=1, ceiling_s=2)
+HASTY = FetchTimeouts(silence_s=30, start_s=1, ceiling_s=2)
 
 
 def model_of(node: int) -> dict[str, np.ndarray]:

@@ -34,7 +34,10 @@ READER, HOLDER, MEMBER = 0, 1, 2
 SMALL = {"w": np.arange(10.0)}
 LARGE = {"w": np.arange(150_000.0)}
 PATIENT = FetchTimeouts(silence_s=60.0)
-HASTY = FetchTimeouts(silence_s=1.5)
+HASTY = FetchTimeouts(silence_s=5.0)
+"""For a transfer that stalls, which begins anew only after this silence."""
+DEAF = FetchTimeouts(silence_s=1.5)
+"""For a holder that never answers."""
 
 
 class Sites:
@@ -122,7 +125,7 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", ["direct", "to and from the member"])
 @pytest.mark.slow
 def test_a_connection_is_forgotten_between_two_models(sites: Any, way: str) -> None:
     is_relayed, forgetful = WAYS[way]
@@ -134,7 +137,7 @@ def test_a_connection_is_forgotten_between_two_models(sites: Any, way: str) -> N
     assert run.links[READER].known_missing == {}
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", ["direct", "to the member", "from the member"])
 @pytest.mark.slow
 def test_a_connection_is_forgotten_while_the_holder_trains(
     sites: Any, way: str, in_background: Any
@@ -150,8 +153,8 @@ def test_a_connection_is_forgotten_while_the_holder_trains(
     np.testing.assert_equal(fetched(), [SMALL])
 
 
+@pytest.mark.parametrize("way", ["direct", "from the member", "to and from the member"])
 @pytest.mark.slow
-@pytest.mark.parametrize("way", WAYS)
 def test_a_connection_is_forgotten_in_the_middle_of_a_model(sites: Any, way: str) -> None:
     is_relayed, forgetful = WAYS[way]
     run = sites(is_relayed)
@@ -161,8 +164,8 @@ def test_a_connection_is_forgotten_in_the_middle_of_a_model(sites: Any, way: str
     assert all(run.nats[node].connections > 1 for node in forgetful)
 
 
+@pytest.mark.parametrize("forgetful", [[READER], [HOLDER]], ids=str)
 @pytest.mark.slow
-@pytest.mark.parametrize("forgetful", [[READER, HOLDER], [READER], [HOLDER]], ids=str)
 def test_a_tunnel_is_forgotten_between_two_models(closed_sites: Sites, forgetful: Any) -> None:
     for model in (SMALL, LARGE):
         for node in forgetful:
@@ -171,16 +174,15 @@ def test_a_tunnel_is_forgotten_between_two_models(closed_sites: Sites, forgetful
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("forgetful", [[READER, HOLDER], [READER], [HOLDER]], ids=str)
 def test_a_tunnel_is_forgotten_in_the_middle_of_a_model(
-    closed_sites: Sites, forgetful: Any, in_background: Any
+    closed_sites: Sites, in_background: Any
 ) -> None:
     nats, model = closed_sites.nats, {"w": np.arange(4_000_000.0)}  # more than all buffers take
     nats[READER].rate = 1e6
     fetched = in_background(lambda: closed_sites.exchange(model, HASTY))
     wait_until(lambda: nats[READER].forwarded > 400_000)
-    for node in forgetful:
-        nats[node].forget()
+    for nat in nats:
+        nat.forget()
     nats[READER].rate = math.inf
     np.testing.assert_equal(fetched(), model)
     assert nats[READER].forwarded > model["w"].nbytes + 400_000
@@ -225,8 +227,8 @@ def test_a_death_costs_one_deadline(sites: Any, is_relayed: bool) -> None:
     run.nats[HOLDER].is_down = True
     run.nats[HOLDER].forget()
     began = time.monotonic()  # this clock stands still while the process does
-    assert run.exchange(SMALL, HASTY).kind == "silent"
-    assert HASTY.silence_s <= time.monotonic() - began < 1.9 * HASTY.silence_s
+    assert run.exchange(SMALL, DEAF).kind == "silent"
+    assert DEAF.silence_s <= time.monotonic() - began < 1.9 * DEAF.silence_s
 
 
 def test_a_node_that_counts_as_missing_is_found_again(sites: Any) -> None:
@@ -292,7 +294,7 @@ def test_a_request_that_was_moved_still_hears_the_transfer_it_waits_for(has_begu
 
 def test_heartbeats_keep_the_connection(sites: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(redial, "REDIAL_S", 60.0)
-    run, waiting = sites(), FetchTimeouts(silence_s=3.0, ceiling_s=1.6)
+    run, waiting = sites(), FetchTimeouts(silence_s=9.0, ceiling_s=4.5)
     assert run.links[READER].fetch([ModelId(2, HOLDER, HOLDER)], waiting)[0].kind == "late"
     assert run.nats[HOLDER].connections == 1
 

@@ -29,7 +29,8 @@ KEY = b"k" * 32
 A, B, C = 0, 1, 2
 OF_C = ModelId(1, C, C)
 MODEL = {"w": np.arange(1_000_000, dtype=np.float32)}
-HASTY = FetchTimeouts(silence_s=3, start_s=2, ceiling_s=6)
+HASTY = FetchTimeouts(silence_s=5, start_s=0.5, ceiling_s=6)
+PATIENT = FetchTimeouts(silence_s=30)
 PAIR = (Relayed(A, C, B),)
 
 
@@ -68,7 +69,7 @@ def three() -> Iterator[Three]:
 def test_a_model_comes_through_a_third_peer(three: Three) -> None:
     reader, _, holder = three.link(A), three.link(B), three.link(C)
     holder.publish(OF_C, MODEL, [A])
-    (model,) = reader.fetch([OF_C], HASTY)
+    (model,) = reader.fetch([OF_C], PATIENT)
     np.testing.assert_array_equal(model["w"], MODEL["w"])
     assert reader.traffic.bytes_relayed == reader.traffic.bytes_fetched == MODEL["w"].nbytes
 
@@ -77,8 +78,7 @@ def test_a_reader_waits_for_a_relay_and_a_holder_that_start_later(
     three: Three, in_background: Callable[..., Any]
 ) -> None:
     reader = three.link(A)
-    patient = FetchTimeouts(silence_s=5, start_s=20, ceiling_s=20)
-    fetched = in_background(lambda: reader.fetch([OF_C], patient))
+    fetched = in_background(lambda: reader.fetch([OF_C], PATIENT))
     three.link(B)
     three.link(C).publish(OF_C, MODEL, [A])
     np.testing.assert_array_equal(fetched()[0]["w"], MODEL["w"])
@@ -97,7 +97,7 @@ def test_a_relayed_node_is_not_reported_missing_to_others(three: Three) -> None:
     reader, other = three.link(A), three.link(B)
     reader.report_missing({C: "A's relay is gone"})
     assert reader.known_missing == {C: "A's relay is gone"}
-    other.fetch([ModelId(1, A, A)], FetchTimeouts(silence_s=3, start_s=0.2, ceiling_s=0.2))
+    other.fetch([ModelId(1, A, A)], FetchTimeouts(silence_s=30, start_s=0.2, ceiling_s=0.2))
     assert other.known_missing == {}
 
 
@@ -116,11 +116,11 @@ def test_under_mutual_tls_the_holder_checks_the_relays_certificate(tmp_path: Pat
         three = Three(stack, Office(tmp_path / "ca"))
         reader, relaying, holder = three.link(A), three.link(B), three.link(C)
         holder.publish(OF_C, MODEL, [A])
-        np.testing.assert_array_equal(reader.fetch([OF_C], HASTY)[0]["w"], MODEL["w"])
+        np.testing.assert_array_equal(reader.fetch([OF_C], PATIENT)[0]["w"], MODEL["w"])
         # B may read in A's name only as its assigned relay.
         posing = replace(three.membership(B), node=A, relayed=())
         posed = stack.enter_context(connect(three.hosts[B].local_address, posing))
-        (missing,) = posed.fetch([OF_C], HASTY)
+        (missing,) = posed.fetch([OF_C], PATIENT)
         assert isinstance(missing, Missing)
         assert (missing.kind, "not valid for node 0" in missing.reason) == ("refused", True)
         assert relaying.traffic.bytes_relayed == 0

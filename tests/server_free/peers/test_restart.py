@@ -115,14 +115,10 @@ def member(node: int, segment: str, *addresses: str) -> RunContext:
 
 
 @pytest.mark.parametrize(
-    "strategy",
-    [
-        Gossip("ring", **OPTIONS),
-        Teleportation(2, "ring", seed=3, **OPTIONS),
-    ],
-    ids=lambda strategy: type(strategy).__name__,
+    ("strategy", "at_work"),
+    [(Gossip("ring", **OPTIONS), True), (Teleportation(2, "ring", seed=3, **OPTIONS), False)],
+    ids=["its client trains", "another trains"],
 )
-@pytest.mark.parametrize("at_work", [True, False], ids=["its client trains", "another trains"])
 @pytest.mark.slow
 def test_a_peer_that_is_killed_and_started_again_during_a_run(
     make_peer: MakePeer, strategy: Decentralized, at_work: bool

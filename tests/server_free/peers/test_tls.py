@@ -28,7 +28,9 @@ pytestmark = pytest.mark.usefixtures("running_clock")
 
 FIRST = ModelId(1, 0, 0)
 MODEL = {"w": np.arange(1000, dtype=np.float32)}
-HASTY = FetchTimeouts(silence_s=3, start_s=3, ceiling_s=3)
+PATIENT = FetchTimeouts(silence_s=30)
+DEAF = FetchTimeouts(silence_s=3)
+"""For a peer with which no handshake succeeds."""
 
 
 @pytest.fixture
@@ -62,11 +64,13 @@ def elsewhere(start: Callable[..., PeerHost], files: TlsFiles) -> PeerHost:
     return start(advertise="elsewhere.example:1", listen="127.0.0.1:0", tls=files)
 
 
-def fetch(hosts: list[PeerHost], link: Callable[..., PeerClient]) -> Any:
+def fetch(
+    hosts: list[PeerHost], link: Callable[..., PeerClient], timeouts: FetchTimeouts = PATIENT
+) -> Any:
     """Node 0 publishes, node 1 fetches."""
     addresses = [f"localhost:{host.listen_address.rpartition(':')[2]}" for host in hosts]
     link(hosts[0], 0, *addresses).publish(FIRST, MODEL, readers=[1])
-    [answer] = link(hosts[1], 1, *addresses).fetch([FIRST], HASTY)
+    [answer] = link(hosts[1], 1, *addresses).fetch([FIRST], timeouts)
     return answer
 
 
@@ -90,7 +94,7 @@ def test_a_client_reads_from_its_own_peer(
     own = link(hosts[0], 0, *(host.address for host in hosts))
     own.publish(INITIAL, MODEL, readers=[])
     own.publish(FIRST, MODEL, readers=[])
-    for answer in own.fetch([INITIAL, FIRST], HASTY):
+    for answer in own.fetch([INITIAL, FIRST], PATIENT):
         np.testing.assert_array_equal(answer["w"], MODEL["w"])
 
 
@@ -103,7 +107,7 @@ def test_a_client_that_forks_goes_on_with_its_own_peer(
     own._loop.suspend()  # type: ignore[attr-defined]
     own._loop.resume()  # type: ignore[attr-defined]
     own.publish(FIRST, MODEL, readers=[])
-    [answer] = own.fetch([FIRST], HASTY)
+    [answer] = own.fetch([FIRST], PATIENT)
     np.testing.assert_array_equal(answer["w"], MODEL["w"])
 
 
@@ -116,12 +120,12 @@ def test_rounds_of_two_peers_under_mutual_tls(
     models = [{"w": np.array([1.0])}, {"w": np.array([5.0])}]
     for own, model in zip(links, models, strict=True):
         own.publish(INITIAL, model, readers=[])
-        assert own.fetch([INITIAL], HASTY)[0]["w"] == model["w"]
+        assert own.fetch([INITIAL], PATIENT)[0]["w"] == model["w"]
     for round in range(1, 5):
         ids = [ModelId(round, node, node) for node in (0, 1)]
         for own, id, model in zip(links, ids, models, strict=True):
             own.publish(id, model, readers=[0, 1])
-        both = [own.fetch(ids, HASTY) for own in links]
+        both = [own.fetch(ids, PATIENT) for own in links]
         models = [{"w": 0.75 * a["w"] + 0.25 * b["w"]} for a, b in (both[0], both[1][::-1])]
     assert [model["w"][0] for model in models] == [2.875, 3.125]
     assert all(own.traffic.fetches == 4 for own in links)
@@ -148,7 +152,7 @@ def test_the_network_side_speaks_tls_and_nothing_else(
     ):
         assert secure.version() in ("TLSv1.2", "TLSv1.3")
     [insecure] = pair(start, None)
-    answer = fetch([host, insecure], link)
+    answer = fetch([host, insecure], link, DEAF)
     assert isinstance(answer, Missing)
     assert answer.kind in ("unreachable", "silent")
 
@@ -163,7 +167,7 @@ def test_without_a_ca_the_systems_cas_are_asked(
     tmp_path: Path,
 ) -> None:
     hosts = pair(start, office.issue("localhost"), office.issue("localhost"))
-    answer = fetch(hosts, link)
+    answer = fetch(hosts, link, FetchTimeouts(silence_s=5))
     assert isinstance(answer, Missing) and answer.kind == "unreachable"
     monkeypatch.setenv("SSL_CERT_FILE", office.ca if place == "file" else "/nowhere")
     monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
@@ -176,7 +180,7 @@ def test_a_certificate_of_another_ca_is_shut_out(
 ) -> None:
     theirs = Office(tmp_path / "theirs", "theirs")
     stranger = theirs.issue("localhost", ca=theirs.ca)
-    answer = fetch(pair(start, office.issue("localhost", ca=office.ca), stranger), link)
+    answer = fetch(pair(start, office.issue("localhost", ca=office.ca), stranger), link, DEAF)
     assert isinstance(answer, Missing)
     assert answer.kind in ("unreachable", "silent")
 
@@ -186,7 +190,7 @@ def test_a_peer_with_the_certificate_of_another_host_is_not_trusted(
 ) -> None:
     wrong = office.issue("elsewhere.example", ca=office.ca)
     right = office.issue("localhost", ca=office.ca)
-    answer = fetch([elsewhere(start, wrong), *pair(start, right)], link)
+    answer = fetch([elsewhere(start, wrong), *pair(start, right)], link, DEAF)
     assert isinstance(answer, Missing)
     assert answer.kind in ("unreachable", "silent")
 

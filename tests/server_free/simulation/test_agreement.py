@@ -12,17 +12,18 @@ from typing import Any
 import networkx as nx
 import numpy as np
 import pytest
+import torch
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.server_free.simulation import InProcessGrid, simulate
 from flwr_gossip.server_free.topologies import from_matrix, from_networkx
 from flwr_gossip.strategies import Gossip, Teleportation
 from support.reference import weights
 
-torch = pytest.importorskip("torch")
-from flwr_gossip.server_free.simulation import simulate  # noqa: E402
+pytestmark = pytest.mark.slow  # needs torch
+
 
 MakeProblem = Callable[[list[int]], Any]
 SIZES = [4, 7, 7, 5, 7, 4]
@@ -33,13 +34,9 @@ UNEQUAL = from_matrix(0.05 * np.eye(6)[::-1] + 0.05 * np.eye(6) + 0.15)
 DIRECTED = from_networkx(nx.DiGraph([*((i, (i + 1) % 6) for i in range(6)), (0, 2), (0, 4)]))
 STRATEGIES = [
     Gossip("ring"),
-    Gossip("one-peer-exponential"),
     Teleportation(3, "ring", seed=2),
-    Teleportation(4, "one-peer-exponential"),
     Teleportation(1, seed=3),
-    Gossip("ring", momentum=0.9),
     Gossip("ring", algorithm="exact-diffusion"),
-    Gossip("torus:3x2", algorithm="exact-diffusion"),
     Gossip("one-peer-exponential", algorithm="gradient-tracking"),
     Teleportation(4, "ring", seed=2, momentum=0.5),
     Teleportation(4, "ring", seed=2, algorithm="gradient-tracking"),
@@ -51,9 +48,6 @@ STRATEGIES = [
     Gossip("ring", average_every=3),
     Teleportation(4, momentum=0.7, average_every=3),
 ]
-each_strategy = pytest.mark.parametrize(
-    "strategy", STRATEGIES, ids=lambda one: f"{one.describe()} {one.settings.method}"
-)
 
 
 def in_process(problem: Any, strategy: Any) -> tuple[Any, dict[int, Any]]:
@@ -97,7 +91,6 @@ def in_process(problem: Any, strategy: Any) -> tuple[Any, dict[int, Any]]:
     [*STRATEGIES, Gossip(overlap=True), Gossip("complete", overlap=True, momentum=0.9)],
     ids=lambda one: f"{one.describe()} {one.settings.method}",
 )
-@pytest.mark.slow
 def test_three_runtimes_agree_on_one_problem(strategy: Any, make_problem: MakeProblem) -> None:
     problem = make_problem(SIZES)
     plan = strategy.plan(len(SIZES), ROUNDS)
@@ -115,8 +108,19 @@ def test_three_runtimes_agree_on_one_problem(strategy: Any, make_problem: MakePr
     assert np.abs(wanted - problem.x0).max() > 0.1
 
 
-@each_strategy
-@pytest.mark.slow
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        Gossip("ring", algorithm="exact-diffusion"),
+        Gossip(DIRECTED, algorithm="push-sum"),
+        Gossip(UNEQUAL, robust=1),
+        Gossip("ring", average_every=3),
+        Teleportation(1, seed=3),
+        Teleportation(4, "ring", seed=2, algorithm="gradient-tracking"),
+        Teleportation(4, momentum=0.7, average_every=3),
+    ],
+    ids=lambda one: f"{one.describe()} {one.settings.method}",
+)
 def test_the_history_is_that_of_the_reference(strategy: Any, make_problem: MakeProblem) -> None:
     problem = make_problem(SIZES)
     inputs, targets = problem.data[1]

@@ -16,12 +16,11 @@ from flwr_gossip.server_free.algorithms import GradientTracking
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import Missing, ModelId
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.simulation import Network, Timeline, simulate
+from flwr_gossip.server_free.simulation import Network, Timeline
 from flwr_gossip.server_free.topologies import from_networkx
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
 from support.apps import SIZE, Calls, initial, play, quadratic_app, to_vector
-from support.points import Point, half_square
 from support.reference import Train, Vector, with_algorithm
 
 NODES, ROUNDS, RATE = 5, 9, 0.3
@@ -51,6 +50,10 @@ def update(z: Vector, node: int, round: int) -> Vector:
 
 
 def vectorized(plan: Plan, **options: Any) -> Vector:
+    # Imported here, since the tests of clients run without torch.
+    from flwr_gossip.server_free.simulation import simulate
+    from support.points import Point, half_square
+
     data = [(np.zeros((1, 1)), target[None]) for target in TARGETS]
     options |= {"num_rounds": plan.num_rounds, "learning_rate": RATE}
     return simulate(Point(x=X0), half_square, data, plan, **options).models.numpy()
@@ -75,19 +78,22 @@ def check_clients(result: GossipResult, calls: Calls, train: Train = update) -> 
 
 
 @pytest.mark.parametrize("make", ALL.values(), ids=ALL)
-@pytest.mark.slow
+@pytest.mark.slow  # needs torch
 def test_missing_models_in_the_vectorized_runtime(make: Make) -> None:
     plan = make().plan(NODES, ROUNDS)
     expected = with_algorithm(plan, X0, update, ROUNDS, dropped(plan))
     np.testing.assert_allclose(vectorized(plan, network=LOSSY), expected, **CLOSE)
 
 
-@pytest.mark.parametrize("make", ALL.values(), ids=ALL)
-@pytest.mark.parametrize("over_grpc", [False, True])
+@pytest.mark.parametrize(
+    ("name", "over_grpc"),
+    [*((name, False) for name in ALL), ("Teleportation, gradient-tracking", True)],
+)
 @pytest.mark.slow
 def test_missing_models_at_clients(
-    make: Make, over_grpc: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    name: str, over_grpc: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    make = ALL[name]
     plan, accept, calls = make().plan(NODES, ROUNDS), Fetcher.accept, Calls()
     missing = dropped(plan)
 
@@ -112,7 +118,7 @@ def test_missing_models_at_clients(
 
 
 @pytest.mark.parametrize("make", GOSSIP.values(), ids=GOSSIP)
-@pytest.mark.slow
+@pytest.mark.slow  # needs torch
 def test_a_node_that_returns_in_the_vectorized_runtime(make: Make) -> None:
     plan = make().plan(NODES, ROUNDS).with_live(4, [0, 2, 3, 4]).with_live(7, range(NODES))
     np.testing.assert_allclose(vectorized(plan), with_algorithm(plan, X0, update, ROUNDS), **CLOSE)
@@ -138,7 +144,7 @@ def test_a_client_that_fails_and_returns(make: Make) -> None:
         check_clients(result, calls)
 
 
-@pytest.mark.slow
+@pytest.mark.slow  # needs torch
 def test_the_error_of_an_absence_fades_if_gradient_tracking_forgets() -> None:
     def error(keep: float) -> float:
         plan = Gossip("ring", algorithm=GradientTracking(keep)).plan(NODES, 200)
@@ -149,7 +155,7 @@ def test_the_error_of_an_absence_fades_if_gradient_tracking_forgets() -> None:
 
 
 @pytest.mark.parametrize("name", ["momentum", "exact diffusion", "gradient tracking"])
-@pytest.mark.slow
+@pytest.mark.slow  # needs torch
 def test_simulate_warns_once_if_missing_models_bias_an_algorithm(
     name: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -7,12 +7,14 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 
 from flwr_gossip.server_free.errors import ModelError, PlanError
+from flwr_gossip.server_free.simulation import Network, simulate
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
 
-torch = pytest.importorskip("torch")
-from flwr_gossip.server_free.simulation import Network, simulate  # noqa: E402
+pytestmark = pytest.mark.slow  # needs torch
+
 
 nn = torch.nn
 
@@ -92,7 +94,6 @@ class Branching(nn.Linear):
         ({"test_data": (torch.zeros(0, 3), torch.zeros(0))}, "allowed is 1 sample or more"),
     ],
 )
-@pytest.mark.slow
 def test_settings_that_cannot_be(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(PlanError, match=message):
         run(**changes)

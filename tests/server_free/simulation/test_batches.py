@@ -9,6 +9,8 @@ import pytest
 
 from flwr_gossip.server_free.simulation.vectorized.trainer import draw_batches
 
+pytestmark = pytest.mark.slow  # needs torch
+
 
 def draw(
     seed: int, round: int, nodes: list[int], size: int, count: int, steps: int = 1

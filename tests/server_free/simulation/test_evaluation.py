@@ -7,12 +7,14 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.simulation import simulate
 from flwr_gossip.strategies import Gossip, Teleportation
 
-torch = pytest.importorskip("torch")
-from flwr_gossip.server_free.simulation import simulate  # noqa: E402
+pytestmark = pytest.mark.slow  # needs torch
+
 
 MakeProblem = Callable[[list[int]], Any]
 SIZES = [4, 7, 7, 5, 7, 4]
@@ -43,7 +45,6 @@ def by_hand(problem: Any, state: Any, inputs: Any, targets: Any) -> tuple[float,
 
 
 @pytest.mark.parametrize("samples", [40, 5000])
-@pytest.mark.slow
 def test_slots_and_their_mean_are_evaluated(make_problem: MakeProblem, samples: int) -> None:
     problem = make_problem(SIZES)
     inputs, targets = test_data(problem, samples)

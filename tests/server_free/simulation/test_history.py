@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.simulation import Network, read_jsonl, simulate
 from flwr_gossip.strategies import Teleportation
 
-torch = pytest.importorskip("torch")
-from flwr_gossip.server_free.simulation import Network, read_jsonl, simulate  # noqa: E402
+pytestmark = pytest.mark.slow  # needs torch
 
 
 @pytest.fixture
@@ -89,7 +89,6 @@ def test_the_file_gives_the_history_back(result: Any, tmp_path: Path) -> None:
 
 
 def test_the_table_has_a_row_a_round(result: Any) -> None:
-    pytest.importorskip("pandas")
     table = result.to_pandas()
     assert table["round"].tolist() == [1, 2, 3, 4]
     assert table["consensus_distance"].isna().tolist() == [True, False, True, False]
@@ -98,7 +97,6 @@ def test_the_table_has_a_row_a_round(result: Any) -> None:
 def test_the_table_of_nodes_has_a_row_a_node(
     result: Any, make_problem: Callable[[list[int]], Any]
 ) -> None:
-    pytest.importorskip("pandas")
     problem = make_problem([4] * 9)
     timed = simulate(
         problem.model,

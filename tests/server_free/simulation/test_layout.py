@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
+import torch
 
-torch = pytest.importorskip("torch")
-from flwr_gossip.server_free.simulation.vectorized.batched import Layout, trained_parameters  # noqa: E402
+from flwr_gossip.server_free.simulation.vectorized.batched import Layout, trained_parameters
+
+pytestmark = pytest.mark.slow  # needs torch
 
 
 def model() -> torch.nn.Module:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+import torch
 
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
+from flwr_gossip.server_free.simulation.vectorized.mixer import BatchMixer
 
-torch = pytest.importorskip("torch")
-from flwr_gossip.server_free.simulation.vectorized.mixer import BatchMixer  # noqa: E402
+pytestmark = pytest.mark.slow  # needs torch
+
 
 ROUNDS = 7
 TOPOLOGIES = {

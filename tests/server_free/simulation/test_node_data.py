@@ -6,11 +6,12 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.simulation import NodeData
 
-torch = pytest.importorskip("torch")
-from flwr_gossip.server_free.simulation import NodeData  # noqa: E402
+pytestmark = pytest.mark.slow  # needs torch
 
 
 def data() -> Any:

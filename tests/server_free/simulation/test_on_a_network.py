@@ -31,6 +31,9 @@ from support.points import Point, half_square
 from support.reference import weights
 from support.report_pages import page_of
 
+pytestmark = pytest.mark.slow  # needs torch
+
+
 N, ROUNDS, RATE = 7, 9, 0.4
 TARGETS = np.random.default_rng(0).normal(size=(N, 3))
 X0 = np.arange(3.0)
@@ -69,7 +72,6 @@ STRATEGIES = [
 
 @pytest.mark.parametrize("strategy", STRATEGIES, ids=lambda strategy: strategy.describe())
 @pytest.mark.parametrize("replan_every", [None, 3])
-@pytest.mark.slow
 def test_losses_are_those_of_the_reference(
     strategy: Decentralized, replan_every: int | None
 ) -> None:
@@ -167,8 +169,8 @@ def test_momentum_that_travels_is_sent_to_the_next_holder() -> None:
             assert [r["bytes"] for r in result.history] == [size * parts * m for m in moves]
 
 
+@pytest.mark.usefixtures("no_charts")
 @pytest.mark.parametrize("evaluate_nodes", [False, True])
-@pytest.mark.slow
 def test_the_report_says_if_idle_nodes_count(evaluate_nodes: bool, tmp_path: Path) -> None:
     test, folder = (np.zeros((1, 1)), TARGETS[:1]), tmp_path / "run"
     result = run(Teleportation(2), test_data=test, evaluate_nodes=evaluate_nodes, folder=folder)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+import torch
 
-torch = pytest.importorskip("torch")
-from flwr_gossip.server_free.simulation.vectorized.sgd import Momenta  # noqa: E402
+from flwr_gossip.server_free.simulation.vectorized.sgd import Momenta
+
+pytestmark = pytest.mark.slow  # needs torch
 
 
 def visit(momenta: Momenta, owners: list[int]) -> list[float]:

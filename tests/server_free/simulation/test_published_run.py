@@ -16,6 +16,9 @@ from torch.nn.functional import cross_entropy
 from flwr_gossip.server_free.simulation import Network, NodeData, SimulationResult, simulate
 from flwr_gossip.strategies import Gossip
 
+pytestmark = pytest.mark.slow  # needs torch
+
+
 N, MESSAGE_BYTES = 8, 9_755
 NETWORK = Network(
     compute_s=0.009,
@@ -65,7 +68,6 @@ def trained(alpha: float | None, seed: int) -> SimulationResult:
 @pytest.mark.parametrize(
     ("alpha", "mean", "deviation"), [(None, 0.870, 0.036), (0.3, 0.793, 0.021)]
 )
-@pytest.mark.slow
 def test_the_published_counts_and_accuracies(
     alpha: float | None, mean: float, deviation: float
 ) -> None:

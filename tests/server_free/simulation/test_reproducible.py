@@ -8,7 +8,8 @@ import sys
 
 import pytest
 
-pytest.importorskip("torch")
+pytestmark = pytest.mark.slow  # needs torch
+
 
 RUNS = """
 import hashlib, sys
@@ -49,7 +50,6 @@ def digests(threads: int, hash_seed: int) -> list[list[str]]:
     return [line.split() for line in done.stdout.splitlines()]
 
 
-@pytest.mark.slow
 def test_the_same_seed_gives_the_same_bits() -> None:
     first, second = digests(1, hash_seed=1), digests(1, hash_seed=2)
     assert first == second

@@ -16,7 +16,7 @@ from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.tools.report import read_all
 
-pytest.importorskip("torch")
+pytestmark = pytest.mark.slow  # needs torch
 
 
 def run_of(problem: Any, strategy: Any, **options: Any) -> Any:

@@ -18,6 +18,9 @@ from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
 from support.points import Point, half_square
 from support.reference import dense
 
+pytestmark = pytest.mark.slow  # needs torch
+
+
 N, ROUNDS = 9, 5
 
 
@@ -37,7 +40,6 @@ def quadratics(
 
 
 @pytest.mark.parametrize("topology", ["one-peer-exponential", "ring"])
-@pytest.mark.slow
 def test_each_candidate_has_the_numbers_of_its_pass(topology: str) -> None:
     b, data = quadratics(N, 3)
     x0 = np.arange(3.0)
@@ -70,7 +72,6 @@ def test_each_candidate_has_the_numbers_of_its_pass(topology: str) -> None:
 
 
 @pytest.mark.parametrize(("topology", "zeta2"), [("ring", 10.0), ("one-peer-exponential", 1.0)])
-@pytest.mark.slow
 def test_the_choice_is_nearly_the_best_of_all_k_and_rates(topology: str, zeta2: float) -> None:
     """Judged by the exact expected error of a slot, over every k = 1..25, not only candidates."""
     n, rounds, dimension = 25, 60, 400
@@ -97,7 +98,6 @@ def test_the_choice_is_nearly_the_best_of_all_k_and_rates(topology: str, zeta2: 
     assert chosen <= 1.05 * best
 
 
-@pytest.mark.slow
 def test_one_that_diverges_stops_alone_and_is_not_chosen() -> None:
     _, data = quadratics(N, 2)
     outcome = simulate_search(

@@ -72,7 +72,7 @@ def weighted(metrics: Any) -> dict[str, Any]:
     return {k.removesuffix(suffix): v for k, v in metrics.items() if k.endswith(suffix)}
 
 
-@pytest.mark.slow
+@pytest.mark.slow  # needs torch
 def test_an_app_with_several_strategies_leaves_a_run_for_each(tmp_path: Path, runs: Path) -> None:
     file = tmp_path / "result.json"
     config = f'strategy="fedavg,gossip,fedavg" result-file="{file}" num-nodes=4 local-updates=16'

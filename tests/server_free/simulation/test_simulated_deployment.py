@@ -15,7 +15,10 @@ from flwr_gossip.strategies.strategy import Decentralized
 from support.apps import over_grpc, peers
 from support.points import Point, half_square
 
-N, ROUNDS, RATE = 6, 7, 0.4
+pytestmark = pytest.mark.slow  # needs torch
+
+
+N, ROUNDS, RATE = 6, 5, 0.4
 SHAPES = {"w": (20, 30), "b": (7,)}
 X0, *TARGETS = np.random.default_rng(0).normal(size=(N + 1, 607))
 
@@ -46,6 +49,7 @@ def final_model(strategy: Decentralized) -> np.ndarray:
 INT8 = "block-int8:lossy"
 
 
+@pytest.mark.usefixtures("equal_lines")
 @pytest.mark.parametrize(
     "strategy",
     [
@@ -58,7 +62,6 @@ INT8 = "block-int8:lossy"
     ],
     ids=lambda strategy: strategy.describe(),
 )
-@pytest.mark.slow
 def test_averages_in_parts_and_momentum_with_a_codec(
     strategy: Decentralized, monkeypatch: pytest.MonkeyPatch
 ) -> None:

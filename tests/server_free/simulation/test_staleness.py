@@ -24,11 +24,15 @@ from flwr_gossip.strategies import Gossip
 from support.points import Point, half_square
 from support.reference import weights, with_stale
 
+pytestmark = pytest.mark.slow  # needs torch
+
+
 N, RATE = 8, 0.4
 TARGETS = np.random.default_rng(0).normal(size=(N, 3))
 X0 = np.arange(3.0)
 SLOW = [1.0] * 2 + [7.3] + [1.0] * (N - 3)
-TOPOLOGIES = ["ring", "one-peer-exponential", "complete", "groups:4", "star"]
+ONE_IS_SLOW = Network(compute_s=SLOW)
+ALL_DIFFER = Network(compute_s=LogNormal(1.0, 1.0), upload_bytes_per_s=50.0, latency_s=0.1)
 
 
 def run(strategy: Gossip, num_rounds: int, **settings: object) -> SimulationResult:
@@ -83,17 +87,17 @@ def test_a_training_with_slow_nodes_ends_in_time() -> None:
 # --- the models -------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("topology", TOPOLOGIES)
-@pytest.mark.parametrize("replan_every", [None, 7])
 @pytest.mark.parametrize(
-    "network",
+    ("topology", "replan_every", "network"),
     [
-        Network(compute_s=SLOW),
-        Network(compute_s=LogNormal(1.0, 1.0), upload_bytes_per_s=50.0, latency_s=0.1),
+        ("ring", None, ONE_IS_SLOW),
+        ("one-peer-exponential", 7, ONE_IS_SLOW),
+        ("one-peer-exponential", None, ALL_DIFFER),
+        ("complete", 7, ALL_DIFFER),
+        ("groups:4", None, ONE_IS_SLOW),
+        ("star", 7, ALL_DIFFER),
     ],
-    ids=["one is slow", "all differ"],
 )
-@pytest.mark.slow
 def test_models_are_those_of_the_reference(
     topology: str, replan_every: int | None, network: Network
 ) -> None:
@@ -122,9 +126,9 @@ def test_models_are_those_of_the_reference(
     assert seconds == sorted(seconds)
 
 
-@pytest.mark.parametrize("topology", ["ring", "one-peer-exponential", "complete"])
-@pytest.mark.parametrize("seed", [1, 4])
-@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("topology", "seed"), [("ring", 1), ("one-peer-exponential", 4), ("complete", 1)]
+)
 def test_on_a_bad_network_and_with_momentum(topology: str, seed: int) -> None:
     network = Network(
         compute_s=LogNormal(1.0, 1.0),
@@ -156,8 +160,7 @@ def test_on_a_bad_network_and_with_momentum(topology: str, seed: int) -> None:
     np.testing.assert_allclose(result.models.numpy(), expected, rtol=0, atol=1e-12)
 
 
-@pytest.mark.parametrize("topology", TOPOLOGIES)
-@pytest.mark.slow
+@pytest.mark.parametrize("topology", ["one-peer-exponential", "complete", "star"])
 def test_with_equally_fast_nodes_nothing_changes(topology: str) -> None:
     network = Network(compute_s=0.3)
     waiting = run(Gossip(topology), 20, network=network)

@@ -10,12 +10,13 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
+import ray
 
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.simulation.sharded import start_ray
 from support import local_servers
 
-ray = pytest.importorskip("ray")
-from flwr_gossip.server_free.simulation.sharded import start_ray  # noqa: E402
+pytestmark = pytest.mark.slow  # needs Ray
 
 
 @pytest.fixture
@@ -97,7 +98,6 @@ while "Usage reporting is" not in log.read_text():  # follows the search for a c
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("start", ["start_ray", "ray.init"])
 def test_ray_asks_no_cloud_and_leaves_the_home_folder_alone(start, tmp_path, monkeypatch):
     (tmp_path / "home").mkdir()

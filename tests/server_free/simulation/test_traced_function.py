@@ -5,9 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+import torch
 
-torch = pytest.importorskip("torch")
-from flwr_gossip.server_free.simulation.vectorized.batched import BatchedModel, TracedFunction  # noqa: E402
+from flwr_gossip.server_free.simulation.vectorized.batched import BatchedModel, TracedFunction
+
+pytestmark = pytest.mark.slow  # needs torch
+
 
 MODELS = {
     "mlp": lambda: [torch.nn.Linear(9, 7), torch.nn.ReLU(), torch.nn.Linear(7, 5)],
@@ -25,7 +28,6 @@ MODELS = {
 
 @pytest.mark.parametrize("layers", MODELS.values(), ids=MODELS)
 @pytest.mark.parametrize("slots", [1, 6])
-@pytest.mark.slow
 def test_gradients_are_the_same_bits(layers: Any, slots: int) -> None:
     torch.manual_seed(0)
     model = BatchedModel(

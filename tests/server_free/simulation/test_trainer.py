@@ -5,8 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-torch = pytest.importorskip("torch")
-from flwr_gossip.server_free.simulation.vectorized.trainer import _groups, _split  # noqa: E402
+from flwr_gossip.server_free.simulation.vectorized.trainer import _groups, _split
+
+pytestmark = pytest.mark.slow  # needs torch
 
 
 @pytest.mark.parametrize("length", [1, 15, 16, 17, 31, 32, 47, 100, 256])

@@ -149,8 +149,9 @@ def test_a_slow_node_owns_nothing_once_it_was_timed(part_bytes: int) -> None:
     assert [step.sent[0] / size for step in steps[1:3]] == [1.875, 1.0]
 
 
-@pytest.mark.parametrize("nodes", [4, 8, 18])
-@pytest.mark.parametrize("spread_s", [0.0, 0.05, 2.0])
+@pytest.mark.parametrize(
+    ("nodes", "spread_s"), [(4, 0.05), (4, 2.0), (8, 0.0), (8, 2.0), (18, 0.05)]
+)
 @pytest.mark.slow
 def test_equal_lines_keep_equal_work_whoever_has_trained_first(nodes: int, spread_s: float) -> None:
     # Small parts are timed only by readers that come after them, so each reader times other ones.

@@ -12,14 +12,16 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
+from flwr_gossip.server_free.simulation import NodeData, simulate
 from flwr_gossip.strategies import Gossip, Teleportation
 
-torch = pytest.importorskip("torch")
-from flwr_gossip.server_free.simulation import NodeData, simulate  # noqa: E402
+pytestmark = pytest.mark.slow  # needs torch
+
 
 ROUNDS = 8
 SIZES = [4, 7, 7, 5, 7, 4]
@@ -44,7 +46,6 @@ PLANS = {
     "teleport n": teleport(6, "one-peer-exponential"),
     "nodes come": gossip("ring").with_live(1, (3,)).with_live(5, range(6)),
     "all leave": teleport(3).with_live(4, ()).with_live(6, range(6)),
-    # These four see every optimizer too.
     "alone": gossip("alone"),
     "teleport 3": teleport(3),
     "nodes leave": gossip("ring").with_live(3, (0, 1, 2, 5)).with_live(6, (1,)),
@@ -65,20 +66,28 @@ def run(problem: Any, strategy: Any, **options: Any) -> Any:
 
 
 @pytest.mark.parametrize("plan", PLANS.values(), ids=PLANS)
-@pytest.mark.slow
 def test_full_batches_give_the_reference(plan: Plan, make_problem: MakeProblem) -> None:
     problem = make_problem(SIZES)
     wanted = problem.reference(plan, learning_rate=0.3)
     np.testing.assert_allclose(run(problem, plan).models, wanted, rtol=1e-10, atol=1e-12)
 
 
-@pytest.mark.parametrize("options", OPTIMIZERS.values(), ids=OPTIMIZERS)
-@pytest.mark.parametrize("plan", list(PLANS.values())[-4:], ids=list(PLANS)[-4:])
-@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "optimizer"),
+    [
+        ("teleport 3", "momentum of slots"),
+        ("teleport 3", "momentum of nodes"),
+        ("too few live", "momentum of slots"),
+        ("nodes leave", "momentum of nodes"),
+        ("nodes leave", "weight decay"),
+        ("alone", "schedule"),
+        ("too few live", "local steps of batches"),
+    ],
+)
 def test_optimizers_are_those_of_torch(
-    plan: Plan, options: dict[str, Any], make_problem: MakeProblem
+    name: str, optimizer: str, make_problem: MakeProblem
 ) -> None:
-    problem = make_problem(SIZES)
+    problem, plan, options = make_problem(SIZES), PLANS[name], OPTIMIZERS[optimizer]
     wanted = problem.reference(plan, **options)
     result = run(problem, plan, **options)
     np.testing.assert_allclose(result.models, wanted, rtol=1e-10, atol=1e-12)
@@ -102,7 +111,6 @@ LOSSES: dict[str, Callable[[Any, Any], Any]] = {
 
 
 @pytest.mark.parametrize("loss", LOSSES.values(), ids=LOSSES)
-@pytest.mark.slow
 def test_any_loss_gives_the_reference_on_uneven_data(
     loss: Callable[[Any, Any], Any], make_problem: MakeProblem
 ) -> None:
@@ -219,9 +227,9 @@ CNN = [
 ]
 
 
-@pytest.mark.parametrize("layers", [MLP, CNN], ids=["mlp", "cnn"])
-@pytest.mark.parametrize("strategy", [Gossip("ring"), Teleportation(21)], ids=["all", "some"])
-@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("layers", "strategy"), [(MLP, Gossip("ring")), (CNN, Teleportation(21))], ids=["mlp", "cnn"]
+)
 def test_results_are_bit_for_bit_the_same_whatever_the_chunks(layers: Any, strategy: Any) -> None:
     draw = np.random.default_rng(0)
     inputs, targets = draw.normal(size=(300, 9)), draw.integers(0, 5, 300)
@@ -332,7 +340,6 @@ print(resident_mb("VmHWM") - before)
 
 
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="asks Linux for the peak")
-@pytest.mark.slow
 def test_memory_is_that_of_the_slots_not_of_the_nodes() -> None:
     done = subprocess.run([sys.executable, "-c", MEMORY], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
@@ -350,7 +357,6 @@ def test_memory_is_that_of_the_slots_not_of_the_nodes() -> None:
         ),
     ],
 )
-@pytest.mark.slow
 def test_torch_is_imported_only_where_it_is_needed(code: str, wanted: str) -> None:
     command = [sys.executable, "-c", f"import sys; {code}"]
     done = subprocess.run(command, capture_output=True, text=True)

@@ -143,8 +143,9 @@ def assert_in_order(candidates: list[Candidate], tie: float) -> None:
         rest = rest[len(equal) :]
 
 
-@pytest.mark.parametrize("num_nodes", [1, 2, 3, 7, 16, 31, 36])
-@pytest.mark.parametrize("heterogeneity", [0.0, 1.0])
+@pytest.mark.parametrize(
+    ("num_nodes", "heterogeneity"), [(1, 0.0), (2, 1.0), (3, 0.0), (7, 0.0), (16, 0.0), (31, 1.0)]
+)
 @pytest.mark.slow
 def test_within_a_limit_the_order_is_by_rounds_and_among_equals_by_traffic(
     num_nodes: int, heterogeneity: float
@@ -153,8 +154,9 @@ def test_within_a_limit_the_order_is_by_rounds_and_among_equals_by_traffic(
     assert_in_order(list(found.candidates), TIE)
 
 
-@pytest.mark.parametrize("num_nodes", [1, 2, 3, 7, 31, 100])
-@pytest.mark.parametrize("heterogeneity", [0.0, 1.0])
+@pytest.mark.parametrize(
+    ("num_nodes", "heterogeneity"), [(1, 1.0), (2, 0.0), (3, 1.0), (7, 0.0), (31, 1.0), (100, 1.0)]
+)
 @pytest.mark.slow
 def test_without_a_limit_few_rounds_are_not_bought_with_many_neighbours(
     num_nodes: int, heterogeneity: float

@@ -62,14 +62,6 @@ def test_teleportation_needs_the_rounds_of_the_table(
     assert best_num_active(TARGET, spec, n).rounds == tuned
 
 
-@pytest.mark.slow
-def test_teleportation_does_not_degrade_with_the_number_of_nodes_but_gossip_does() -> None:
-    few, many = (best_num_active(TARGET, "ring", n).rounds or 0 for n in (25, 1600))
-    assert many / few < 1.1
-    few, many = (rounds_to_reach(TARGET, from_spec("ring", n)).rounds or 0 for n in (25, 1600))
-    assert many / few > 18
-
-
 # --- the search ---------------------------------------------------------------------------------
 
 

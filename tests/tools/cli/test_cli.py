@@ -190,16 +190,18 @@ def test_a_peer_with_metrics(start: Start) -> None:
     ],
 )
 @pytest.mark.slow
-def test_mistakes_are_one_line_and_code_2(start: Start, options: list[str], says: str) -> None:
+def test_mistakes_are_one_line_and_code_2(
+    options: list[str], says: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("resource.setrlimit", lambda *_: None)  # later tests share this process
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
-        process = start(*CLI, "peer", *[o.replace("{taken}", port) for o in options])
-        out, errors = process.communicate(timeout=ENDS_S)
-    assert process.returncode == 2
-    assert out == ""
-    assert errors.startswith("flwr-gossip peer: error: ")
-    assert errors.count("\n") == 1
-    assert says in errors
+        done = CliRunner().invoke(app, ["peer", *(o.replace("{taken}", port) for o in options)])
+    assert done.exit_code == 2
+    assert done.stdout == ""
+    assert done.stderr.startswith("flwr-gossip peer: error: ")
+    assert done.stderr.count("\n") == 1
+    assert says in done.stderr
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path / "runs"))
 
 
-@pytest.mark.slow
+@pytest.mark.slow  # needs torch
 @pytest.mark.parametrize("flags", [[], ["--torch"]])
 def test_the_app_learns_what_fedavg_learns(tmp_path: Path, flags: list[str]) -> None:
     assert "flwr-gossip simulate . --nodes 8" in run_command(["new", "My-app", *flags])
@@ -37,6 +37,7 @@ def test_the_app_learns_what_fedavg_learns(tmp_path: Path, flags: list[str]) -> 
         np.testing.assert_allclose(array, other[name], atol=1e-5)
 
 
+@pytest.mark.usefixtures("no_charts")
 @pytest.mark.slow
 def test_a_report_compares_the_two_runs(tmp_path: Path) -> None:
     run_command(["new", "my-app"])

@@ -53,7 +53,11 @@ app()
         ([*ON_A_LAN, "--relay-mbits", "0"], "--relay-mbits is 0.0, allowed is a number above 0"),
         ([*ON_A_LAN, "--latency-unit", "rtt-s"], "--latency-unit needs --latencies"),
         ([*ON_A_LAN, "--server-mbits", "0"], "--server-mbits is 0.0, allowed is a number above 0"),
-        ([QUICKSTART, "--nodes", "4"], "4 of the grid's 4 node(s) are ready and no more can come"),
+        pytest.param(
+            [QUICKSTART, "--nodes", "4"],
+            "4 of the grid's 4 node(s) are ready and no more can come",
+            marks=pytest.mark.slow,  # needs torch
+        ),
     ],
 )
 def test_errors_are_one_line(arguments: list[str], says: str) -> None:
@@ -64,7 +68,7 @@ def test_errors_are_one_line(arguments: list[str], says: str) -> None:
     assert done.stderr.count("\n") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.slow  # needs torch
 def test_the_quickstart_trains_on_the_nodes_asked_for(tmp_path: Path) -> None:
     file = tmp_path / "result.json"
     config = f'num-nodes=6 local-updates=48 evaluations=1 result-file="{file}"'
@@ -76,7 +80,7 @@ def test_the_quickstart_trains_on_the_nodes_asked_for(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("way", ["Ctrl-C", "flwr-gossip stop"])
-@pytest.mark.slow
+@pytest.mark.slow  # needs torch
 def test_a_training_that_is_stopped_leaves_its_model(
     way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

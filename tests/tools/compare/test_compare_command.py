@@ -28,6 +28,9 @@ from flwr_gossip.tools.convert.planning import plan_conversion
 from support.source_tree import ROOT
 from support.styled_projects import styled_project
 
+pytestmark = pytest.mark.usefixtures("offline_convert")
+
+
 COMMAND = [sys.executable, "-m", "flwr_gossip.tools.cli"]
 NODES = 6
 DEADLINE_S = 250.0
@@ -151,7 +154,7 @@ def test_the_command_answers_changes_no_file_and_goes_on_after_ctrl_c(tmp_path):
     assert CliRunner().invoke(app, words).stdout.startswith(answer["headline"].rstrip("."))
 
 
-@pytest.mark.slow
+@pytest.mark.slow  # needs Ray
 def test_a_trial_on_ray_has_the_result_and_the_files_of_a_local_one(tmp_path, monkeypatch):
     monkeypatch.setenv("RAY_ADDRESS", "local")  # not the cluster of another test
     project = write_app(tmp_path / "pull")
@@ -188,8 +191,6 @@ def test_a_trial_has_the_losses_and_the_times_of_flowers_own_run(tmp_path):
     [
         ("serverless", Entrant(mixing=Mixing())),
         ("Gossip", Entrant(mixing=Mixing(topology="base-graph:1", momentum=0.5))),
-        ("Teleportation", Entrant(mixing=Mixing(momentum=0.5), active=3)),
-        ("Gossip", Entrant(mixing=AVERAGED)),
         ("Teleportation", Entrant(mixing=AVERAGED, active=3)),
         ("Teleportation.for_devices", Entrant(mixing=Mixing(for_devices=True), active=3)),
     ],

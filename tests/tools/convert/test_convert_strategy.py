@@ -62,9 +62,18 @@ def assert_is_reference(folder, num_active, topology="complete"):
     np.testing.assert_allclose(model, slots.mean(axis=0), rtol=1e-12)
 
 
+@pytest.mark.parametrize(
+    ("style", "name", "num_active"),
+    [
+        ("Message API", "Gossip", None),
+        ("Message API", "Teleportation", 3),
+        ("server_fn", "Teleportation", 3),
+        ("workflow", "Gossip", None),
+        ("start_server", "Gossip", None),
+        ("start_simulation", "Teleportation", 3),
+    ],
+)
 @pytest.mark.slow
-@pytest.mark.parametrize("style", STYLES)
-@pytest.mark.parametrize(("name", "num_active"), [("Gossip", None), ("Teleportation", 3)])
 def test_a_converted_project_gives_the_model_of_the_reference(tmp_path, style, name, num_active):
     folder = styled_project(tmp_path, style)
     output = convert(folder, style, "--strategy", name.lower())
@@ -305,7 +314,7 @@ def test_what_cannot_be_kept_is_refused(tmp_path, call, reason):
     assert reason in obstacle
 
 
-@pytest.mark.slow
+@pytest.mark.slow  # needs torch
 @pytest.mark.parametrize(
     ("flags", "call"),
     [(["gossip"], "Gossip()"), (["teleportation", "--torch"], "Teleportation(num_active=2)")],

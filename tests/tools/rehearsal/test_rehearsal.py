@@ -39,7 +39,7 @@ from flwr_gossip.strategies.runtimes import deployment
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.rehearsal import rehearsal
 from support.apps import Calls, by_flower, initial, over_grpc, peers, play, quadratic_app, to_vector
-from support.flower_projects import EVERYWHERE, Project
+from support.flower_projects import Project
 
 NODES, ROUNDS = 6, 40
 
@@ -54,20 +54,19 @@ def forecast_of(strategy: Decentralized, *app: Any, **options: Any) -> Forecast:
     return result.forecast
 
 
-@pytest.mark.parametrize("workers", [1, NODES])
 @pytest.mark.parametrize(
-    ("strategy", "options", "start"),
+    ("strategy", "options", "start", "workers"),
     [
-        (Gossip, {}, {}),
-        (Gossip, {"topology": "ring", "codec": "bf16", "evaluate_every": 7}, {}),
-        (Gossip, {"topology": "ring", "algorithm": "gradient-tracking"}, {}),
-        (Gossip, {"codec": "update:int4"}, {}),
-        (Gossip, {"robust": 1, "fraction_evaluate": 0.5}, {}),
-        (Gossip, {"final_average": False}, {"evaluate_fn": first_of}),
-        (Gossip, {"fetch_models": 2}, {"should_stop": lambda round, result: False}),
-        (Teleportation, {"num_active": 3}, {"evaluate_fn": first_of}),
-        (Teleportation, {"num_active": 2, "topology": "ring", "momentum": 0.9}, {}),
-        (Teleportation, {"num_active": 4, "topology": "torus:2x2"}, {}),
+        (Gossip, {}, {}, 1),
+        (Gossip, {"topology": "ring", "codec": "bf16", "evaluate_every": 7}, {}, NODES),
+        (Gossip, {"topology": "ring", "algorithm": "gradient-tracking"}, {}, 1),
+        (Gossip, {"codec": "update:int4"}, {}, NODES),
+        (Gossip, {"robust": 1, "fraction_evaluate": 0.5}, {}, 1),
+        (Gossip, {"final_average": False}, {"evaluate_fn": first_of}, NODES),
+        (Gossip, {"fetch_models": 2}, {"should_stop": lambda round, result: False}, 1),
+        (Teleportation, {"num_active": 3}, {"evaluate_fn": first_of}, NODES),
+        (Teleportation, {"num_active": 2, "topology": "ring", "momentum": 0.9}, {}, 1),
+        (Teleportation, {"num_active": 4, "topology": "torus:2x2"}, {}, NODES),
     ],
 )
 @pytest.mark.slow
@@ -91,8 +90,10 @@ def test_the_traffic_is_that_of_the_run(
     assert sum(site.bytes_sent for site in forecast.sites) == total > 0
 
 
-@pytest.mark.parametrize("start", [{}, {"evaluate_fn": first_of}])
-@pytest.mark.parametrize("make", [Gossip, partial(Teleportation, 4)])
+@pytest.mark.usefixtures("equal_lines")
+@pytest.mark.parametrize(
+    ("make", "start"), [(Gossip, {}), (partial(Teleportation, 4), {"evaluate_fn": first_of})]
+)
 @pytest.mark.slow
 def test_the_traffic_includes_the_global_averages(make, start) -> None:
     app = quadratic_app()
@@ -211,9 +212,8 @@ def test_a_callback_of_serverless_adds_no_traffic_between_the_nodes() -> None:
     assert [one.bytes_sent for one in reading.sites] == [one.bytes_sent for one in plain.sites]
 
 
-@EVERYWHERE
-@pytest.mark.usefixtures("running_clock", "patient_probes")
-@pytest.mark.parametrize("fraction", [1.0, 0.5])
+@pytest.mark.parametrize(("fraction", "over_peers"), [(1.0, False), (0.5, False), (0.5, True)])
+@pytest.mark.usefixtures("running_clock", "patient_probes", "equal_lines")
 @pytest.mark.slow
 def test_the_traffic_of_a_strategy_that_orders_each_step(fraction: float, over_peers: bool) -> None:
     def run(**options: Any) -> Any:
@@ -229,7 +229,7 @@ def test_the_traffic_of_a_strategy_that_orders_each_step(fraction: float, over_p
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("running_clock", "patient_probes")
+@pytest.mark.usefixtures("running_clock", "patient_probes", "equal_lines")
 @pytest.mark.parametrize("num_active", [5, 4])
 def test_the_traffic_of_a_plan_in_parts(num_active: int) -> None:
     def run(**options: Any) -> Any:

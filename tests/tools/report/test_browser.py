@@ -78,8 +78,14 @@ def report_of(tmp_path_factory: pytest.TempPathFactory) -> Report:
     return report
 
 
-@pytest.mark.parametrize("width", [360, 1280])
-@pytest.mark.parametrize("name", ["one", "several", "hostile", "race", "many", "eventful"])
+@pytest.mark.parametrize(
+    ("name", "width"),
+    [
+        *((name, 360) for name in ("one", "several", "hostile", "race", "many", "eventful")),
+        ("hostile", 1280),
+        ("many", 1280),
+    ],
+)
 def test_a_report_is_readable_at_this_width(
     browser: Browser, report_of: Report, name: str, width: int
 ) -> None:

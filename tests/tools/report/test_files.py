@@ -22,6 +22,7 @@ def call(*arguments: object) -> tuple[int, str]:
     return result.exit_code, result.output
 
 
+@pytest.mark.usefixtures("no_charts")
 @pytest.mark.slow
 def test_the_report_of_a_run_lies_in_its_folder(tmp_path: Path) -> None:
     run = write_sample(tmp_path / "run")
@@ -41,6 +42,7 @@ def test_several_runs_make_one_page(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert (tmp_path / "both.html").read_bytes() == (tmp_path / "report.html").read_bytes()
 
 
+@pytest.mark.usefixtures("no_charts")
 @pytest.mark.slow
 def test_runs_that_ended_before_their_first_round_are_skipped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -79,6 +81,7 @@ def test_what_is_no_run_is_an_error_of_one_line(tmp_path: Path) -> None:
     assert "is not a run folder" in output and output.count("\n") == 1
 
 
+@pytest.mark.usefixtures("no_charts")
 @pytest.mark.slow
 def test_a_page_that_cannot_be_written_is_an_error_of_one_line(tmp_path: Path) -> None:
     run = write_sample(tmp_path / "run")

@@ -97,6 +97,7 @@ def test_edges_and_cells_are_those_of_the_run(kind, arguments, nodes, rounds, fe
     assert trained(activity) == set(calls.trained)
 
 
+@pytest.mark.usefixtures("no_charts")
 @pytest.mark.slow
 def test_the_page_draws_these_edges_and_cells(tmp_path):
     calls = Calls()
@@ -155,6 +156,7 @@ def test_a_node_that_is_always_offline_has_no_edges(tmp_path):
     assert activity.cells[ABSENT].sum(axis=1).tolist() == [0, 0, 0, 5]
 
 
+@pytest.mark.usefixtures("equal_lines", "no_charts")
 @pytest.mark.slow
 def test_an_exact_average_in_parts_has_figures_if_all_nodes_add_up(tmp_path):
     project = Project(4, 4, initial=[np.linspace(-1, 1, 40_000)], over_peers=True)
@@ -242,6 +244,7 @@ def test_names_of_sites_are_text(tmp_path):
     assert not tree.all("script")
 
 
+@pytest.mark.usefixtures("no_charts")
 @pytest.mark.slow
 def test_of_many_runs_two_are_open_and_those_with_a_server_have_no_graph(tmp_path):
     runs = [write(tmp_path / str(size), gossip("ring", size)) for size in range(4, 8)]
@@ -269,6 +272,7 @@ def test_a_thousand_nodes_and_rounds_make_a_small_page(plan, tmp_path):
     assert len(page(read_all([run]))) < 130_000
 
 
+@pytest.mark.usefixtures("no_charts")
 @pytest.mark.parametrize(
     ("kind", "arguments", "options", "jumps"),
     [

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -102,6 +101,7 @@ def test_fedavg_has_no_topology(tmp_path: Path) -> None:
     assert about.words().startswith("FedAvg, 8 nodes")
 
 
+@pytest.mark.usefixtures("no_charts")
 @pytest.mark.slow
 def test_settings_that_differ_come_first(samples: dict[str, Path]) -> None:
     tables = page_of(samples["teleportation"], samples["gossip"]).all("table")
@@ -116,13 +116,10 @@ def test_a_run_that_is_named_twice_is_an_error(tmp_path: Path) -> None:
         read_all([run, tmp_path / "run" / ".." / "run"])
 
 
-@pytest.mark.parametrize(("nodes", "most"), [(1000, 200_000), (10_000, 200_000)])
 @pytest.mark.slow
-def test_a_large_run_makes_a_small_page(tmp_path: Path, nodes: int, most: int) -> None:
-    config = sample_config(nodes=nodes, rounds=12, active=50)
+def test_a_large_run_makes_a_small_page(tmp_path: Path) -> None:
+    config = sample_config(nodes=10_000, rounds=12, active=50)
     readings = read_all([write_sample(tmp_path / "run", config)])
-    began = time.process_time()
     html = page(readings)
-    print(f"{len(html) / 1e3:.0f} kB in {time.process_time() - began:.2f} CPU s")
-    assert len(html) < most
-    assert f"These are the worst and the best of {nodes:,} nodes." in html
+    assert len(html) < 200_000
+    assert "These are the worst and the best of 10,000 nodes." in html

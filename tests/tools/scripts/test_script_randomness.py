@@ -134,9 +134,10 @@ def test_a_seeded_simulation_repeats_itself_only_in_a_new_run(tmp_path):
     assert drawn[:4] == drawn[4:] and len(set(drawn)) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.slow  # needs torch
 def test_pytorch_gets_more_than_the_32_bits_of_its_seed():
-    torch = pytest.importorskip("torch")
+    import torch
+
     generator = torch.Generator()
     randomness.reseed(generator, b"secret")
     same_seed = torch.Generator().manual_seed(generator.initial_seed())
@@ -145,10 +146,9 @@ def test_pytorch_gets_more_than_the_32_bits_of_its_seed():
     assert float(drawn.mean()) == pytest.approx(0.5, abs=0.03)
 
 
-@pytest.mark.slow
+@pytest.mark.slow  # needs opacus
 @pytest.mark.parametrize("seed", ["", "torch.manual_seed(0)", "torch.cuda.manual_seed_all(0)"])
 def test_the_seed_of_a_script_with_opacus_is_noticed(tmp_path, seed):
-    pytest.importorskip("opacus")
     metrics = {"dp-noise-multiplier": 1.0, "dp-sample-rate": 0.5, "dp-steps": 2}
     script(tmp_path, f"import torch\n{seed}", noise="torch.randn(())", metrics=metrics)
     write(tmp_path, {"server.py": "import flwr as fl; fl.server.start_server()"})

@@ -129,9 +129,8 @@ def test_the_pair_on_its_own_gives_the_same(tmp_path):
     np.testing.assert_allclose(run(tmp_path, COMMANDS), wanted, rtol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.slow  # needs Ray
 def test_the_simulation_on_its_own_gives_the_same(tmp_path):
-    pytest.importorskip("ray")
     write(tmp_path, {"main.py": SIMULATION})
     env = os.environ | {"FLWR_TELEMETRY_ENABLED": "0", "RAY_USAGE_STATS_ENABLED": "0"}
     subprocess.run([sys.executable, "main.py"], cwd=tmp_path, env=env, check=True, timeout=200)
