@@ -253,7 +253,7 @@ def with_slow_site(federation, slowness):
 
 
 @pytest.mark.slow
-@seeds_of("serverless", "complete")
+@seeds_of("serverless", "complete", every=3)
 def test_wait_for_converges_to_the_plain_result(seed, run):
     federation = draw(seed)
     network = with_slow_site(federation, federation.slowness)

@@ -132,6 +132,7 @@ COMMANDS = sorted({command for block in unmarked("sh") for command in block.comm
 
 @pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.slow
+@pytest.mark.usefixtures("offline_convert")
 def test_a_command_runs(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if command in SCRIPTS:
         assert Path(command.split()[1]).parent.name in (ROOT / SCRIPTS[command]).read_text()

@@ -252,7 +252,6 @@ def rules_in(option: str, places: Sequence[Place]) -> list[Rule]:
 
 
 CHEAP = [name for name in RUNTIMES if name not in ("Flower's simulation", "sharded")]
-MARKS = dict.fromkeys(["deployment", "threads", "simulated network"], pytest.mark.slow)
 
 
 @pytest.mark.parametrize("runtime", CHEAP)
@@ -269,14 +268,19 @@ def test_defaults_cause_no_warning(
 @pytest.mark.parametrize(
     ("runtime", "name", "value"),
     [
-        pytest.param(runtime, name, value, id=f"{runtime}-{name}", marks=MARKS.get(runtime, ()))
+        pytest.param(
+            runtime,
+            name,
+            value,
+            id=f"{runtime}-{name}",
+            marks=() if runtime == CHEAP[0] else pytest.mark.slow,
+        )
         for runtime in CHEAP
         for name, value in CASES
         # Real peers cost the most, so they get only the options for which the peers matter.
         if runtime != "deployment" or name == "travelling" or rules_in(name, RUNTIMES["sharded"])
     ],
 )
-@pytest.mark.slow
 def test_a_runtime_does_what_the_table_says(
     run: Run, usual: Run, runtime: str, name: str, value: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
