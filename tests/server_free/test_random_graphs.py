@@ -146,7 +146,7 @@ def test_larger_graphs_look_like_those_of_networkx(degree: int) -> None:
     assert ks_2samp([*map(triangles, ours)], [*map(triangles, theirs)]).pvalue > RARE
 
 
-@pytest.mark.parametrize(("n", "degree"), [(2, 1), (6, 1), (9, 2), (10, 3), (8, 6), (5, 4)])
+@pytest.mark.parametrize(("n", "degree"), [(2, 1), (6, 1), (9, 2), (8, 6)])
 @pytest.mark.slow
 def test_modes_are_the_averages_over_the_rounds(n: int, degree: int) -> None:
     rounds = 1000

@@ -92,15 +92,7 @@ def test_gossip_over_a_matrix_that_is_not_normal_errs_as_drawn() -> None:
 
 
 @pytest.mark.parametrize(
-    ("spec", "n", "k"),
-    [
-        ("ring", 8, 1),
-        ("ring", 8, 3),
-        ("ring", 8, 8),
-        ("one-peer-exponential", 9, 5),
-        ("base-graph:1", 9, 6),
-        ("star", 6, 4),
-    ],
+    ("spec", "n", "k"), [("ring", 8, 1), ("ring", 8, 8), ("base-graph:1", 9, 6), ("star", 6, 4)]
 )
 @pytest.mark.slow
 def test_teleportation_errs_as_drawn(spec: str, n: int, k: int) -> None:

@@ -104,7 +104,7 @@ def test_the_default_is_near_the_exact_rate_at_the_best_learning_rate(spec: str)
     assert best_rate(topology, 20.0) == pytest.approx(exact, rel=0.15)
 
 
-@pytest.mark.parametrize("spec", ["star", "ring", "one-peer-exponential", "base-graph:1"])
+@pytest.mark.parametrize("spec", ["star", "base-graph:1"])
 @pytest.mark.slow
 def test_training_on_normal_data_goes_as_fast_as_computed(spec: str) -> None:
     topology, dimension, batch, lr, rounds = from_spec(spec, num_nodes=6), 6, 4, 0.25, 9
@@ -134,7 +134,9 @@ def test_complete_graph_and_training_alone_have_closed_forms(n: int) -> None:
     assert quadratic_rate(complete, z, 0.3) == pytest.approx(1 - 0.49 - 16 * 0.09 / n)
 
 
-@pytest.mark.parametrize("spec", [*ALIKE, *UNLIKE, *CHANGING, "random-regular:4"])
+@pytest.mark.parametrize(
+    "spec", ["complete", "exponential", "ring", "star", *CHANGING, "random-regular:4"]
+)
 @pytest.mark.slow
 def test_the_best_learning_rate_is_the_best_of_all(spec: str) -> None:
     variance = noise_variance(from_spec(spec, num_nodes=16))

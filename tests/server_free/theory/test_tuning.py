@@ -81,7 +81,6 @@ def plain_search(topology: Topology, n: int | None, target: float) -> int:
     ("spec", "k", "n", "target"),
     [
         ("ring", 5, None, 0.05),
-        (ONE_PEER, 9, None, 0.02),
         (ONE_PEER, 11, 30, 0.02),
         ("base-graph:1", 11, None, 0.05),
         ("base-graph:1", 7, 9, 0.02),

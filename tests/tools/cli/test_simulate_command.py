@@ -23,6 +23,7 @@ from flwr_gossip.tools.cli.network_flags import NetworkFlags
 
 ROOT = Path(__file__).parents[3]
 QUICKSTART = str(ROOT / "examples" / "quickstart")
+NEEDS_TORCH = pytest.mark.slow  # for errors that come after the import of the quickstart
 ON_A_LAN = [QUICKSTART, "--nodes", "4", "--network", "lan"]
 
 # A shell lets programs in the background ignore Ctrl-C, and the tests may be one.
@@ -39,10 +40,15 @@ app()
     [
         (["nowhere", "--nodes", "4"], "nowhere/pyproject.toml: No such file or directory"),
         ([str(ROOT), "--nodes", "4"], "has no [tool.flwr.app]; give the folder of a Flower app"),
-        ([QUICKSTART, "--nodes", "0"], "num_nodes is 0, allowed is a whole number from 1"),
-        (
+        pytest.param(
+            [QUICKSTART, "--nodes", "0"],
+            "num_nodes is 0, allowed is a whole number from 1",
+            marks=NEEDS_TORCH,
+        ),
+        pytest.param(
             [QUICKSTART, "--nodes", "4", "--workers", "0"],
             "max_workers is 0, allowed is a whole number from 1",
+            marks=NEEDS_TORCH,
         ),
         ([QUICKSTART, "--nodes", "4", "--run-config", "round=3"], "has 'round', which is not in"),
         ([QUICKSTART, "--nodes", "4", "--run-config", "seed 2"], "'seed 2' has no pair"),
@@ -56,7 +62,7 @@ app()
         pytest.param(
             [QUICKSTART, "--nodes", "4"],
             "4 of the grid's 4 node(s) are ready and no more can come",
-            marks=pytest.mark.slow,  # needs torch
+            marks=NEEDS_TORCH,
         ),
     ],
 )

@@ -174,6 +174,7 @@ def test_without_a_folder_an_active_run_is_watched(tmp_path: Path) -> None:
         assert process.communicate(timeout=250)[0].endswith("Finished.\n")
 
 
+@pytest.mark.usefixtures("no_charts")
 @pytest.mark.slow
 def test_a_report_without_a_folder_is_about_the_newest_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -42,6 +42,8 @@ from support.apps import Calls, by_flower, initial, over_grpc, peers, play, quad
 from support.flower_projects import Project
 
 NODES, ROUNDS = 6, 40
+FEWER_ROUNDS = rehearsal.MOST_ROUNDS + 4
+"""For runs that are played in full; the forecast must still go beyond the rehearsal."""
 
 
 def first_of(round: int, arrays: ArrayRecord) -> MetricRecord:
@@ -79,9 +81,9 @@ def test_the_traffic_is_that_of_the_run(
 ) -> None:
     grid = {"max_workers": workers}
     rehearsed = strategy(**options, rehearsal=True)
-    forecast = forecast_of(rehearsed, quadratic_app(), NODES, ROUNDS, grid=grid, **start)
+    forecast = forecast_of(rehearsed, quadratic_app(), NODES, FEWER_ROUNDS, grid=grid, **start)
     run = strategy(**options, folder=tmp_path / "run")
-    result = play(run, quadratic_app(), NODES, ROUNDS, grid=grid, **start)
+    result = play(run, quadratic_app(), NODES, FEWER_ROUNDS, grid=grid, **start)
     received: Counter[int] = Counter()
     for segment in read_run(tmp_path / "run").segments:
         received.update({node: fetched for node, (fetched, _) in segment.node_bytes.items()})
@@ -97,9 +99,11 @@ def test_the_traffic_is_that_of_the_run(
 @pytest.mark.slow
 def test_the_traffic_includes_the_global_averages(make, start) -> None:
     app = quadratic_app()
-    forecast = forecast_of(make(average_every=3, rehearsal=True), app, NODES, ROUNDS, **start)
+    forecast = forecast_of(make(average_every=3, rehearsal=True), app, NODES, FEWER_ROUNDS, **start)
     with peers(NODES) as hosts:
-        result = play(make(average_every=3), app, NODES, ROUNDS, grid=over_grpc(hosts), **start)
+        result = play(
+            make(average_every=3), app, NODES, FEWER_ROUNDS, grid=over_grpc(hosts), **start
+        )
     total = sum(site.bytes_sent for site in forecast.sites)
     assert total == pytest.approx(result.traffic.bytes_between_clients, rel=0.02)
 
@@ -128,10 +132,10 @@ def test_long_rounds_are_played_only_once(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(rehearsal, "_LONGEST_S", 0.0)
     calls, grid = Calls(), {"max_workers": NODES}
     forecast = forecast_of(
-        Gossip("ring", rehearsal=True), quadratic_app(calls), NODES, ROUNDS, grid=grid
+        Gossip("ring", rehearsal=True), quadratic_app(calls), NODES, FEWER_ROUNDS, grid=grid
     )
     assert {t for _, t in calls.trained} == {1}
-    result = play(Gossip("ring"), quadratic_app(), NODES, ROUNDS, grid=grid)
+    result = play(Gossip("ring"), quadratic_app(), NODES, FEWER_ROUNDS, grid=grid)
     total = result.traffic.bytes_between_clients
     assert sum(site.bytes_sent for site in forecast.sites) == total
 

@@ -107,6 +107,7 @@ def test_each_run_is_compared_with_its_own_baseline(tmp_path: Path) -> None:
         assert alone and alone.run.folder == reading.run.folder / ALONE
 
 
+@pytest.mark.usefixtures("no_charts")
 @pytest.mark.slow
 def test_the_page_shows_a_row_for_each_site(tmp_path: Path) -> None:
     own: list[Metrics] = [

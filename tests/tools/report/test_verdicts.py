@@ -92,6 +92,7 @@ def test_a_run_is_judged_by_its_result(
     assert problems([reading]) == []
 
 
+@pytest.mark.usefixtures("no_charts")
 @pytest.mark.slow
 def test_the_distance_is_that_before_the_nodes_get_the_mean_model(tmp_path: Path) -> None:
     alike = (0.95,) * 4

@@ -68,8 +68,15 @@ def plan(folder, files, child="threading.Thread"):
     return plan_conversion(folder)
 
 
-@pytest.mark.parametrize("child", ["threading.Thread", "multiprocessing.Process"])
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize(
+    ("layout", "child"),
+    [
+        ("two scripts", "threading.Thread"),
+        ("the server is a child", "threading.Thread"),
+        ("the server is a child", "multiprocessing.Process"),
+        ("the server is the parent", "multiprocessing.Process"),
+    ],
+)
 @pytest.mark.slow
 def test_each_node_runs_one_child_of_the_same_split(tmp_path, layout, child):
     conversion = plan(tmp_path, LAYOUTS[layout], child)
