@@ -273,7 +273,7 @@ def test_defaults_cause_no_warning(
             name,
             value,
             id=f"{runtime}-{name}",
-            marks=() if runtime == CHEAP[0] else pytest.mark.slow,
+            marks=() if runtime == "in-process" else pytest.mark.slow,
         )
         for runtime in CHEAP
         for name, value in CASES
