@@ -126,22 +126,31 @@ def test_in_one_process(make: Callable[..., Decentralized], formula: Callable[..
     np.testing.assert_allclose(to_vector(result.arrays), expected(make(), formula), **CLOSE)
 
 
-@each_case
-@pytest.mark.parametrize(("dtype", "tolerance"), [("float32", 1e-5), ("float16", 2e-2)])
 @pytest.mark.slow
-def test_with_less_precision(
-    make: Callable[..., Decentralized], formula: Callable[..., Any], dtype: str, tolerance: float
-) -> None:
+@pytest.mark.parametrize(
+    ("name", "dtype", "tolerance"),
+    [
+        ("momentum, Teleportation", "float16", 2e-2),
+        ("exact diffusion", "float16", 2e-2),
+        ("exact diffusion, W halved", "float32", 1e-5),
+        ("gradient tracking", "float16", 2e-2),
+        ("push-sum, directed graph", "float16", 2e-2),
+        ("the user's own", "float32", 1e-5),
+    ],
+)
+def test_with_less_precision(name: str, dtype: str, tolerance: float) -> None:
+    make, formula = CASES[name]
     result = play(make(), quadratic_app(), NODES, ROUNDS, initial(dtype))
     assert {array.dtype for array in result.arrays.values()} == {dtype}
     np.testing.assert_allclose(to_vector(result.arrays), expected(make(), formula), atol=tolerance)
 
 
-@each_case
 @pytest.mark.slow
-def test_over_grpc_in_segments(
-    make: Callable[..., Decentralized], formula: Callable[..., Any], peers: list[PeerHost]
-) -> None:
+@pytest.mark.parametrize(
+    "name", ["momentum, Teleportation", "exact diffusion", "push-sum, directed graph"]
+)
+def test_over_grpc_in_segments(name: str, peers: list[PeerHost]) -> None:
+    make, formula = CASES[name]
     grid = {
         "max_workers": NODES,
         "node_config": lambda node: {"gossip-peer": peers[node].local_address},

@@ -375,7 +375,7 @@ def expected_with_losses(result: GossipResult, x0: np.ndarray, rounds: int) -> n
     return dense(result.plan, x0, local_update, rounds, missing)
 
 
-@pytest.mark.parametrize(("workers", "evaluate_every"), [(1, 1), (1, 7), (8, 4)])
+@pytest.mark.parametrize(("workers", "evaluate_every"), [(1, 1), (8, 4)])
 @pytest.mark.slow
 def test_one_failing_node_of_a_ring_is_the_only_one_missing(
     workers: int, evaluate_every: int

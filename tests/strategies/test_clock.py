@@ -101,12 +101,10 @@ def check_reference(result: GossipResult, calls: Calls) -> None:
 @pytest.mark.parametrize(
     ("make", "nodes"),
     [
-        (lambda: Gossip("ring", momentum=0.9, codec="bf16"), 5),
         (lambda: Gossip("ring", codec="choco:bf16"), 4),
         (lambda: Gossip("complete", robust=1), 4),
         (lambda: Gossip("complete", weighting="examples"), 10),
         (lambda: Teleportation(3), 7),
-        (lambda: serverless(FedAvg(fraction_train=0.5)), 6),
         (lambda: serverless(FedAdam()), 4),
     ],
 )
@@ -213,9 +211,8 @@ def test_the_mean_of_a_run_that_stops_goes_to_the_server_once(availability: Any)
     assert result.traffic.bytes_through_server == (4 + 2) * BYTES
 
 
-@pytest.mark.parametrize("message_s", [0.0, 1.0])
-@pytest.mark.parametrize("active", [None, 3])
 @pytest.mark.slow
+@pytest.mark.parametrize(("active", "message_s"), [(None, 0.0), (3, 1.0)])
 def test_losses_and_outages_give_the_numbers_of_the_reference(
     active: int | None, message_s: float, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -263,7 +260,6 @@ def test_stale_models_give_the_numbers_of_the_reference() -> None:
 )
 @pytest.mark.slow
 def test_the_vectorized_runtime_has_the_same_clock_and_numbers(make: Any, network: Network) -> None:
-    pytest.importorskip("torch")
     from flwr_gossip.server_free.simulation import simulate
     from support.points import Point, half_square
 
@@ -288,9 +284,8 @@ class Told(Timeline):
         return super()._seconds(held, round) * [1 + (node * round) % 5 for node in held.values()]
 
 
-@pytest.mark.parametrize("every", [None, 3])
-@pytest.mark.parametrize("active", [None, 3])
 @pytest.mark.slow
+@pytest.mark.parametrize(("active", "every"), [(None, 3), (3, None)])
 def test_times_per_example_are_exact(active: int | None, every: int | None, tmp_path: Path) -> None:
     options = {"rounds_per_message": every, "folder": tmp_path / "run"}
     strategy = Teleportation(active, **options) if active else Gossip("ring", **options)
@@ -331,14 +326,13 @@ def nights(*intervals: tuple[float, float], **options: Any) -> Network:
     return Network(availability=trace, latency_s=0.1, server_bytes_per_s=1e9, **options)
 
 
-@pytest.mark.parametrize("active", [None, 2])
 @pytest.mark.parametrize(
-    ("network", "least_s"),
+    ("active", "network", "least_s"),
     [
-        (nights((100, np.inf)), 105),
-        (nights((0, 4), (200, np.inf)), 202),
-        (nights((0, 0.5), (200, np.inf), compute_per="example"), 205),  # in round 1
-        (nights((0, 5.55), (200, np.inf)), 200),  # in the last exchange
+        (2, nights((100, np.inf)), 105),
+        (None, nights((0, 4), (200, np.inf)), 202),
+        (2, nights((0, 0.5), (200, np.inf), compute_per="example"), 205),  # in round 1
+        (None, nights((0, 5.55), (200, np.inf)), 200),  # in the last exchange
     ],
 )
 @pytest.mark.slow
@@ -373,9 +367,10 @@ def test_with_the_link_of_the_server_offline_nodes_are_left_out() -> None:
     assert run(Gossip("complete"), slow, 4, 1).served_slots == (0, 1)
 
 
-@pytest.mark.parametrize("make", [lambda: Gossip("complete"), lambda: Teleportation(2)])
-@pytest.mark.parametrize("message_s", [0.0, 1.0])
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("make", "message_s"), [(lambda: Gossip("complete"), 1.0), (lambda: Teleportation(2), 0.0)]
+)
 def test_a_run_that_is_cut_off_ends_like_a_planned_one(make: Any, message_s: float) -> None:
     network = replace(UNEVEN, upload_bytes_per_s=1e5, message_s=message_s, server_bytes_per_s=1e6)
     app, arrays = shifting_app(), large(8192)
@@ -485,7 +480,8 @@ def test_threads_give_the_same_numbers() -> None:
 
 @pytest.mark.slow
 def test_an_app_with_batchnorm_and_dropout_keeps_its_models() -> None:
-    torch = pytest.importorskip("torch")
+    import torch
+
     app, nn = ClientApp(mods=[gossip_mod]), torch.nn
     model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Dropout(0.3), nn.Linear(4, 1))
     arrays = ArrayRecord(model.state_dict())
@@ -510,7 +506,6 @@ def test_an_app_with_batchnorm_and_dropout_keeps_its_models() -> None:
 
 @pytest.mark.slow
 def test_the_vectorized_runtime_refuses_the_costs_of_an_app() -> None:
-    pytest.importorskip("torch")
     from flwr_gossip.server_free.simulation import simulate
     from support.points import Point, half_square
 

@@ -87,8 +87,8 @@ def test_gossip_one_client_after_another(codec: str) -> None:
     check(strategy, result, calls, ROUNDS)
 
 
-@pytest.mark.parametrize("codec", PLAIN)
 @pytest.mark.slow
+@pytest.mark.parametrize("codec", ["fp16", "block-int8:lossy"])
 def test_teleportation_one_client_after_another(codec: str) -> None:
     strategy = Teleportation(3, "ring", codec=codec, evaluate_every=3, seed=4)
     result, calls = run(strategy, 6)
@@ -96,9 +96,8 @@ def test_teleportation_one_client_after_another(codec: str) -> None:
     check(strategy, result, calls, ROUNDS)
 
 
-@pytest.mark.parametrize("topology", ["exponential", "star"])
-@pytest.mark.parametrize("rounds_per_message", [2, 3, ROUNDS])
 @pytest.mark.slow
+@pytest.mark.parametrize(("topology", "rounds_per_message"), [("exponential", 2), ("star", ROUNDS)])
 def test_where_segments_end_does_not_change_the_copies(
     rounds_per_message: int, topology: str
 ) -> None:
@@ -124,7 +123,6 @@ def test_a_long_segment_sends_whole_copies_now_and_then() -> None:
 @pytest.mark.parametrize(
     "strategy",
     [
-        Gossip("ring", codec="bf16", rounds_per_message=4),
         Gossip("ring", codec="choco:block-int8", rounds_per_message=4),
         Teleportation(3, "ring", codec="block-int8:lossy", seed=3, rounds_per_message=4),
     ],
@@ -132,8 +130,8 @@ def test_a_long_segment_sends_whole_copies_now_and_then() -> None:
 )
 @pytest.mark.slow
 def test_over_grpc_the_numbers_are_the_same(strategy: Decentralized) -> None:
-    with peers(5) as hosts:
-        result, calls = run(strategy, 5, grid=over_grpc(hosts))
+    with peers(4) as hosts:
+        result, calls = run(strategy, 4, grid=over_grpc(hosts))
     assert not result.missing_models
     check(strategy, result, calls, ROUNDS)
 
@@ -152,19 +150,16 @@ class SlowTransfers(InProcessGrid):
         return replies
 
 
-@pytest.mark.parametrize("strategy", [Gossip, Teleportation])
 @pytest.mark.slow
 def test_the_codec_follows_the_speed_of_the_network(
-    strategy: type[Decentralized], tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Models from before a change are read after it, also in a run that is resumed."""
-    options: dict[str, Any] = {"codec": "auto", "seed": 3, "rounds_per_message": 3}
-    if strategy is Teleportation:
-        options |= {"num_active": 3}
+    options: dict[str, Any] = {"num_active": 3, "codec": "auto", "seed": 3, "rounds_per_message": 3}
     with peers(4) as hosts, by_flower():  # the grid changes the replies
         deployed = {"grid": over_grpc(hosts), "grid_type": SlowTransfers}
-        run(strategy(**options, checkpoint=tmp_path / "checkpoint"), 4, rounds=6, **deployed)
-        resumed = strategy(**options, resume=tmp_path / "checkpoint")
+        run(Teleportation(**options, checkpoint=tmp_path / "checkpoint"), 4, rounds=6, **deployed)
+        resumed = Teleportation(**options, resume=tmp_path / "checkpoint")
         result, calls = run(resumed, 4, rounds=12, **deployed)
     assert not (result.missing_models or result.failures)
     assert result.codecs == {4: "bf16", 10: "none"}

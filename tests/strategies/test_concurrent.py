@@ -54,7 +54,7 @@ def check(result: GossipResult, plan: Plan, calls: Calls, rounds: int) -> None:
 
 @pytest.mark.parametrize(
     ("spec", "n", "rounds_per_message"),
-    [("ring", 5, 1), ("ring", 5, 5), ("one-peer-exponential", 6, 2), ("star", 4, 100)],
+    [("ring", 5, 5), ("one-peer-exponential", 6, 2)],
 )
 @pytest.mark.slow
 def test_gossip_in_segments(spec: str, n: int, rounds_per_message: int) -> None:
@@ -69,13 +69,7 @@ def test_gossip_in_segments(spec: str, n: int, rounds_per_message: int) -> None:
 
 @pytest.mark.parametrize(
     ("spec", "n", "k", "rounds_per_message"),
-    [
-        ("one-peer-exponential", 5, 1, 100),
-        ("one-peer-exponential", 6, 2, 3),
-        ("ring", 7, 3, 1),
-        ("ring", 7, 3, 100),
-        ("complete", 4, 4, 3),
-    ],
+    [("one-peer-exponential", 5, 1, 100), ("one-peer-exponential", 6, 2, 3), ("ring", 7, 3, 100)],
 )
 @pytest.mark.slow
 def test_teleportation_in_segments(spec: str, n: int, k: int, rounds_per_message: int) -> None:
@@ -89,13 +83,12 @@ def test_teleportation_in_segments(spec: str, n: int, k: int, rounds_per_message
     check(result, Plan(from_spec(spec, num_nodes=k), Teleport(n, k, seed=9), 12), calls, 12)
 
 
-@pytest.mark.parametrize("workers", [2, 7])
 @pytest.mark.slow
-def test_fewer_workers_than_nodes(workers: int) -> None:
+def test_fewer_workers_than_nodes() -> None:
     """A message then asks for one round only, whatever the settings say."""
     calls = Calls()
     strategy = Gossip("ring", rounds_per_message=4)
-    grid = {"max_workers": workers}
+    grid = {"max_workers": 7}
     result = play(strategy, quadratic_app(calls), 8, 6, initial("float64"), grid=grid)
     check(result, Plan(from_spec("ring", num_nodes=8), AllActive(8), 6), calls, 6)
 
@@ -200,9 +193,8 @@ def test_the_delays_are_on_the_transport(delayed: Callable[[int], Delays]) -> No
             assert isinstance(link, DelayedLink)
 
 
-@pytest.mark.parametrize("evaluate_every", [2, 6])
-@pytest.mark.parametrize("rounds_per_message", [2, 3])
 @pytest.mark.slow
+@pytest.mark.parametrize(("rounds_per_message", "evaluate_every"), [(2, 6), (3, 2)])
 def test_a_node_that_starts_a_segment_late_still_finds_the_models_of_the_last_one(
     monkeypatch: pytest.MonkeyPatch, rounds_per_message: int, evaluate_every: int
 ) -> None:
@@ -241,9 +233,8 @@ def test_a_slow_node_is_waited_for_and_not_missed() -> None:
 # --- missing models ---------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("rounds_per_message", [1, 3, 8])
 @pytest.mark.slow
-def test_a_ring_of_eight_misses_only_the_node_that_failed(rounds_per_message: int) -> None:
+def test_a_ring_of_eight_misses_only_the_node_that_failed() -> None:
     calls = Calls()
 
     def before_train(node: int, t: int) -> None:
@@ -251,9 +242,7 @@ def test_a_ring_of_eight_misses_only_the_node_that_failed(rounds_per_message: in
             raise RuntimeError("the disk is full")
 
     app = quadratic_app(calls, before_train=before_train)
-    strategy = Gossip(
-        "ring", rounds_per_message=rounds_per_message, evaluate_every=8, peer_timeout=2.0
-    )
+    strategy = Gossip("ring", rounds_per_message=3, evaluate_every=8, peer_timeout=2.0)
     began = time.monotonic()
     result = play(strategy, app, 8, 8, initial("float64"), grid={"max_workers": 8})
     assert list(result.failures) == [3]

@@ -114,12 +114,14 @@ def about(layers: float) -> Any:
 
 @pytest.mark.parametrize("kind", STRATEGIES)
 @pytest.mark.slow
+@pytest.mark.usefixtures("equal_lines")
 def test_all_nodes_share_the_work_on_a_trained_head(kind, grid, sent) -> None:
     run(STRATEGIES[kind](), layers(), lambda round: 4, 4, grid)
     assert sent.layers(3) == about(4 * IN_PARTS)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("equal_lines")
 def test_tied_arrays_do_not_count(grid, sent) -> None:
     model = layers(4) | {f"tied {name}": array for name, array in layers(4).items()}
     run(STRATEGIES["planned"](), model, lambda round: 8, 4, grid)
@@ -127,6 +129,7 @@ def test_tied_arrays_do_not_count(grid, sent) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("equal_lines")
 def test_a_small_head_travels_whole_until_the_backbone_thaws(grid, sent, tmp_path) -> None:
     def trained(round: int) -> int:
         return 1 if round < 4 else LAYERS
@@ -140,6 +143,7 @@ def test_a_small_head_travels_whole_until_the_backbone_thaws(grid, sent, tmp_pat
 
 @pytest.mark.parametrize(("rate", "models"), [(2.5e6, IN_PARTS), (125e6, WHOLE)])
 @pytest.mark.slow
+@pytest.mark.usefixtures("equal_lines")
 def test_small_models_travel_whole_only_on_fast_lines(rate, models, grid, sent, monkeypatch):
     time_request = TrafficMeter.time_request
 
@@ -181,10 +185,16 @@ def test_the_line_of_a_closed_site_counts_although_its_address_is_on_loopback() 
     assert lines.slowest(range(3), on_loopback={1, 2}) == 1e6
 
 
-@pytest.mark.parametrize("kind", STRATEGIES)
-@pytest.mark.parametrize("count", [1, LAYERS], ids=["small", "frozen"])
-@pytest.mark.parametrize(("preset", "models"), [(Network.home, IN_PARTS), (Network.lan, WHOLE)])
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "count", "preset", "models"),
+    [
+        ("planned", 1, Network.home, IN_PARTS),
+        ("planned", LAYERS, Network.lan, WHOLE),
+        ("ordered", 1, Network.lan, WHOLE),
+        ("ordered", LAYERS, Network.home, IN_PARTS),
+    ],
+)
 def test_the_clock_follows_the_lines_and_the_arrays(kind, count, preset, models) -> None:
     traffic = [
         run(STRATEGIES[kind](), layers(count), lambda round: 1, rounds, {"network": preset()})
@@ -195,6 +205,7 @@ def test_the_clock_follows_the_lines_and_the_arrays(kind, count, preset, models)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("equal_lines")
 def test_a_thaw_ends_a_long_segment(grid, sent, monkeypatch) -> None:
 
     asked = threading.Event()

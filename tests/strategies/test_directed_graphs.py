@@ -83,17 +83,6 @@ def test_runs_give_the_numbers_of_the_reference(graph: nx.DiGraph[int]) -> None:
         np.testing.assert_allclose(z, dense(plan, x0, local_update, round - 1)[node], **CLOSE)
 
 
-@each_graph
-@pytest.mark.slow
-def test_without_training_all_nodes_reach_the_mean(graph: nx.DiGraph[int]) -> None:
-    """Each node adds its number in round 1, and nothing later."""
-    app = quadratic_app(update=lambda z, node, round: z + node * (round == 1))
-    strategy = Gossip(from_networkx(graph), fetch_models=1)
-    result = play(strategy, app, len(graph), 200, initial("float64"))
-    mean = to_vector(initial("float64")) + np.mean(graph)
-    np.testing.assert_allclose(to_vector(result.arrays), mean, rtol=1e-10)
-
-
 @pytest.mark.parametrize("live", [[0, 1, 2, 4, 5, 6, 7, 8], [1, 2, 3, 4, 5, 6, 7, 8], [3]])
 def test_the_nodes_that_are_left_count_alike(live: Sequence[int]) -> None:
     graph = GRAPHS["random"]

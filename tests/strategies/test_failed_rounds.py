@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import combinations, product
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +40,7 @@ pytestmark = pytest.mark.usefixtures("running_clock")
 NODES = 4
 
 
-@pytest.fixture(params=["sequential", "threads", pytest.param("peers", marks=pytest.mark.slow)])
+@pytest.fixture(params=["sequential", "threads"])
 def grid(request: pytest.FixtureRequest) -> Iterator[dict[str, Any]]:
     with peers(NODES if request.param == "peers" else 0) as hosts:
         workers = 1 if request.param == "sequential" else NODES
@@ -56,12 +55,17 @@ def raising(fails: Callable[[int, int], bool], error: type[BaseException] = Runt
     return before_train
 
 
-@pytest.mark.parametrize(
-    "strategy",
-    [Gossip("ring", momentum=0.5), Gossip("one-peer-exponential"), Teleportation(3, "ring")],
-    ids=["momentum", "directed", "teleportation"],
-)
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("strategy", "grid"),
+    [
+        (Gossip("ring", momentum=0.5), "threads"),
+        (Gossip("one-peer-exponential"), "sequential"),
+        (Teleportation(3, "ring"), "peers"),
+    ],
+    ids=["momentum", "directed", "teleportation"],
+    indirect=["grid"],
+)
 def test_an_exception_costs_one_round(strategy: Gossip, grid: dict[str, Any]) -> None:
     plan, calls, x0 = strategy.plan(NODES, 8), Calls(), initial("float64")
     failed = {(plan.active(round)[slot], round) for slot, round in [(0, 1), (1, 4), (1, 5), (2, 8)]}
@@ -77,8 +81,12 @@ def test_an_exception_costs_one_round(strategy: Gossip, grid: dict[str, Any]) ->
     np.testing.assert_allclose(to_vector(result.arrays), expected, atol=1e-12)
 
 
-@pytest.mark.parametrize("in_parts", [False, True])
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("in_parts", "grid"),
+    [(False, "threads"), (True, "sequential"), (True, "peers")],
+    indirect=["grid"],
+)
 def test_failed_rounds_give_the_model_of_fedavg(
     in_parts: bool, grid: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -93,6 +101,7 @@ def test_failed_rounds_give_the_model_of_fedavg(
     assert list(result.train_metrics_clientapp) == [1, 2, 5, 6, 7]
 
 
+@pytest.mark.parametrize("grid", ["sequential", "threads", "peers"], indirect=True)
 def test_a_mistake_of_all_nodes_ends_the_run_at_once(grid: dict[str, Any]) -> None:
     app = quadratic_app(before_train=raising(lambda node, round: True))
     with pytest.raises(NoNodesLeft, match=r"^no node .*: nodes .*: round 1: RuntimeError: .*$"):
@@ -115,13 +124,9 @@ def towards_own_axis(z: Vector, node: int, round: int) -> Vector:
     return z - 0.05 * (z - np.eye(z.size)[node])
 
 
-@pytest.mark.parametrize(
-    ("workers", "error"), [(1, RuntimeError), (6, RuntimeError), (1, Crash)], ids=str
-)
 @pytest.mark.slow
-def test_the_others_count_alike_if_a_node_keeps_failing(
-    workers: int, error: type[BaseException]
-) -> None:
+@pytest.mark.parametrize("error", [RuntimeError, Crash])
+def test_the_others_count_alike_if_a_node_keeps_failing(error: type[BaseException]) -> None:
     attempts: list[int] = []
 
     def fails(node: int, round: int) -> bool:
@@ -130,7 +135,7 @@ def test_the_others_count_alike_if_a_node_keeps_failing(
 
     app = quadratic_app(update=towards_own_axis, before_train=raising(fails, error))
     zeros = to_record(np.zeros(11), "float64")
-    result = play(Gossip(fraction_evaluate=0.0), app, 6, 105, zeros, grid={"max_workers": workers})
+    result = play(Gossip(fraction_evaluate=0.0), app, 6, 105, zeros)
     shares = np.delete(to_vector(result.arrays)[:6], 1)
     # Each attempt moves the shares by a few per cent, which the pause after it makes up for.
     np.testing.assert_allclose(shares, shares.mean(), rtol=0.03)
@@ -139,16 +144,17 @@ def test_the_others_count_alike_if_a_node_keeps_failing(
     assert len(attempts) <= 13
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("make", "length"),
+    ("make", "length", "grid"),
     [
-        (partial(Gossip, "star"), None),
-        (partial(Gossip, "one-peer-exponential", momentum=0.5), 4),
-        (partial(Teleportation, 3, "chain"), 7),
+        (partial(Gossip, "star"), None, "sequential"),
+        (partial(Gossip, "one-peer-exponential", momentum=0.5), 4, "peers"),
+        (partial(Teleportation, 3, "chain"), 7, "threads"),
     ],
     ids=["hub", "directed", "teleportation"],
+    indirect=["grid"],
 )
-@pytest.mark.slow
 def test_a_pause_passes_models_on_wherever_segments_end(
     make: Any, length: int | None, grid: dict[str, Any]
 ) -> None:
@@ -194,12 +200,16 @@ def test_a_node_that_has_recovered_trains_again(grid: dict[str, Any]) -> None:
     assert [round for node, round in calls.trained if node == 1] == [1, 2, 15, 16]
 
 
-@pytest.mark.parametrize(
-    "strategy",
-    [Gossip("complete", rounds_per_message=5), Teleportation(3, "complete", rounds_per_message=5)],
-    ids=["gossip", "teleportation"],
-)
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("strategy", "grid"),
+    [
+        (Gossip("complete", rounds_per_message=5), "threads"),
+        (Teleportation(3, "complete", rounds_per_message=5), "sequential"),
+    ],
+    ids=["gossip", "teleportation"],
+    indirect=["grid"],
+)
 def test_no_node_pauses_if_all_average_exactly(strategy: Gossip, grid: dict[str, Any]) -> None:
     app = quadratic_app(before_train=raising(lambda node, round: node == 1))
     result = play(strategy, app, NODES, 12, grid=grid)
@@ -214,23 +224,16 @@ def test_a_node_that_keeps_crashing_pauses_also_if_all_average_exactly() -> None
     assert [t for t in range(1, 21) if 1 in result.plan.active(t)] == [1, 3, 5, 7, 9, 14]
 
 
-def resumed_runs() -> Iterator[Any]:
-    """Yield a strategy, the error of node 1, its failed rounds, and the round of the checkpoint."""
-    cases = [(Crash, (3, 5), 5), (RuntimeError, range(2, 11), 6), (Crash, range(2, 13), 10)]
-    more = [(Crash, rounds, 5) for size in (1, 2) for rounds in combinations(range(3, 7), size)]
-    more += [(error, range(1, 13), saved) for error in (Crash, RuntimeError) for saved in (3, 8, 9)]
-    strategies = {
-        "gossip": partial(Gossip, "ring"),
-        "teleportation": partial(Teleportation, 4, "ring"),
-    }
-    for (name, strategy), case in product(strategies.items(), dict.fromkeys(cases + more)):
-        marks = () if case in cases else pytest.mark.slow
-        id = f"{name}, {case[0].__name__} in {case[1]}, saved in {case[2]}"
-        yield pytest.param(strategy, *case, marks=marks, id=id)
-
-
-@pytest.mark.parametrize(("strategy", "error", "rounds", "saved"), list(resumed_runs()))
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("strategy", "error", "rounds", "saved"),
+    [
+        (partial(Gossip, "ring"), Crash, (3, 5), 5),
+        (partial(Gossip, "ring"), RuntimeError, range(2, 11), 6),
+        (partial(Teleportation, 4, "ring"), Crash, range(2, 13), 10),
+        (partial(Teleportation, 4, "ring"), RuntimeError, range(1, 13), 8),
+    ],
+)
 def test_a_resumed_run_treats_failed_nodes_like_an_unbroken_one(
     strategy: Any, error: type[BaseException], rounds: Sequence[int], saved: int, tmp_path: Path
 ) -> None:
@@ -269,9 +272,17 @@ def test_a_node_that_returns_after_a_round_without_models_does_not_start_anew() 
     np.testing.assert_allclose(calls.given[1, 13], calls.given[0, 13], atol=1e-12)
 
 
-@pytest.mark.parametrize("in_parts", [False, True])
-@pytest.mark.parametrize("algorithm", ["d-sgd", "gradient-tracking"])
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("algorithm", "in_parts", "grid"),
+    [
+        ("d-sgd", False, "sequential"),
+        ("d-sgd", True, "threads"),
+        ("gradient-tracking", False, "threads"),
+        ("gradient-tracking", True, "peers"),
+    ],
+    indirect=["grid"],
+)
 def test_no_node_pauses_if_all_have_failed(
     algorithm: str, in_parts: bool, grid: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -285,8 +296,10 @@ def test_no_node_pauses_if_all_have_failed(
     assert set(calls.trained) == {(n, t) for n in range(NODES) for t in (1, 2, 8, 9)}
 
 
-@pytest.mark.parametrize("algorithm", ["d-sgd", "momentum"])
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("algorithm", "grid"), [("d-sgd", "sequential"), ("momentum", "threads")], indirect=["grid"]
+)
 def test_rounds_that_fail_everywhere_change_nothing(algorithm: str, grid: dict[str, Any]) -> None:
     def update(z: Vector, node: int, round: int) -> Vector:
         return local_update(z, node, 0)

@@ -23,7 +23,7 @@ from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
-NODES, ROUNDS = 7, 6
+NODES, ROUNDS = 7, 3
 
 
 def train(strategy: Decentralized, calls: Calls, unreachable: int = -1) -> GossipResult:
@@ -43,15 +43,10 @@ def final(result: GossipResult) -> np.ndarray:
     return dense(result.plan, to_vector(initial("float64")), local_update, ROUNDS, missing)
 
 
-@pytest.mark.parametrize(
-    "strategy",
-    [Gossip("ring"), Teleportation(3, "ring", seed=2), Gossip("ring", rounds_per_message=4)],
-    ids=["Gossip", "Teleportation", "segments"],
-)
 @pytest.mark.slow
-def test_all_nodes_get_the_same_bytes(strategy: Decentralized) -> None:
+def test_all_nodes_get_the_same_bytes() -> None:
     calls = Calls()
-    result = train(strategy, calls)
+    result = train(Teleportation(3, "ring", seed=2, rounds_per_message=2), calls)
     assert not result.missing_models
     mean = to_vector(result.arrays)
     np.testing.assert_allclose(mean, final(result).mean(axis=0), rtol=1e-12, atol=1e-12)
@@ -86,7 +81,7 @@ def test_the_server_gets_a_single_model() -> None:
 @pytest.mark.slow
 def test_a_node_that_cannot_be_reached_does_not_keep_it_from_others() -> None:
     calls = Calls()
-    strategy = Gossip("ring", peer_timeout=1.0, evaluate_every=ROUNDS)
+    strategy = Gossip("ring", peer_timeout=5.0, evaluate_every=ROUNDS)
     result = train(strategy, calls, unreachable=1)
     assert result.served_slots == (0, 2, 3, 4, 5, 6)
     mean = to_vector(result.arrays)

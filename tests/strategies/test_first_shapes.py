@@ -62,10 +62,12 @@ def fitting(given, node, round, state, size=3):
     }
 
 
-@RUNTIMES
-@pytest.mark.parametrize("initial", INITIALS.values(), ids=INITIALS)
 @pytest.mark.slow
-def test_serverless_has_the_numbers_of_fedavg(initial, deployed, caplog):
+@pytest.mark.parametrize(
+    ("name", "deployed"), [*((name, False) for name in INITIALS), ("other shapes", True)]
+)
+def test_serverless_has_the_numbers_of_fedavg(name, deployed, caplog):
+    initial = INITIALS[name]
     strategy = serverless(FedAvg(**QUIET), rounds_per_message=3)
     with grid_of(app_of(fitting), deployed) as grid:
         result = strategy.start(grid, to_record(initial), 4)
@@ -74,9 +76,9 @@ def test_serverless_has_the_numbers_of_fedavg(initial, deployed, caplog):
     assert list(result.train_metrics_clientapp) == [1, 2, 3, 4]
 
 
-@RUNTIMES
 @pytest.mark.parametrize(
-    "make", [lambda **k: Gossip("ring", **k), lambda **k: Teleportation(2, **k)]
+    ("make", "deployed"),
+    [(lambda **k: Gossip("ring", **k), False), (lambda **k: Teleportation(2, **k), True)],
 )
 def test_other_strategies_train_as_if_the_shapes_had_been_given(make, deployed):
     calls = Counter()
@@ -94,10 +96,11 @@ def test_other_strategies_train_as_if_the_shapes_had_been_given(make, deployed):
     assert_same(found, run(TRAINED | {"classes": np.arange(2)}))
 
 
-@RUNTIMES
-@pytest.mark.parametrize("initial", INITIALS.values(), ids=INITIALS)
 @pytest.mark.slow
-def test_the_initial_arrays_are_trained_again_after_a_discarded_round(initial, deployed):
+@pytest.mark.parametrize(
+    ("name", "deployed"), [("other shapes", False), ("fewer arrays", False), ("empty", True)]
+)
+def test_the_initial_arrays_are_trained_again_after_a_discarded_round(name, deployed):
     class Discarding(FedAvg):
         def aggregate_train(self, server_round, replies):
             arrays, metrics = super().aggregate_train(server_round, replies)
@@ -113,7 +116,7 @@ def test_the_initial_arrays_are_trained_again_after_a_discarded_round(initial, d
             return Message(RecordDict({"metrics": metrics}), reply_to=msg)
 
         with grid_of(app, deployed) as grid:
-            result = strategy.start(grid, to_record(initial), 4)
+            result = strategy.start(grid, to_record(INITIALS[name]), 4)
         return result.arrays, [one["total"] for one in result.evaluate_metrics_clientapp.values()]
 
     found, totals = run(serverless(Discarding()), deployed)
@@ -131,15 +134,14 @@ def test_large_models_are_averaged_in_parts_afterwards():
     assert_same(found, final(FedAvg(**QUIET), update, {}, 3))
 
 
-@RUNTIMES
-def test_a_node_whose_first_training_fails_goes_on_with_the_mean(deployed):
+def test_a_node_whose_first_training_fails_goes_on_with_the_mean():
     def update(given, node, round, state):
         if (node, round) == (1, 1):
             raise ValueError("no data yet")
         return fitting(given, node, round, state)
 
     initial = INITIALS["other shapes"]
-    with grid_of(app_of(update), deployed) as grid:
+    with grid_of(app_of(update)) as grid:
         result = serverless(FedAvg(**QUIET)).start(grid, to_record(initial), 3)
     assert_same(from_record(result.arrays), final(FedAvg(**QUIET), update, initial, 3))
     ((node, (reason,)),) = result.failures.items()
@@ -181,18 +183,18 @@ def troubled_app(troubles, calls, more_metrics=()):
 ODD = {"coef": np.linspace(0.1, 7, 60).reshape(20, 3), "intercept": np.ones(2)}
 
 
-@RUNTIMES
 @pytest.mark.parametrize(
-    ("troubles", "like", "says"),
+    ("troubles", "like", "says", "deployed"),
     [
-        ({0: "no examples"}, "no examples", None),
-        ({0: "untrained"}, "no examples", None),
-        (dict.fromkeys(range(3), "no examples"), "no examples", None),  # their mean is rounded
-        ({0: "exception"}, "exception", "no data yet"),
-        ({0: "error reply"}, "exception", "no data yet"),
-        ({0: "no arrays"}, "exception", "without arrays"),
-        ({0: "NaN"}, "exception", "NaN"),
-        ({0: "NaN in the given shapes"}, "exception", "NaN"),
+        ({0: "no examples"}, "no examples", None, False),
+        ({0: "untrained"}, "no examples", None, True),
+        # Their mean is rounded.
+        (dict.fromkeys(range(3), "no examples"), "no examples", None, False),
+        ({0: "exception"}, "exception", "no data yet", True),
+        ({0: "error reply"}, "exception", "no data yet", False),
+        ({0: "no arrays"}, "exception", "without arrays", False),
+        ({0: "NaN"}, "exception", "NaN", False),
+        ({0: "NaN in the given shapes"}, "exception", "NaN", False),
     ],
 )
 @pytest.mark.slow
@@ -213,9 +215,11 @@ def test_a_first_call_is_never_repeated_and_counts_as_with_fedavg(troubles, like
         assert node == 0 and reason.startswith("round 1: ") and says in reason
 
 
-@pytest.mark.parametrize("trouble", ["exception", "no examples"])
-@pytest.mark.parametrize("topology", ["complete", "ring", "alone"])
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("topology", "trouble"),
+    [("complete", "exception"), ("ring", "no examples"), ("alone", "exception")],
+)
 def test_no_later_round_of_the_first_segment_is_trained_twice(topology, trouble):
     def run(rounds_per_message):
         calls = Counter()
@@ -265,13 +269,12 @@ def test_nodes_without_examples_do_not_pass_the_zeros_on_for_training():
     assert "round 2: no model has arrived" in result.failures[1][0]
 
 
-@RUNTIMES
-def test_a_kept_reply_is_counted_once_also_in_a_process_without_torch(deployed, monkeypatch):
+def test_a_kept_reply_is_counted_once_also_in_a_process_without_torch(monkeypatch):
     monkeypatch.setattr(privacy, "total_epsilon", lambda _, rounds: float(sum(rounds.values())))
     monkeypatch.setattr(noise, "_seeds", lambda *_: (True, False))
     monkeypatch.delitem(sys.modules, "torch", raising=False)
     metrics = {"dp-noise-multiplier": 1.0, "dp-sample-rate": 0.5, "dp-steps": 2}
-    with grid_of(app_of(fitting, lambda *_: metrics), deployed) as grid:
+    with grid_of(app_of(fitting, lambda *_: metrics)) as grid:
         result = Gossip(**QUIET).start(grid, ArrayRecord(), 2)
     assert result.failures == {}
     assert [one.epsilon for one in result.privacy.values()] == [{OPACUS: 2.0}] * NODES
@@ -286,8 +289,7 @@ def test_a_first_call_without_a_model_costs_no_privacy(trouble, monkeypatch):
     assert [result.privacy[node].epsilon[OPACUS] for node in range(NODES)] == [2, 3, 3, 3]
 
 
-@RUNTIMES
-def test_a_client_of_the_old_api_may_begin_without_parameters(deployed):
+def test_a_client_of_the_old_api_may_begin_without_parameters():
     class Unfitted(NumPyClient):
         def __init__(self, context):
             self.node, self.state = context.node_config["partition-id"], context.state
@@ -299,18 +301,18 @@ def test_a_client_of_the_old_api_may_begin_without_parameters(deployed):
             trained = fitting(dict(enumerate(parameters)), self.node, 0, self.state)
             return [trained["coef"], trained["intercept"]], 1 + self.node, {}
 
-    def means(wrap, deployed):
+    def means(wrap):
         seen = []
         strategy = old.FedAvg(
             min_available_clients=NODES, evaluate_fn=lambda t, a, c: seen.append(a), **QUIET
         )
         parts = ServerAppComponents(strategy=wrap(strategy), config=ServerConfig(num_rounds=3))
         app = ClientApp(lambda context: Unfitted(context).to_client(), mods=[gossip_mod])
-        with grid_of(app, deployed) as grid:
+        with grid_of(app) as grid:
             ServerApp(server_fn=lambda _: parts)(grid, Context(1, 1, {}, RecordDict(), {}))
         return seen
 
-    for found, right in zip(means(serverless, deployed), means(lambda s: s, False), strict=True):
+    for found, right in zip(means(serverless), means(lambda s: s), strict=True):
         assert_same(dict(enumerate(found)), dict(enumerate(right)))
 
 
@@ -365,22 +367,20 @@ def test_the_simulated_clock_moves_the_trained_model():
     assert run(ArrayRecord()) == run(to_record({"w": np.zeros(30_000)}))
 
 
-@RUNTIMES
-def test_nodes_that_disagree_are_named(deployed):
+def test_nodes_that_disagree_are_named():
     def update(given, node, round, state):
         return {"coef": np.ones((3 if node == 2 else 1, 3)), "bias": np.ones(2)}
 
     says = r"nodes 0, 1 and 3: 'coef' \(1, 3\) float64; node 2: 'coef' \(3, 3\) float64"
     with pytest.raises(ModelError, match=says):
-        final(serverless(FedAvg(**QUIET)), update, {}, deployed=deployed)
+        final(serverless(FedAvg(**QUIET)), update, {})
 
 
-@RUNTIMES
-def test_one_node_cannot_change_the_shapes_for_the_others(deployed):
+def test_one_node_cannot_change_the_shapes_for_the_others():
     def update(given, node, round, state):
         return {"w": np.ones(5) if (node, round) == (2, 1) else given["w"] + 1}
 
-    with grid_of(app_of(update), deployed) as grid:
+    with grid_of(app_of(update)) as grid:
         strategy = Gossip("ring", rounds_per_message=3, weighting="equal", **QUIET)
         result = strategy.start(grid, to_record({"w": np.zeros(2)}), 3)
     assert from_record(result.arrays)["w"] == pytest.approx([3, 3])

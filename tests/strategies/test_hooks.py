@@ -112,10 +112,18 @@ def configs(mixin: type, base: type, grid: dict[str, Any], start: Any = (), **op
     return seen
 
 
-@pytest.mark.parametrize(
-    "mixin", [Stepwise, EditsMessages, WritesMessages, FollowsMetrics, CountsEvaluations]
-)
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mixin", "grid"),
+    [
+        (Stepwise, "sequential"),
+        (EditsMessages, "sequential"),
+        (WritesMessages, "threads"),
+        (FollowsMetrics, "threads"),
+        (CountsEvaluations, "threads"),
+    ],
+    indirect=["grid"],
+)
 def test_each_round_gets_the_configs_of_fedavg(mixin: type, grid: dict[str, Any]) -> None:
     assert configs(mixin, Gossip, grid, evaluate_every=1) == configs(mixin, FedAvg, {})
 
@@ -196,8 +204,12 @@ def test_a_search_warns_only_of_the_users_aggregate_train(
     assert caplog.text.count("overrides") == count
 
 
-@pytest.mark.parametrize("evaluate_fn", [None, lambda round, arrays: None])
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("evaluate_fn", "grid"),
+    [(None, "threads"), (lambda round, arrays: None, "sequential")],
+    indirect=["grid"],
+)
 def test_the_log_says_which_arrays_a_hook_gets(
     evaluate_fn: Any, grid: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:

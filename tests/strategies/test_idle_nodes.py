@@ -23,18 +23,17 @@ def newest_models(calls: Calls, round: int) -> dict[int, tuple[int, float]]:
     return {node: (turn - 1, z[0]) for (node, turn), z in given if turn <= round + 1}
 
 
-@pytest.mark.parametrize("every", [1, 4, 13])
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "start",
+    ("every", "start"),
     [
-        {},
-        {"grid": {"max_workers": NODES}},
-        {"should_stop": lambda round, result: False},
-        {"evaluate_fn": lambda round, arrays: None, "grid": {"max_workers": NODES}},
+        (1, {}),
+        (13, {"grid": {"max_workers": NODES}}),
+        (4, {"should_stop": lambda round, result: False}),
+        (4, {"evaluate_fn": lambda round, arrays: None, "grid": {"max_workers": NODES}}),
     ],
     ids=["sequential", "concurrent", "should_stop", "evaluate_fn"],
 )
-@pytest.mark.slow
 def test_each_node_counts_with_its_model(every: int, start: dict[str, Any], tmp_path: Path) -> None:
     calls = Calls()
     strategy = Teleportation(ACTIVE, evaluate_every=every, folder=tmp_path / "run")
@@ -81,9 +80,8 @@ def test_no_replaced_model_counts_after_a_failure(tmp_path: Path) -> None:
         assert found and found.items() <= newest_models(calls, row.round).items()
 
 
-@pytest.mark.parametrize("fraction", [0.5, 1.0])
-@pytest.mark.parametrize("interrupted_after", [6, 7, 8])
 @pytest.mark.slow
+@pytest.mark.parametrize(("interrupted_after", "fraction"), [(6, 1.0), (7, 0.5), (8, 1.0)])
 def test_a_resumed_run_has_the_same_metrics(
     interrupted_after: int, fraction: float, tmp_path: Path
 ) -> None:

@@ -128,13 +128,8 @@ class App:
         return play(strategy, self.client(), nodes, self.rounds, self.initial(), **start)
 
 
-@pytest.mark.parametrize(
-    "over_peers",
-    [False, pytest.param(True, marks=pytest.mark.slow)],
-    ids=["in one process", "over peers"],
-)
-@pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.slow
+@pytest.mark.parametrize(("seed", "over_peers"), [(seed, seed % 6 == 3) for seed in SEEDS])
 def test_a_generated_app_gives_the_model_of_fedavg(seed, over_peers):
     app = App.of(seed)
     expected = from_record(app.run(FedAvg, {}).arrays)

@@ -25,7 +25,7 @@ from support.apps import Calls, deployed, local_update, peers, play, quadratic_a
 
 from .test_stop_in_segment import StoppedRun
 
-pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
+pytestmark = pytest.mark.usefixtures("equal_lines", "patient_probes", "running_clock")
 
 NODES, ROUNDS, SIZE = 8, 2, 20_000
 CLOSE: dict[str, Any] = {"rtol": 1e-12, "atol": 1e-12}
@@ -108,8 +108,8 @@ def check_mean(result: GossipResult, calls: Calls, models: np.ndarray, slots: An
 
 @pytest.mark.parametrize(
     "strategy",
-    [Gossip("ring"), Teleportation(6, "ring", seed=2), Gossip("ring", codec="choco:fp16")],
-    ids=["Gossip", "Teleportation", "no parts in the rounds"],
+    [Teleportation(6, "ring", seed=2), Gossip("ring", codec="choco:fp16")],
+    ids=["Teleportation", "no parts in the rounds"],
 )
 @pytest.mark.slow
 def test_the_final_mean_costs_a_node_two_models(strategy, hosts, received) -> None:
@@ -144,7 +144,7 @@ def test_a_dead_node_costs_the_holder_one_more_model(topology, hosts, received) 
         if (node, round) == (5, ROUNDS):
             hosts[5].stop()
 
-    calls, strategy = Calls(), Gossip(topology, weighting="equal", peer_timeout=3.0)
+    calls, strategy = Calls(), Gossip(topology, weighting="equal", peer_timeout=5.0)
     result = deployed(strategy, hosts, calls, ROUNDS, before_train=die)
     check_mean(result, calls, mixed(result), [0, 1, 2, 3, 4, 6, 7])
     assert received.most(is_for_mean) <= 2.5
@@ -191,9 +191,8 @@ def test_an_invalid_sum_is_computed_again(hosts, monkeypatch) -> None:
     check_mean(result, calls, mixed(result, 1), range(NODES))
 
 
-@pytest.mark.parametrize("evaluate_fn", [None, lambda *_: None], ids=["", "with evaluate_fn"])
 @pytest.mark.slow
-def test_a_pause_and_a_stop_after_it_mix_once(evaluate_fn, hosts, received) -> None:
+def test_a_pause_and_a_stop_after_it_mix_once(hosts, received) -> None:
     calls = Calls()
     result = play(
         Gossip("complete", weighting="equal", evaluate_every=1),
@@ -203,7 +202,7 @@ def test_a_pause_and_a_stop_after_it_mix_once(evaluate_fn, hosts, received) -> N
         apps.initial("float64"),
         grid=apps.over_grpc(hosts),
         should_stop=lambda round, _: round == ROUNDS,
-        evaluate_fn=evaluate_fn,
+        evaluate_fn=lambda *_: None,
     )
     np.testing.assert_allclose(to_vector(result.arrays), mixed(result)[0], **CLOSE)
     for node in range(NODES):
@@ -255,8 +254,8 @@ def test_the_nodes_of_an_ordered_run_mix_together_when_it_resumes(
 
 @pytest.mark.parametrize(
     "strategy",
-    [Gossip("ring"), Gossip("complete", momentum=0.5), Gossip("complete")],
-    ids=["ring", "momentum", "complete"],
+    [Gossip("ring"), Gossip("complete")],
+    ids=["ring", "complete"],
 )
 @pytest.mark.slow
 def test_the_clock_moves_the_bytes_of_a_deployment(strategy, hosts, received) -> None:

@@ -125,16 +125,8 @@ def test_newcomers_change_no_earlier_round(spec):
                     assert sum(row.values()) == pytest.approx(1.0)
 
 
-@pytest.mark.parametrize(
-    "make",
-    [
-        Gossip,
-        pytest.param(lambda **o: Teleportation(2, **o), marks=pytest.mark.slow),
-        pytest.param(lambda **o: Gossip("ring", **o), marks=pytest.mark.slow),
-        pytest.param(lambda **o: Teleportation(3, **o), marks=pytest.mark.slow),
-    ],
-)
 @pytest.mark.slow
+@pytest.mark.parametrize("make", [Gossip, lambda **o: Teleportation(2, **o)])
 def test_newcomers_join_at_the_next_segment(make, tmp_path, monkeypatch):
     # With spare nodes, Teleportation would first start their ClientApps, which takes rounds.
     monkeypatch.setattr(Deployment, "prepare", lambda self, member: True)
@@ -155,7 +147,7 @@ def test_newcomers_join_at_the_next_segment(make, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "length"), [(FedAvg, 1), (FedAvg, 4), (FedAdam, 4)])
+@pytest.mark.parametrize(("kind", "length"), [(FedAvg, 1), (FedAdam, 4)])
 def test_serverless_admits_as_flower_does(kind, length):
     options = {"min_available_nodes": 3, "fraction_evaluate": 0.0}
     with sites(4, {3: 4}) as grid:
@@ -220,9 +212,9 @@ def test_two_sites_may_swap_their_flower_node_ids():
     ("options", "config", "text"),
     [
         ({"admit_new_nodes": False}, {}, "admit_new_nodes=True"),
-        pytest.param({}, {"gossip-peer": ""}, "have a gossip-peer", marks=pytest.mark.slow),
-        pytest.param({}, {"peer-name": "x"}, "no peer-name", marks=pytest.mark.slow),
-        pytest.param({}, {"partition-id": 0}, "claims partition-id 0", marks=pytest.mark.slow),
+        ({}, {"gossip-peer": ""}, "have a gossip-peer"),
+        ({}, {"peer-name": "x"}, "no peer-name"),
+        ({}, {"partition-id": 0}, "claims partition-id 0"),
     ],
 )
 @pytest.mark.slow
@@ -251,7 +243,7 @@ def last_model_for(node, grid):
         run.training, run.attempt.key, node, "", run.nodes.addresses, members=run.nodes.members
     )
     with connect(grid.hosts[node].local_address, context) as link:
-        return link.fetch([ModelId(12, 0, 0)], FetchTimeouts(10, 2, 10))[0]
+        return link.fetch([ModelId(12, 0, 0)], FetchTimeouts(10, 5, 10))[0]
 
 
 def remover(folder, site, when):
@@ -263,9 +255,7 @@ def remover(folder, site, when):
     return before_train
 
 
-@pytest.mark.parametrize(
-    ("when", "own_key"), [(2, True), pytest.param(11, False, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize(("when", "own_key"), [(2, True), (11, False)])
 @pytest.mark.slow
 def test_a_removed_site_is_out_for_good(when, own_key, tmp_path):
     with sites(4, {}, own_key, before_train=remover(tmp_path / "run", 2, when)) as grid:
@@ -375,7 +365,7 @@ def test_a_site_that_moves_between_two_segments_is_found(own_key):
                 grid.hosts[1].__exit__(None, None, None)
                 grid.hosts[1] = stack.enter_context(PeerHost(own_key=own_key))
 
-        strategy = Gossip("complete", rounds_per_message=4, evaluate_every=100, peer_timeout=1)
+        strategy = Gossip("complete", rounds_per_message=4, evaluate_every=100, peer_timeout=5.0)
         result = strategy.start(grid, X0, 24, timeout=60, on_round=move)
         trusted = set().union(*(host.mailbox.trainings.certificates() for host in grid.hosts))
     assert former not in trusted

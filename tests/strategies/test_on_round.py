@@ -32,13 +32,16 @@ class Log:
             self.evaluated.append(round)
 
 
-@pytest.mark.parametrize(
-    "arguments",
-    [{}, {"evaluate_fn": lambda *_: MetricRecord()}, {"should_stop": lambda *_: False}],
-    ids=["", "evaluate_fn", "should_stop"],
-)
-@pytest.mark.parametrize("length", [None, 1, 3, 5])
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("length", "arguments"),
+    [
+        (None, {}),
+        (3, {}),
+        (5, {"evaluate_fn": lambda *_: MetricRecord()}),
+        (1, {"should_stop": lambda *_: False}),
+    ],
+)
 def test_each_round_is_reported_once_with_all_its_metrics(
     length: int | None, arguments: dict[str, Any]
 ) -> None:

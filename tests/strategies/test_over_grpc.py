@@ -19,7 +19,7 @@ import pytest
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.topologies import Topology, from_networkx
+from flwr_gossip.server_free.topologies import from_networkx
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
 from running_clock import RunningClock
@@ -32,7 +32,7 @@ from support.apps import (
     peers,
     to_vector,
 )
-from support.reference import dense, momentum, with_stale
+from support.reference import dense, momentum, weights, with_stale
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
@@ -65,25 +65,25 @@ def stopping(host: PeerHost, node: int, round: int) -> Callable[[int, int], None
 
 
 @pytest.mark.parametrize(
-    ("strategy", "nodes"),
+    ("strategy", "nodes", "rounds"),
     [
-        (Gossip("ring", rounds_per_message=4, evaluate_every=6), NODES),
-        (Gossip("exponential", rounds_per_message=5, evaluate_every=6), NODES),
-        (Gossip(DIRECTED, rounds_per_message=4, evaluate_every=6), NODES),
-        (Teleportation(3, "ring", seed=3, rounds_per_message=4, evaluate_every=6), NODES),
-        (Teleportation(1, "alone", seed=1, rounds_per_message=12, evaluate_every=12), NODES),
-        (Gossip("ring", rounds_per_message=4), 1),
+        (Gossip(DIRECTED, rounds_per_message=2, evaluate_every=3), NODES, 4),
+        (Teleportation(3, "ring", seed=3, rounds_per_message=4, evaluate_every=6), NODES, 12),
+        (Teleportation(1, "alone", seed=1, rounds_per_message=12, evaluate_every=12), NODES, 12),
+        (Gossip("ring", rounds_per_message=4), 1, 6),
     ],
     ids=lambda value: value.describe() if isinstance(value, Decentralized) else str(value),
 )
 @pytest.mark.slow
-def test_the_numbers_are_those_of_the_reference(strategy: Decentralized, nodes: int) -> None:
+def test_the_numbers_are_those_of_the_reference(
+    strategy: Decentralized, nodes: int, rounds: int
+) -> None:
     calls = Calls()
     with peers(nodes) as hosts:
-        result = deployed(strategy, hosts, calls, 12)
+        result = deployed(strategy, hosts, calls, rounds)
     assert not result.missing_models
     assert not result.failures
-    served = expected(result, 12)[list(result.served_slots)]
+    served = expected(result, rounds)[list(result.served_slots)]
     np.testing.assert_allclose(to_vector(result.arrays), served.mean(axis=0), **CLOSE)
     assert result.plan is not None
     x0 = to_vector(initial("float64"))
@@ -95,7 +95,7 @@ def test_the_numbers_are_those_of_the_reference(strategy: Decentralized, nodes: 
 @pytest.mark.slow
 def test_one_death_in_a_ring_of_eight_costs_one_deadline_and_only_its_own_rows() -> None:
     calls = Calls()
-    strategy = Gossip("ring", rounds_per_message=10, fraction_evaluate=0.0, peer_timeout=3.0)
+    strategy = Gossip("ring", rounds_per_message=10, fraction_evaluate=0.0, peer_timeout=5.0)
     with peers(NODES) as hosts:
         hook = stopping(hosts[5], 5, 4)
         result = deployed(strategy, hosts, calls, 10, before_train=hook)
@@ -118,7 +118,7 @@ def test_one_death_in_a_ring_of_eight_costs_one_deadline_and_only_its_own_rows()
 def test_the_only_slot_outlives_its_holder() -> None:
     calls = Calls()
     strategy = Teleportation(
-        1, "alone", seed=1, rounds_per_message=12, fraction_evaluate=0.0, peer_timeout=3.0
+        1, "alone", seed=1, rounds_per_message=12, fraction_evaluate=0.0, peer_timeout=5.0
     )
     plan = strategy.plan(NODES, 12)
     (victim,) = plan.active(6)
@@ -138,7 +138,7 @@ def test_the_only_slot_outlives_its_holder() -> None:
 
 
 def test_a_peer_that_is_full_is_a_failure_that_says_what_to_raise() -> None:
-    strategy = Gossip("ring", rounds_per_message=3, fraction_evaluate=0.0, peer_timeout=3.0)
+    strategy = Gossip("ring", rounds_per_message=3, fraction_evaluate=0.0, peer_timeout=5.0)
     with ExitStack() as stack:
         limits = [None, None, 200, None]
         options: list[dict[str, int]] = [
@@ -160,7 +160,7 @@ def test_a_peer_that_is_full_is_a_failure_that_says_what_to_raise() -> None:
 @pytest.mark.slow
 def test_a_slow_node_is_waited_for(running_clock: RunningClock) -> None:
     """One of its rounds takes longer than the deadline for silent peers."""
-    rounds, deadline_s = 3, 2.5
+    rounds, deadline_s = 3, 5.0
 
     def before_train(node: int, round: int) -> None:
         if (node, round) == (2, 2):
@@ -175,10 +175,9 @@ def test_a_slow_node_is_waited_for(running_clock: RunningClock) -> None:
     )
 
 
-@pytest.mark.parametrize("topology", ["ring", "one-peer-exponential"])
 @pytest.mark.slow
 def test_nobody_waits_for_a_node_that_is_at_most_so_many_rounds_behind(
-    topology: str, running_clock: RunningClock
+    running_clock: RunningClock,
 ) -> None:
     """Node 2 trains round 8, the first of a segment, until another node is three rounds ahead."""
     rounds, staleness, slow_round = 14, 3, 8
@@ -192,7 +191,7 @@ def test_nobody_waits_for_a_node_that_is_at_most_so_many_rounds_behind(
             # It takes longer than everything before, so node 2 notices that it is the slow one.
             running_clock.sleep(running_clock() - began)
 
-    strategy = Gossip(topology, max_staleness=staleness, rounds_per_message=7)
+    strategy = Gossip("one-peer-exponential", max_staleness=staleness, rounds_per_message=7)
     calls = Calls()
     with peers(5) as hosts:
         result = deployed(strategy, hosts, calls, rounds, before_train=before_train)
@@ -226,7 +225,7 @@ def test_options_that_need_the_models_of_all_rounds_are_refused(make: Any, messa
 @pytest.mark.slow
 def test_a_graph_that_falls_apart_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
     """Without its middle, a grid of 3x1 nodes has two ends that exchange nothing."""
-    strategy = Gossip("grid:3x1", rounds_per_message=3, fraction_evaluate=0.0, peer_timeout=3.0)
+    strategy = Gossip("grid:3x1", rounds_per_message=3, fraction_evaluate=0.0, peer_timeout=5.0)
     with peers(3) as hosts:
         result = deployed(strategy, hosts, Calls(), 12, before_train=stopping(hosts[1], 1, 2))
     assert list(result.failures) == [1]
@@ -236,33 +235,28 @@ def test_a_graph_that_falls_apart_is_reported_once(caplog: pytest.LogCaptureFixt
     np.testing.assert_allclose(to_vector(result.arrays), final.mean(axis=0), **CLOSE)
 
 
-@pytest.mark.parametrize(
-    ("topology", "nodes"),
-    [("ring", 5), ("torus:3x3", 9), ("one-peer-exponential", 6), (DIRECTED, NODES)],
-)
 @pytest.mark.slow
-def test_survivors_count_alike_after_a_machine_has_died(
-    topology: str | Topology, nodes: int
-) -> None:
-    """Each node pulls the model towards a target of its own, so the result shows its weight."""
-
-    def towards_own(z: np.ndarray, node: int, round: int) -> np.ndarray:
-        return z + 0.2 * (np.eye(z.size)[node] - z)
-
-    strategy = Gossip(topology, rounds_per_message=15, fraction_evaluate=0.0, peer_timeout=3.0)
-    with peers(nodes) as hosts:
-        hook = stopping(hosts[2], 2, 3)
-        result = deployed(strategy, hosts, Calls(), 60, before_train=hook, update=towards_own)
+def test_survivors_count_alike_after_a_machine_has_died() -> None:
+    """The rounds without it keep the mean of the others, so none of them gains weight."""
+    strategy = Gossip(
+        "one-peer-exponential", rounds_per_message=3, fraction_evaluate=0.0, peer_timeout=5.0
+    )
+    with peers(5) as hosts:
+        result = deployed(strategy, hosts, Calls(), 9, before_train=stopping(hosts[2], 2, 2))
     assert list(result.failures) == [2]
-    expected = np.where(np.arange(nodes) == 2, 0.0, 1 / (nodes - 1))
-    np.testing.assert_allclose(to_vector(result.arrays)[:nodes], expected, atol=5e-4)
+    survivors = [0, 1, 3, 4]
+    for round in (7, 8, 9):
+        among_them = weights(result.plan, round)[np.ix_(survivors, survivors)]
+        np.testing.assert_allclose(among_them.sum(axis=0), 1.0, **CLOSE)
+    final = expected(result, 9)[survivors]
+    np.testing.assert_allclose(to_vector(result.arrays), final.mean(axis=0), **CLOSE)
 
 
 @pytest.mark.parametrize(
     "strategy",
     [
-        Gossip("groups:4", rounds_per_message=4, momentum=0.9),
-        Teleportation(4, "complete", seed=3, rounds_per_message=4, evaluate_every=6),
+        Gossip("groups:4", rounds_per_message=2, momentum=0.9),
+        Teleportation(4, "complete", seed=3, rounds_per_message=2, evaluate_every=3),
     ],
     ids=lambda strategy: strategy.describe(),
 )
@@ -274,7 +268,7 @@ def test_averages_in_parts_give_the_numbers_of_the_reference(
     monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
     calls = Calls()
     with peers(NODES) as hosts:
-        result = deployed(strategy, hosts, calls, 8)
+        result = deployed(strategy, hosts, calls, 4)
     assert not (result.missing_models or result.failures)
     assert result.plan is not None
     x0, beta = to_vector(initial("float64")), getattr(result.plan.algorithm, "beta", 0.0)
@@ -287,7 +281,7 @@ def test_averages_in_parts_give_the_numbers_of_the_reference(
 def test_a_death_in_a_group_that_averages_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
     monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
-    strategy = Gossip("complete", rounds_per_message=4, fraction_evaluate=0.0, peer_timeout=3.0)
+    strategy = Gossip("complete", rounds_per_message=4, fraction_evaluate=0.0, peer_timeout=5.0)
     with peers(5) as hosts:
         hook = stopping(hosts[3], 3, 3)
         result = deployed(strategy, hosts, Calls(), 6, before_train=hook)

@@ -47,9 +47,10 @@ def app_of(train: Callable[[dict[str, Any], int, int], dict[str, Any]]) -> Clien
     return app
 
 
-@pytest.mark.parametrize("beta", [0.0, 0.9])
-@pytest.mark.parametrize("topology", ["auto", "complete", "base-graph:1"])
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("topology", "beta"), [("auto", 0.9), ("complete", 0.9), ("base-graph:1", 0.0)]
+)
 def test_the_numbers_are_those_of_the_reference(topology: str, beta: float) -> None:
     calls = Calls()
     result = run(Gossip(topology, overlap=True, momentum=beta, evaluate_every=3), calls=calls)
@@ -294,7 +295,6 @@ def test_large_topologies_are_tested_too() -> None:
 
 @pytest.mark.slow
 def test_the_privacy_budget_allows_as_many_trainings_as_without_overlap() -> None:
-    pytest.importorskip("dp_accounting")
     plain, overlapping = Calls(), Calls()
     for calls, overlap in ((plain, False), (overlapping, True)):
         strategy = Gossip("complete", overlap=overlap, max_epsilon=2.0)

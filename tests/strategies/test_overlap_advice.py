@@ -63,7 +63,6 @@ def run(
 
 
 def vectorized(strategy: Any, network: Network, nodes: int, x0: Any, **options: Any) -> Any:
-    pytest.importorskip("torch")
     from flwr_gossip.server_free.simulation import simulate
     from support.points import Point, half_square
 

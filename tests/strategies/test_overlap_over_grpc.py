@@ -95,6 +95,7 @@ def await_mixing(monkeypatch: pytest.MonkeyPatch) -> Callable[[int, int], None]:
         (True, {"topology": "complete", "codec": "update:int4", "weighting": "examples"}),
     ],
 )
+@pytest.mark.usefixtures("equal_lines")
 def test_the_whole_mixing_runs_during_the_training_with_the_numbers_of_one_process(
     in_parts: bool,
     options: dict[str, Any],

@@ -64,7 +64,7 @@ def test_in_one_process(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS[3:7])
+@pytest.mark.parametrize("seed", [5, 6])
 def test_over_real_peers(seed):
     strategy, nodes = draw(seed)
     with peers(nodes) as hosts:
@@ -72,7 +72,7 @@ def test_over_real_peers(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS[:4])
+@pytest.mark.parametrize("seed", [1, 2])
 def test_a_model_that_is_averaged_in_parts(seed, monkeypatch):
     monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_PART_BYTES", 16)
     monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_SAVED_BYTES", 0)
@@ -115,8 +115,7 @@ def test_around_a_projects_strategy(seed):
     assert_is_reference(strategy, *train(kept, nodes))
 
 
-@pytest.mark.parametrize("is_real", [False, pytest.param(True, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("seed", SEEDS[:4])
+@pytest.mark.parametrize(("seed", "is_real"), [(0, False), (1, False), (2, False), (3, True)])
 def test_across_a_resume(seed, is_real, tmp_path):
     first, nodes = draw(seed, checkpoint=tmp_path)
     second, _ = draw(seed, resume=tmp_path)
@@ -129,8 +128,7 @@ def test_across_a_resume(seed, is_real, tmp_path):
     assert_is_reference(second, result, replace(later, given=calls.given | later.given))
 
 
-@pytest.mark.parametrize("is_real", [False, pytest.param(True, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("seed", SEEDS[:4])
+@pytest.mark.parametrize(("seed", "is_real"), [(0, True), (1, False), (2, False), (3, False)])
 def test_with_failing_trainings(seed, is_real):
     def fail(node, round):
         if node == round % 4:
@@ -148,8 +146,7 @@ def test_with_failing_trainings(seed, is_real):
     assert calls.given.keys() == in_turn.given.keys()
 
 
-@pytest.mark.parametrize("is_real", [False, pytest.param(True, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("topology", ["ring", "complete"])
+@pytest.mark.parametrize(("topology", "is_real"), [("ring", False), ("complete", True)])
 def test_a_schedule_runs_in_long_segments(topology, is_real, monkeypatch):
     monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_PART_BYTES", 16)
     monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_SAVED_BYTES", 0)

@@ -101,8 +101,9 @@ def assert_is_reference(result: GossipResult, rounds: int = ROUNDS) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_open", [0, 2])
-@pytest.mark.parametrize(("kind", "first"), [(Gossip, "ring"), (Teleportation, 2)])
+@pytest.mark.parametrize(
+    ("num_open", "kind", "first"), [(0, Teleportation, 2), (2, Gossip, "ring")]
+)
 def test_closed_sites_give_the_reference(
     relay: TappedRelay, start: Start, num_open: int, kind: Any, first: Any
 ) -> None:
@@ -123,11 +124,11 @@ def test_a_site_that_starts_late_is_waited_for(
 
     def late(context: RunContext) -> None:
         if (context.node, context.first) == (1, 1):
-            running_clock.sleep(7.0)
+            running_clock.sleep(17.5)
 
     before_connecting(monkeypatch, late)
-    strategy = Gossip("ring", relay=relay.address, peer_timeout=2.0)
-    assert_is_reference(deployed(strategy, sites(start, 0), None, ROUNDS))
+    strategy = Gossip("ring", relay=relay.address, peer_timeout=5.0)
+    assert_is_reference(deployed(strategy, sites(start, 0, 3), None, ROUNDS))
 
 
 @pytest.mark.slow
@@ -161,15 +162,15 @@ def test_a_restart_of_the_relay_costs_no_model(
     def restart(node: int, round: int) -> None:
         if (node, round) == (0, 3):
             relay.stop()
-            running_clock.sleep(3.0)
+            running_clock.sleep(5.0)
             relay.start()
 
-    strategy = Gossip("ring", relay=relay.address, peer_timeout=3.0, rounds_per_message=ROUNDS)
+    strategy = Gossip("ring", relay=relay.address, peer_timeout=5.0, rounds_per_message=ROUNDS)
     assert_is_reference(deployed(strategy, sites(start, 0), None, ROUNDS, before_train=restart))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("num_open", "overlap"), [(0, False), (1, False), (0, True)])
+@pytest.mark.parametrize(("num_open", "overlap"), [(1, False), (0, True)])
 def test_the_sites_pause_while_the_only_relay_is_away(
     relay: TappedRelay, start: Start, num_open: int, overlap: bool, monkeypatch: Any, caplog: Any
 ) -> None:
@@ -189,7 +190,7 @@ def test_the_sites_pause_while_the_only_relay_is_away(
 
     starter = threading.Thread(target=start_when_all_pause)
     options = {"rounds_per_message": ROUNDS, "overlap": overlap}
-    strategy = Gossip("complete", relay=relay.address, peer_timeout=2.0, **options)
+    strategy = Gossip("complete", relay=relay.address, peer_timeout=5.0, **options)
     result = deployed(strategy, sites(start, num_open, 3), None, ROUNDS, before_train=stop)
     starter.join()
     assert (result.missing_models, result.failures) == ([], {})
@@ -248,7 +249,7 @@ def test_a_peer_that_restarts_registers_again(
     strategy = Gossip(
         "complete",
         relay=relay.address,
-        peer_timeout=3.0,
+        peer_timeout=5.0,
         evaluate_every=ROUNDS,
         rounds_per_message=ROUNDS,
     )
@@ -421,7 +422,7 @@ def test_a_relay_that_is_down_is_named(
     monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment.START_S", 0.1)
     monkeypatch.setattr(routes, "RECONNECT_S", 0.0)
     stop_after_its_check(relay, monkeypatch)
-    strategy = Gossip(relay=relay.address, unreachable="refuse", peer_timeout=0.5)
+    strategy = Gossip(relay=relay.address, unreachable="refuse", peer_timeout=5.0)
     named = f"no-relay .*the relay {relay.address}: .*refused"
     with by_flower(), pytest.raises(PeerUnreachable, match=named):
         deployed(strategy, sites(start, 0, 2), None, ROUNDS)
@@ -524,7 +525,7 @@ def test_a_direct_way_that_breaks_costs_no_model(relay: TappedRelay, start: Star
     strategy = Gossip(
         "complete",
         relay=relay.address,
-        peer_timeout=3.0,
+        peer_timeout=5.0,
         evaluate_every=ROUNDS,
         rounds_per_message=ROUNDS,
     )

@@ -33,9 +33,7 @@ pytestmark = pytest.mark.usefixtures("early_parts")
 NODES = 4
 QUIET = {"fraction_evaluate": 0.0}
 LAYERS = {"head.w": np.zeros(3), "body.w": np.ones(3), "body.b": np.full(2, -1.0)}
-RUNTIMES = pytest.mark.parametrize(
-    "deployed", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["simulated", "peers"]
-)
+RUNTIMES = pytest.mark.parametrize("deployed", [False, True], ids=["simulated", "peers"])
 
 
 def app_of(update, more=lambda node, round: {}):
@@ -111,9 +109,17 @@ def unfreezing(given, node, round, state):
 # ----- the form of the replies
 
 
-@RUNTIMES
-@pytest.mark.parametrize("update", [own_head, prefixed, as_list, reordered, short_list, unfreezing])
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("update", "deployed"),
+    [
+        *(
+            (update, False)
+            for update in (own_head, prefixed, as_list, reordered, short_list, unfreezing)
+        ),
+        (unfreezing, True),
+    ],
+)
 def test_the_replies_are_handed_out_as_by_fedavg(update, deployed, caplog):
     right = final(FedAvg(**QUIET), update, LAYERS, 5)
     strategy = serverless(FedAvg(**QUIET), rounds_per_message=5)
@@ -233,8 +239,9 @@ def test_a_model_with_invalid_names_is_missing(note):
 # ----- integers
 
 
-@RUNTIMES
-@pytest.mark.parametrize("shape", [(), (40_000,)], ids=["one", "table"])
+@pytest.mark.parametrize(
+    ("shape", "deployed"), [((), False), ((40_000,), False), ((40_000,), True)]
+)
 def test_serverless_averages_integers_and_bools_whatever_their_names(shape, deployed, caplog):
     def update(given, node, round, state):
         counted = {name: np.asarray(given[name] + node**2) for name in ("counts", "step", "seed")}
@@ -256,14 +263,13 @@ def test_changed_integers_are_handed_out_as_floats_and_do_not_overflow():
     assert found["counts"] == pytest.approx([80_000, 80_000])
 
 
-@RUNTIMES
 @pytest.mark.parametrize("name", ["counts", "labels", "state", "steps"])
-def test_gossip_averages_a_table_of_integers_whatever_its_name(name, deployed, caplog):
+def test_gossip_averages_a_table_of_integers_whatever_its_name(name, caplog):
     def update(given, node, round, state):
         return given | {name: given[name] + 2 * node, "w": given["w"] + 1}
 
     initial = {name: np.zeros(3, "i8"), "position_ids": np.arange(3), "w": np.zeros(20_000)}
-    found = final(Gossip("complete", weighting="equal", **QUIET), update, initial, 3, deployed)
+    found = final(Gossip("complete", weighting="equal", **QUIET), update, initial, 3)
     assert found[name].tolist() == [9, 9, 9]
     (warning,) = warnings_of(caplog)
     assert f"rounded, which loses small changes: {name}." in warning

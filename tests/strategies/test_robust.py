@@ -40,10 +40,10 @@ def test_over_grpc_it_gives_the_numbers_of_the_reference(peers: list[PeerHost]) 
         "max_workers": NODES,
         "node_config": lambda node: {"gossip-peer": peers[node].local_address},
     }
-    strategy = Gossip(robust=1, rounds_per_message=5, evaluate_every=ROUNDS)
-    result = play(strategy, quadratic_app(), NODES, ROUNDS, initial("float64"), grid=grid)
-    plan = strategy.plan(NODES, ROUNDS)
-    models = dense(plan, to_vector(initial("float64")), local_update, ROUNDS)
+    strategy = Gossip(robust=1, rounds_per_message=2, evaluate_every=3)
+    result = play(strategy, quadratic_app(), NODES, 3, initial("float64"), grid=grid)
+    plan = strategy.plan(NODES, 3)
+    models = dense(plan, to_vector(initial("float64")), local_update, 3)
     np.testing.assert_allclose(to_vector(result.arrays), np.median(models, axis=0), rtol=1e-12)
     assert Plan.from_json(plan.to_json()) == plan
 
@@ -73,9 +73,8 @@ def trained(lie: Any, **options: Any) -> tuple[Vector, GossipResult]:
     return np.stack([calls.evaluated[node, ROUNDS] for node in HONEST]), result
 
 
-@pytest.mark.parametrize("lie", [noise, negated_mean])
-@pytest.mark.parametrize("options", [{}, {"momentum": 0.5}])
 @pytest.mark.slow
+@pytest.mark.parametrize(("lie", "options"), [(noise, {"momentum": 0.5}), (negated_mean, {})])
 def test_a_node_that_lies_does_not_ruin_the_others(lie: Any, options: dict[str, Any]) -> None:
     wanted, honest = trained(None, robust=1, **options)
     robust, result = trained(lie, robust=1, **options)

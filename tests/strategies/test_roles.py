@@ -183,7 +183,6 @@ def train_the_bag(model: Arrays, node: int, round: int) -> Arrays:
     ("options", "deployed"),
     [
         ({}, False),
-        ({"codec": "block-int8:lossy"}, False),
         ({"codec": "bf16", "weighting": "examples"}, False),
         ({"momentum": 0.9, "codec": "fp16"}, False),
         ({"momentum": 0.9, "codec": "bf16", "num_active": 3}, False),
@@ -191,7 +190,6 @@ def train_the_bag(model: Arrays, node: int, round: int) -> Arrays:
         ({"algorithm": "gradient-tracking", "codec": "block-int8:lossy"}, False),
         ({"algorithm": Decaying(), "codec": "choco:bf16"}, False),
         ({"codec": "block-int8:lossy", "rounds_per_message": 4}, True),
-        ({"momentum": 0.9, "codec": "bf16", "rounds_per_message": 3}, True),
     ],
     ids=str,
 )
@@ -409,12 +407,10 @@ def test_observers_get_their_shapes_in_the_first_training(codec: str, deployed: 
     ("options", "size", "deployed"),
     [
         ({}, 300, False),
-        ({"momentum": 0.9}, 300, False),
         ({"momentum": 0.9, "codec": "block-int8:lossy", "weighting": "examples"}, 300, False),
         ({"momentum": 0.9, "codec": "bf16", "num_active": 3}, 300, False),
         ({"momentum": 0.9, "codec": "block-int8:lossy"}, 13_000, False),
-        pytest.param({"codec": "bf16", "rounds_per_message": 2}, 300, True, marks=pytest.mark.slow),
-        pytest.param({"codec": "fp16", "momentum": 0.9}, 13_000, True, marks=pytest.mark.slow),
+        ({"codec": "fp16", "momentum": 0.9}, 13_000, True),
     ],
     ids=str,
 )

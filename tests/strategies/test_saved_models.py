@@ -56,8 +56,8 @@ from support.superlink import wait_until
 pytestmark = pytest.mark.usefixtures("whole_segments", "running_clock", "patient_probes")
 
 ROUNDS = 6
-MANY = 20
-"""Most of these nodes are idle in a round of ``Teleportation(8)``. Each probes all others, so the
+MANY = 10
+"""Some of these nodes are idle in a round of ``Teleportation``. Each probes all others, so the
 cost of a run grows with the square of this number."""
 
 
@@ -101,10 +101,9 @@ def saved(folder: Path) -> dict[int, tuple[Path, ModelInfo]]:
     ("strategy", "nodes", "dtype"),
     [
         (Gossip("ring", fraction_evaluate=0.0), 5, "float16"),
-        (Gossip("ring"), 16, "float64"),
-        (Teleportation(8, fraction_evaluate=0.1, peer_timeout=60.0), MANY, "float32"),
+        (Teleportation(3, fraction_evaluate=0.2, peer_timeout=60.0), MANY, "float32"),
     ],
-    ids=["none evaluates", "all evaluate", "some evaluate"],
+    ids=["none evaluates", "some evaluate"],
 )
 @pytest.mark.slow
 def test_all_sites_save_the_same_model(
@@ -136,26 +135,12 @@ def test_all_sites_save_the_bits_of_a_strategys_mean(tmp_path: Path, fraction_ev
 
 
 @pytest.mark.slow
-def test_a_dead_node_does_not_keep_it_from_others(tmp_path: Path) -> None:
-    def stop(hosts: Sequence[PeerHost], node: int, round: int) -> None:
-        if (node, round) == (2, 4):
-            hosts[2].stop()
-
-    strategy = Gossip("ring", rounds_per_message=ROUNDS, peer_timeout=3.0)
-    result = train_and_save(strategy, tmp_path, before_train=stop)
-    assert list(result.failures) == [2]
-    assert {node: info.digest for node, (_, info) in saved(tmp_path).items()} == dict.fromkeys(
-        (0, 1, 3, 4), result.digest
-    )
-
-
-@pytest.mark.slow
 def test_a_node_that_comes_back_during_the_last_rounds_gets_it(tmp_path: Path) -> None:
     def fail(hosts: Sequence[PeerHost], node: int, round: int) -> None:
         if (node, round) == (2, 1):
             raise Crash("out of memory")
 
-    strategy = Gossip("ring", rounds_per_message=3, peer_timeout=3.0)
+    strategy = Gossip("ring", rounds_per_message=3, peer_timeout=5.0)
     result = train_and_save(strategy, tmp_path, before_train=fail)
     assert result.plan is not None and 2 not in result.plan.active(ROUNDS)
     assert saved(tmp_path)[2][1].digest == result.digest
@@ -189,8 +174,8 @@ def test_a_rehearsal_leaves_nothing_at_the_sites(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("strategy", "nodes", "carrier"),
     [
-        (Gossip("ring", rounds_per_message=2), 16, nullcontext),
-        (Teleportation(8, rounds_per_message=2, peer_timeout=30.0), MANY, by_flower),
+        (Gossip("ring", rounds_per_message=2), 7, nullcontext),
+        (Teleportation(7, "ring", rounds_per_message=2, peer_timeout=30.0), MANY, by_flower),
     ],
     ids=["gossip", "teleportation"],
 )

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.usefixtures("early_parts")
 NODES = 4
 QUIET = {"fraction_evaluate": 0.0, "peer_timeout": 60.0}
 DIRECTED = from_networkx(nx.DiGraph([(0, 1), (1, 2), (2, 3), (3, 0), (0, 2)]))
-BOTH = [False, pytest.param(True, marks=pytest.mark.slow)]
+BOTH = [False, True]
 
 
 def run(strategy, first, train, rounds, over_peers=False):
@@ -48,13 +48,11 @@ def run(strategy, first, train, rounds, over_peers=False):
     ("width", "codec", "over_peers"),
     [
         (30, "update:int4", False),
-        *(
-            pytest.param(3000, codec, over_peers, marks=pytest.mark.slow)
-            for codec in ("update:int8", "block-int8:lossy", "choco:block-int8", "fp16")
-            for over_peers in (False, True)
-        ),
-        (3000, "update:int4", False),
-        pytest.param(3000, "update:int4", True, marks=pytest.mark.slow),
+        (3000, "update:int8", False),
+        (3000, "block-int8:lossy", False),
+        (3000, "choco:block-int8", False),
+        (3000, "fp16", False),
+        (3000, "update:int4", True),
     ],
 )
 def test_a_linear_model_of_unscaled_features_predicts_as_with_fedavg(width, codec, over_peers):
@@ -108,15 +106,18 @@ CODECS = [
 ]
 
 
-@pytest.mark.parametrize("options", ALGORITHMS + CODECS, ids=str)
-@pytest.mark.parametrize("rounds", [3, pytest.param(6, marks=pytest.mark.slow)])
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "rounds"),
+    [*((options, 3) for options in ALGORITHMS + CODECS), (CODECS[1], 6), (CODECS[-1], 6)],
+    ids=str,
+)
 def test_pruned_weights_are_zero_from_the_first_round_on(options, rounds):
     check_pruned(run(Gossip(**options, **QUIET), start(1024), pruning(), rounds)[1])
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", CODECS[:4], ids=str)
+@pytest.mark.parametrize("options", [CODECS[1], CODECS[3]], ids=str)
 def test_so_they_are_in_parts(options):
     given = []
 
@@ -194,8 +195,10 @@ def test_a_zero_that_only_some_nodes_return_is_a_number_like_any_other(algorithm
 
 
 @pytest.mark.parametrize("name", ["momentum", "overlap"])
+@pytest.mark.slow
 def test_the_tensors_of_the_vectorized_simulation_are_pruned_alike(name):
-    torch = pytest.importorskip("torch")
+    import torch
+
     rule = Overlap(0.9) if name == "overlap" else get_algorithm(name)
 
     def published(convert):

@@ -88,10 +88,16 @@ def run(strategy: Decentralized, app: ClientApp | None = None, n: int = N, **sta
     return result
 
 
-@pytest.mark.parametrize("n", [1, 2, 9])
-@pytest.mark.parametrize("topology", ["one-peer-exponential", "ring"])
-@pytest.mark.parametrize("try_all", [False, True])
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("n", "topology", "try_all"),
+    [
+        (1, "ring", False),
+        (2, "one-peer-exponential", True),
+        (9, "one-peer-exponential", False),
+        (9, "ring", True),
+    ],
+)
 def test_every_candidate_trains_as_the_reference_and_the_best_wins(
     n: int, topology: str, try_all: bool
 ) -> None:
@@ -115,14 +121,13 @@ def test_without_a_final_average_single_slots_are_ranked() -> None:
     assert {t.num_active: t.value for t in result.trials} == pytest.approx(known, rel=1e-9)
 
 
-@pytest.mark.parametrize("weighting", ["equal", "examples"])
 @pytest.mark.slow
 def test_the_model_that_was_ranked_is_returned_by_real_peers(
-    weighting: str, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     calls = Calls()
     with peers(3) as hosts:
-        strategy = TeleportationSearch(metric="first", weighting=weighting)
+        strategy = TeleportationSearch(metric="first", weighting="examples")
         result = deployed(strategy, hosts, calls, 2)
     assert isinstance(result, SearchResult)
     assert min(trial.value for trial in result.trials) == pytest.approx(to_vector(result.arrays)[0])

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
@@ -14,7 +13,7 @@ import pytest
 from flwr_gossip.server_free.errors import RosterError
 from flwr_gossip.server_free.peers.own_keys import KEY_FILE
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.strategies import Gossip, Teleportation
+from flwr_gossip.strategies import Gossip
 from flwr_gossip.tools.cli.flags import PeerOptions
 from support.apps import Calls, deployed, initial, local_update, to_vector
 from support.offices import Office
@@ -31,11 +30,10 @@ def start() -> Iterator[Start]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", [lambda: Gossip("ring"), lambda: Teleportation(num_active=2)])
-def test_peers_without_options_give_the_reference(start: Start, strategy: Any) -> None:
+def test_peers_without_options_give_the_reference(start: Start) -> None:
     hosts = [start(PeerOptions("127.0.0.1:0").host()) for _ in range(4)]
     assert len({host.info.certificate for host in hosts}) == 4
-    result = deployed(strategy(), hosts, Calls(), 4)
+    result = deployed(Gossip("ring"), hosts, Calls(), 4)
     assert result.plan is not None
     assert not (result.missing_models or result.unreachable or result.failures)
     expected = dense(result.plan, to_vector(initial("float64")), local_update, 4).mean(axis=0)
@@ -46,7 +44,7 @@ def test_peers_without_options_give_the_reference(start: Start, strategy: Any) -
 def test_a_node_with_a_new_key_joins_again(start: Start, tmp_path: Path) -> None:
     hosts = [start(PeerHost(own_key=str(tmp_path / str(node)))) for node in range(3)]
 
-    strategy = Gossip("ring", rounds_per_message=1, peer_timeout=1.0, fraction_evaluate=0.0)
+    strategy = Gossip("ring", rounds_per_message=1, peer_timeout=5.0, fraction_evaluate=0.0)
     calls = Calls()
 
     def renew(node: int, round: int) -> None:

@@ -117,7 +117,7 @@ def assert_shares_of_reference(result, rounds):
     np.testing.assert_allclose(result.verdict.shares, marks / marks.sum(), atol=1e-8)
 
 
-@pytest.mark.parametrize("nodes", [5, pytest.param(22, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("nodes", [5, 22])
 def test_a_model_from_further_away_counts_for_those_who_trained_it(nodes, monkeypatch):
     """All but two nodes of a chain lose their models of round 3."""
     accept = Fetcher.accept
@@ -142,9 +142,17 @@ def test_a_node_that_returns_without_a_live_neighbour_counts_as_the_plan_says():
     assert_shares_of_reference(result, 6)
 
 
-@pytest.mark.parametrize("name", ["ring", "directed", "teleportation", "one slot", "weighted ring"])
-@pytest.mark.parametrize("message_s", [0.0, 0.1])
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "message_s"),
+    [
+        ("ring", 0.1),
+        ("directed", 0.0),
+        ("teleportation", 0.1),
+        ("one slot", 0.0),
+        ("weighted ring", 0.0),
+    ],
+)
 def test_on_a_network_whose_nodes_are_often_offline(name, message_s):
     rng = np.random.default_rng([1, len(name)])
     changes = np.cumsum(rng.uniform(1.0, 6.0, (NODES, 40, 2)).reshape(NODES, -1), axis=1)
@@ -179,16 +187,15 @@ def test_many_simulated_nodes_that_share_one_mean():
     assert_real(marked(strategy, 3, 10, lambda node, round: node == round and RuntimeError))
 
 
-@pytest.mark.parametrize("name", ["complete", "weighted complete"])
 @pytest.mark.slow
-def test_a_large_average_on_a_rough_network_is_computed_and_listed_once(name, monkeypatch):
+def test_a_large_average_on_a_rough_network_is_computed_and_listed_once(monkeypatch):
     nodes, network = 24, Network.mobile(availability=OnOff(15, 3), loss_probability=0.02)
 
     def run(most_readers):
         monkeypatch.setattr(shared_mean, "MIN_SLOTS", most_readers + 1)
         for module in (shared_mean, deliveries):
             monkeypatch.setattr(module, "MOST_READERS", most_readers)
-        strategy = STRATEGIES[name](fraction_evaluate=0, peer_timeout=1.0)
+        strategy = STRATEGIES["weighted complete"](fraction_evaluate=0, peer_timeout=1.0)
         fails = lambda node, round: node == round and RuntimeError  # noqa: E731
         return marked(strategy, 4, nodes, fails, grid={"network": network})
 

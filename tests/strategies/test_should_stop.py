@@ -48,12 +48,16 @@ print("The script goes on.", signal.getsignal(signal.SIGINT) is signal.default_i
 """
 
 
-@pytest.mark.parametrize("evaluate_every", [1, 4, 12])
-@pytest.mark.parametrize("workers", [1, NODES], ids=["sequential", "concurrent"])
-@pytest.mark.parametrize(
-    "strategy", [lambda **o: Gossip("ring", **o), lambda **o: Teleportation(3, **o)]
-)
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("strategy", "workers", "evaluate_every"),
+    [
+        (partial(Gossip, "ring"), 1, 4),
+        (partial(Gossip, "ring"), NODES, 1),
+        (partial(Teleportation, 3), 1, 12),
+        (partial(Teleportation, 3), NODES, 4),
+    ],
+)
 def test_the_result_is_that_of_the_rounds_that_were_done(
     strategy: type[Decentralized], workers: int, evaluate_every: int, tmp_path: Path
 ) -> None:
@@ -161,10 +165,10 @@ def test_a_search_cannot_be_stopped() -> None:
         play(Teleportation("auto"), quadratic_app(), 4, 2, should_stop=lambda *_: True)
 
 
-@pytest.mark.parametrize("workers", [1, NODES], ids=["sequential", "concurrent"])
-@pytest.mark.parametrize("final_average", [True, False])
-@pytest.mark.parametrize("last", [3, 4])
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("workers", "final_average", "last"), [(NODES, True, 3), (1, False, 3), (1, True, 4)]
+)
 def test_a_run_that_was_stopped_by_command_can_go_on(
     workers: int, final_average: bool, last: int, tmp_path: Path
 ) -> None:

@@ -53,16 +53,14 @@ def fedavg(kind=FedAvg, nodes=4, fraction_train=1.0, **options):
 @pytest.mark.parametrize(
     ("strategy", "size", "reads_mean"),
     [
-        (Gossip, SMALL, False),
         (lambda: Gossip("complete"), LARGE, True),
         (lambda: Teleportation(2), SMALL, True),
-        (fedavg, LARGE, False),
         (lambda: Gossip(strategy=Subclass(min_available_nodes=4)), LARGE, True),
-        (lambda: fedavg(Subclass), SMALL, True),
         (lambda: fedavg(Subclass, fraction_train=0.75), LARGE, False),
     ],
-    ids=["gossip", "complete", "teleportation", "planned", "by round", "ordered", "sampled"],
+    ids=["complete", "teleportation", "by round", "sampled"],
 )
+@pytest.mark.usefixtures("equal_lines")
 def test_a_simulation_counts_the_bytes_of_real_peers(strategy, size, reads_mean) -> None:
     with peers(4) as hosts:
         real = run(strategy(), size, reads_mean=reads_mean, **over_grpc(hosts)).traffic

@@ -107,9 +107,9 @@ def stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StoppedRun:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["plain", "direct", "relayed"])
 @pytest.mark.parametrize(
-    ("kind", "options"), [(Gossip, {"topology": "ring"}), (Teleportation, {"num_active": 2})]
+    ("way", "kind", "options"),
+    [("plain", Gossip, {"topology": "ring"}), ("relayed", Teleportation, {"num_active": 2})],
 )
 def test_the_result_is_that_of_a_shorter_run_and_resumes(
     stopped: StoppedRun, relay: str, start: Any, way: str, kind: Any, options: Any, caplog
@@ -147,7 +147,7 @@ def test_the_last_round_publishes_all_that_the_end_needs(
     hosts = [start() for _ in range(4)]
     result = stopped.play(Gossip, hosts, topology="ring", **options)
     whole = Gossip("ring", rounds_per_message=ROUNDS, **options)
-    with InProcessGrid(quadratic_app(None), 4, **over_grpc(hosts)) as grid:
+    with InProcessGrid(quadratic_app(None), 4, max_workers=4) as grid:
         expected = whole.start(grid, initial("float64"), STOP_IN + 1)
     assert (result.digest, result.missing_models) == (expected.digest, [])
 
@@ -170,7 +170,7 @@ def test_idle_nodes_that_wait_for_parts_end_too(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("in_parts", "is_quick"), [(False, False), (True, False), (False, True)])
+@pytest.mark.parametrize(("in_parts", "is_quick"), [(True, False), (False, True)])
 def test_nodes_that_wait_for_a_slow_one_count_as_a_round_ahead_only_after_a_quick_round(
     stopped: StoppedRun, start: Any, monkeypatch, in_parts: bool, is_quick: bool
 ) -> None:

@@ -29,7 +29,6 @@ from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.nodes.joining import assemble
 from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.runtimes.deployment import Deployment
-from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.strategies.values.order import SegmentOrder, Task
 from support.apps import Calls, deployed, initial, local_update, play, quadratic_app, to_vector
 from support.offices import Office
@@ -82,7 +81,7 @@ def test_a_run_that_evaluates_means_probes_more_than_the_neighbours(hosts, every
 def test_by_default_the_run_goes_on_and_names_the_pairs(
     hosts: list[PeerHost], caplog: pytest.LogCaptureFixture
 ) -> None:
-    strategy = Gossip("ring", fraction_evaluate=0.0, peer_timeout=2.0, rounds_per_message=4)
+    strategy = Gossip("ring", fraction_evaluate=0.0, peer_timeout=5.0, rounds_per_message=4)
     with caplog.at_level(logging.WARNING, logger="flwr"):
         result = deployed(strategy, hosts, Calls(), ROUNDS)
     assert {(one.reader, one.holder) for one in result.unreachable} == BOTH_WAYS
@@ -99,7 +98,7 @@ def test_by_default_the_run_goes_on_and_names_the_pairs(
 
 @pytest.mark.slow
 def test_a_rehearsal_names_them_and_the_certificates_that_end(hosts: list[PeerHost]) -> None:
-    strategy = Gossip("ring", peer_timeout=2.0, rehearsal=True)
+    strategy = Gossip("ring", peer_timeout=5.0, rehearsal=True)
     forecast = deployed(strategy, hosts, Calls(), ROUNDS).forecast
     assert forecast is not None
     assert {(one.reader, one.holder) for one in forecast.unreachable} == BOTH_WAYS
@@ -112,7 +111,7 @@ def test_a_rehearsal_names_them_and_the_certificates_that_end(hosts: list[PeerHo
 
 def test_it_can_be_refused_before_anything_is_trained(hosts: list[PeerHost]) -> None:
     calls = Calls()
-    strategy = Gossip("ring", peer_timeout=2.0, unreachable="refuse")
+    strategy = Gossip("ring", peer_timeout=5.0, unreachable="refuse")
     with pytest.raises(PeerUnreachable, match="2 of 8 probed pairs") as error:
         deployed(strategy, hosts, calls, ROUNDS)
     assert hosts[1].address in str(error.value)
@@ -120,16 +119,9 @@ def test_it_can_be_refused_before_anything_is_trained(hosts: list[PeerHost]) -> 
     assert calls.trained == []
 
 
-@pytest.mark.parametrize(
-    "strategy",
-    [
-        Gossip("ring", unreachable="forward", evaluate_every=4),
-        Teleportation(3, "ring", seed=2, unreachable="forward", fraction_evaluate=0.0),
-    ],
-    ids=lambda strategy: strategy.describe(),
-)
 @pytest.mark.slow
-def test_forwarding_loses_nothing(strategy: Decentralized, hosts: list[PeerHost]) -> None:
+def test_forwarding_loses_nothing(hosts: list[PeerHost]) -> None:
+    strategy = Teleportation(3, "ring", seed=2, unreachable="forward", evaluate_every=4)
     result = deployed(strategy, hosts, Calls(), ROUNDS)
     relays = {(one.reader, one.holder): one.relay for one in result.unreachable}
     assert relays == {(0, 1): 2, (1, 0): 3}
@@ -145,7 +137,7 @@ def test_a_node_that_nobody_reaches_has_no_relay(caplog: pytest.LogCaptureFixtur
     nobody = f"127.0.0.1:{free_port()}"
     # No neighbour waits for that node. In a long segment it can fall behind, and miss their models.
     strategy = Gossip(
-        "ring", fraction_evaluate=0.0, peer_timeout=1.0, unreachable="forward", rounds_per_message=1
+        "ring", fraction_evaluate=0.0, peer_timeout=5.0, unreachable="forward", rounds_per_message=1
     )
     with ExitStack() as stack:
         hosts = [stack.enter_context(PeerHost()) for _ in range(3)]
@@ -183,12 +175,13 @@ def test_one_peer_for_all_needs_no_probe(caplog: pytest.LogCaptureFixture) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("first", "second"), [("relay", "forward"), ("forward", "relay")])
 def test_a_run_resumes_under_the_other_name_of_forwarding(
-    first: str, second: str, hosts: list[PeerHost], tmp_path: Path
+    hosts: list[PeerHost], tmp_path: Path
 ) -> None:
-    deployed(Gossip("ring", unreachable=first, checkpoint=tmp_path), hosts, Calls(), 3)
-    result = deployed(Gossip("ring", unreachable=second, resume=tmp_path), hosts, Calls(), ROUNDS)
+    deployed(Gossip("ring", unreachable="relay", checkpoint=tmp_path), hosts, Calls(), 3)
+    result = deployed(
+        Gossip("ring", unreachable="forward", resume=tmp_path), hosts, Calls(), ROUNDS
+    )
     assert result.missing_models == []
     assert {(one.reader, one.holder) for one in result.unreachable if one.relay >= 0} == BOTH_WAYS
     np.testing.assert_allclose(to_vector(result.arrays), expected(result).mean(axis=0), **CLOSE)

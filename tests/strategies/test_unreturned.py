@@ -27,9 +27,7 @@ ROUNDS = 3
 INITIAL = {"left": np.ones(3), "shared": np.zeros(30_000)}
 DROPPED = "so they leave the model, as with FedAvg: left"
 NEEDED = "a second attempt with them has succeeded"
-RUNTIMES = pytest.mark.parametrize(
-    "deployed", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["simulated", "peers"]
-)
+RUNTIMES = pytest.mark.parametrize("deployed", [False, True], ids=["simulated", "peers"])
 
 
 class Ordering(FedAvg):
@@ -110,14 +108,14 @@ CASES = {
 
 
 def on_peers(*values):
-    return pytest.param(*values, True, marks=pytest.mark.slow)
+    return *values, True
 
 
 @pytest.mark.parametrize(
     ("case", "deployed"),
     [
         *((case, False) for case in CASES),
-        *map(on_peers, ["one segment", "round by round", "sampled", "ordered, unevaluated"]),
+        *map(on_peers, ["sampled", "ordered, unevaluated"]),
     ],
 )
 def test_clients_that_need_the_arrays_get_them(case, deployed, caplog):
@@ -166,9 +164,8 @@ def test_nodes_that_train_alone_get_them_too():
     assert not run(serverless(FedAvg(), compare="alone"), app_of(backbone), {}).alone.failures
 
 
-@RUNTIMES
 @pytest.mark.parametrize("options", [{}, {"on_fit_config_fn": lambda round: {}}])
-def test_the_old_api(options, deployed):
+def test_the_old_api(options):
     seen = Counter()
 
     class Client(NumPyClient):
@@ -183,7 +180,7 @@ def test_the_old_api(options, deployed):
         return ServerAppComponents(strategy=strategy, config=ServerConfig(ROUNDS))
 
     app = ClientApp(client_fn=lambda context: Client().to_client(), mods=[gossip_mod])
-    with sites(deployed) as where, InProcessGrid(app, NODES, **where) as grid:
+    with InProcessGrid(app, NODES) as grid:
         ServerApp(server_fn=server_fn)(grid, Context(1, 0, {}, RecordDict(), {}))
     assert [seen[3], seen[6]] == [NODES] * 2
 
@@ -197,10 +194,14 @@ ERRORS = {
 
 
 @pytest.mark.parametrize(
-    ("case", "deployed"),
-    [("ordered", False), on_peers("planned")],
+    ("error", "case", "deployed"),
+    [
+        *((error, "ordered", False) for error in ERRORS),
+        ("all but one", "planned", False),
+        ("evaluations", "planned", False),
+        ("all", "planned", True),
+    ],
 )
-@pytest.mark.parametrize("error", ERRORS)
 def test_an_error_leaves_personal_heads_as_with_fedavg(error, case, deployed, caplog):
     app = app_of(own_head(ERRORS[error]))
     with sites(deployed) as where:

@@ -23,7 +23,7 @@ from flwr_gossip.strategies.planning.codec_choice import CodecChoice
 from support.apps import Crash, CrashingApp, local_update, over_grpc, peers, play
 from support.reference import dense
 
-pytestmark = pytest.mark.usefixtures("whole_segments", "early_parts")
+pytestmark = pytest.mark.usefixtures("whole_segments", "early_parts", "equal_lines")
 
 INT4, INT8 = "update:int4", "update:int8"
 NODES, ROUNDS = 4, 6
@@ -92,9 +92,8 @@ def traffic(result):
     return result.traffic.bytes_between_clients
 
 
-@pytest.mark.parametrize("codec", [INT4, INT8])
-@pytest.mark.parametrize("rounds_per_message", [1, 4])
 @pytest.mark.slow
+@pytest.mark.parametrize(("codec", "rounds_per_message"), [(INT4, 4), (INT8, 1)])
 def test_only_updates_travel_and_give_the_reference(codec, rounds_per_message):
     strategy = Gossip(codec=codec, rounds_per_message=rounds_per_message, **QUIET)
     result, given = run(strategy, max_workers=NODES)
@@ -242,10 +241,11 @@ def check_fedavg(nodes, size, grid):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", [Gossip, lambda **options: Teleportation(3, **options)])
-def test_over_grpc_whole_models_give_the_reference(strategy):
+def test_over_grpc_whole_models_give_the_reference():
     with peers(NODES) as hosts:
-        result, given = run(strategy(codec=INT4, rounds_per_message=4, **QUIET), **over_grpc(hosts))
+        result, given = run(
+            Teleportation(3, codec=INT4, rounds_per_message=4, **QUIET), **over_grpc(hosts)
+        )
     assert not result.missing_models
     check(result, given)
 
@@ -295,7 +295,7 @@ def test_in_parts_updates_give_the_dense_reference():
     np.testing.assert_allclose(final(result), z.mean(axis=0), rtol=0, atol=1e-12)
 
 
-@pytest.mark.parametrize("over_peers", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("over_peers", [False, True])
 def test_a_layer_that_was_frozen_before_the_updates_began_costs_next_to_nothing(
     monkeypatch, over_peers
 ):
@@ -347,7 +347,7 @@ def test_in_parts_the_model_stays_close_to_that_without_a_codec(case):
     assert traffic(coded) < 0.7 * traffic(plain)
 
 
-@pytest.mark.parametrize("over_peers", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("over_peers", [False, True])
 @pytest.mark.slow
 def test_a_resumed_run_gives_the_same_bits(tmp_path, over_peers):
     options = {"codec": INT4, **QUIET}

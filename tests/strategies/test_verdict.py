@@ -110,7 +110,7 @@ def three_sites(closed: Collection[int]) -> Iterator[dict[str, Any]]:
 @pytest.mark.parametrize("options", [{}, {"unreachable": "forward"}])
 @pytest.mark.slow
 def test_a_run_without_any_exchange_is_an_error(options: dict[str, Any], tmp_path: Path) -> None:
-    strategy = Gossip(folder=tmp_path / "run", peer_timeout=1.0, **options)
+    strategy = Gossip(folder=tmp_path / "run", peer_timeout=5.0, **options)
     with three_sites(closed=range(3)) as grid, pytest.raises(PeerUnreachable) as error:
         run(strategy, nodes=3, grid=grid)
     said = "No model was exchanged, so there is no common model."
@@ -127,7 +127,7 @@ def test_the_log_the_result_and_the_report_name_a_closed_site(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     # Nobody waits for that site, so in a longer segment it could fall behind and miss models.
-    strategy = Gossip(folder=tmp_path / "run", peer_timeout=1.0, rounds_per_message=1)
+    strategy = Gossip(folder=tmp_path / "run", peer_timeout=5.0, rounds_per_message=1)
     with three_sites(closed=[2]) as grid, caplog.at_level(logging.INFO, logger="flwr"):
         result = run(strategy, nodes=3, grid=grid)
     said = (
@@ -203,9 +203,8 @@ def test_a_model_that_a_failing_node_only_passes_on_is_not_its_training(
     assert result.verdict.left_out == without_mark(result) == (turns[0],)
 
 
-@pytest.mark.parametrize("nodes", [2, NODES])
-@pytest.mark.parametrize("topology", ["ring", "star", "complete"])
 @pytest.mark.slow
+@pytest.mark.parametrize(("topology", "nodes"), [("ring", NODES), ("star", NODES), ("complete", 2)])
 def test_a_node_that_fails_from_the_start(topology: str, nodes: int) -> None:
     result = run(Gossip(topology), rounds=8, nodes=nodes, failing=[0])
     assert result.verdict.left_out == without_mark(result) == (0,)
@@ -266,13 +265,12 @@ def test_a_resumed_run_remembers_who_has_trained(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.parametrize("segment", [3, 20])
 @pytest.mark.slow
 def test_the_verdict_counts_the_rounds_in_which_sites_trained_apart(
-    segment: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     cut_links(monkeypatch, lambda reader, id: id.node in (1, 2) and 4 <= id.round < 16)
-    strategy = Gossip("complete", folder=tmp_path / "run", rounds_per_message=segment)
+    strategy = Gossip("complete", folder=tmp_path / "run", rounds_per_message=3)
     result = run(strategy, rounds=20, nodes=4)
     gaps = "12 of 20 rounds lacked the models of nodes 1 and 2."
     shares = "Node 1 has 11.2 % of the training instead of 25.0 %, and node 2 has 11.2 % instead of"

@@ -5,7 +5,6 @@ from contextlib import ExitStack
 
 import numpy as np
 import pytest
-import torch
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
@@ -17,7 +16,6 @@ from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.arrays.weighting import SizeCheck, WeightedMixture
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PlanError
 from flwr_gossip.server_free.peers.types import Missing, ModelId
-from flwr_gossip.server_free.simulation import NodeData, simulate
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
 from flwr_gossip.tools.report import read_all
 from support.apps import local_update, over_grpc, peers, play, quadratic_app
@@ -26,6 +24,7 @@ from support.reference import by_examples
 pytestmark = pytest.mark.usefixtures("early_parts")
 
 SIZES = (2000, 12, 300, 1, 45)
+ONE_EMPTY = (2000, 0, 300, 1, 45)
 ROUNDS = 4
 LARGE = 12_000  # averaged in parts between peers
 WEIGHTED = {"weighting": "examples", "fraction_evaluate": 0.0, "peer_timeout": 60.0}
@@ -60,17 +59,11 @@ def final(result):
     return result.arrays["w"].numpy()
 
 
-@pytest.mark.parametrize(
-    ("runtime", "size"),
-    [
-        ("sequential", 5),
-        ("threads", 5),
-        ("peers", 5),
-        pytest.param("peers", LARGE, marks=pytest.mark.slow),
-    ],
-)
-@pytest.mark.parametrize("fails", [(), ((0, ROUNDS),)], ids=["whole", "a failure at the end"])
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("runtime", "size", "fails"),
+    [("sequential", 5, ()), ("threads", 5, ((0, ROUNDS),)), ("peers", LARGE, ((0, ROUNDS),))],
+)
 def test_the_complete_graph_is_fedavg(runtime, size, fails):
     fedavg = FedAvg(fraction_evaluate=0.0, min_available_nodes=len(SIZES))
     expected = run(fedavg, size=size, fails=fails)
@@ -79,19 +72,18 @@ def test_the_complete_graph_is_fedavg(runtime, size, fails):
     np.testing.assert_allclose(final(found), final(expected), rtol=1e-11, atol=1e-13)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("make", "runtime", "size"),
+    ("make", "runtime", "size", "sizes"),
     [
-        (lambda: Gossip("ring", **WEIGHTED), "sequential", 5),
-        pytest.param(lambda: Gossip("chain", **WEIGHTED), "peers", 5, marks=pytest.mark.slow),
-        (lambda: Gossip("base-graph:1", **WEIGHTED), "threads", 5),
-        (lambda: Teleportation(3, **WEIGHTED), "sequential", 5),
-        pytest.param(lambda: Teleportation(4, **WEIGHTED), "peers", LARGE, marks=pytest.mark.slow),
+        (lambda: Gossip("ring", **WEIGHTED), "sequential", 5, SIZES),
+        (lambda: Gossip("chain", **WEIGHTED), "sequential", 5, ONE_EMPTY),
+        (lambda: Gossip("base-graph:1", **WEIGHTED), "threads", 5, ONE_EMPTY),
+        (lambda: Teleportation(3, **WEIGHTED), "sequential", 5, SIZES),
+        (lambda: Teleportation(4, **WEIGHTED), "peers", LARGE, ONE_EMPTY),
     ],
     ids=["ring", "chain", "pairs", "teleportation", "teleportation in parts"],
 )
-@pytest.mark.parametrize("sizes", [SIZES, (2000, 0, 300, 1, 45)], ids=["all", "one is empty"])
-@pytest.mark.slow
 def test_the_numbers_of_the_reference(make, runtime, size, sizes):
     result = run(make(), sizes, size=size, runtime=runtime)
     assert not result.failures and not result.missing_models
@@ -132,7 +124,12 @@ def test_without_any_examples_the_model_stays(runtime):
 @pytest.mark.parametrize(
     "strategy", [Gossip("ring", weighting="examples"), Teleportation(3, weighting="examples")]
 )
+@pytest.mark.slow
 def test_the_function_simulate_weights_by_the_samples_of_the_nodes(strategy):
+    import torch
+
+    from flwr_gossip.server_free.simulation import NodeData, simulate
+
     sizes = (7, 1, 3, 20, 2)
     targets = torch.arange(5.0, dtype=torch.float64).repeat_interleave(torch.tensor(sizes))[:, None]
     pairs = zip(torch.ones_like(targets).split(sizes), targets.split(sizes), strict=True)

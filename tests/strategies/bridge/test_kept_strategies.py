@@ -24,7 +24,7 @@ from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import SearchResult, TeleportationSearch
 from support.apps import initial, quadratic_app
-from support.flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
+from support.flower_projects import INITIAL, SIZES, Project, assert_close
 from support.reference import by_examples, dense
 
 X0 = np.concatenate([array.ravel() for array in INITIAL])
@@ -80,18 +80,20 @@ class Saving(old.FedAvg):
 # --- the numbers ------------------------------------------------------------------------------
 
 
-@EVERYWHERE
 @BOTH
-def test_the_class_by_itself_runs_under_the_old_server(make, over_peers):
-    project, strategy = Project(6, over_peers=over_peers), make()
+def test_the_class_by_itself_runs_under_the_old_server(make):
+    project, strategy = Project(6), make()
     arrays, history = project.serve(strategy)
     assert_close(arrays, reference(make(), project))
     assert_close(strategy.gossip_result.arrays, arrays)
     assert [round for round, _ in history.losses_distributed] == [1, 2, 3, 4, 5]
 
 
-@EVERYWHERE
-@BOTH
+@pytest.mark.parametrize(
+    ("make", "over_peers"),
+    [(Gossip, False), (lambda **more: Teleportation(3, seed=5, **more), True)],
+    ids=["gossip", "teleportation on peers"],
+)
 def test_an_old_project_keeps_its_code(make, over_peers):
     project, seen = Project(6, over_peers=over_peers, initial=None), {}
 
@@ -119,11 +121,10 @@ def test_an_old_project_keeps_its_code(make, over_peers):
     assert history.metrics_distributed["sites"] == [(t, 6) for t in active]
 
 
-@EVERYWHERE
 @BOTH
 @pytest.mark.parametrize("kind", [new.FedAvg, type("Subclass", (new.FedAvg,), {})])
-def test_a_strategy_with_start_gives_the_model_of_the_class_by_itself(make, kind, over_peers):
-    project = Project(6, over_peers=over_peers)
+def test_a_strategy_with_start_gives_the_model_of_the_class_by_itself(make, kind):
+    project = Project(6)
     result = project.start(make(strategy=kind()), train_config=ConfigRecord({"rate": 0.2}))
     assert_close(result.arrays, reference(make(), project, lambda round: 0.2))
     assert project.asked("train") == active_in(make(), project)
@@ -344,20 +345,15 @@ def test_an_own_choice_of_idle_nodes_stops_teleportation():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("make", "over_peers"),
-    [
-        (lambda **more: Teleportation("auto", **more), False),
-        (TeleportationSearch, False),
-        (TeleportationSearch, True),
-    ],
+    "make", [lambda **more: Teleportation("auto", **more), TeleportationSearch]
 )
-def test_an_old_project_searches_and_then_trains_with_the_best_number(make, over_peers):
+def test_an_old_project_searches_and_then_trains_with_the_best_number(make):
     class Scheduled(TeleportationSearch):
         def configure_train(self, server_round, arrays, config, grid):
             config["rate"] = rate_of(server_round)
             return super().configure_train(server_round, arrays, config, grid)
 
-    project, seen = Project(4, over_peers=over_peers), []
+    project, seen = Project(4), []
     strategy = make(strategy=Saving(evaluate_fn=lambda round, *_: seen.append(round)))
     arrays, history = project.serve(strategy)
     found, wanted = strategy.gossip_result, Project(4).start(Scheduled())

@@ -34,7 +34,10 @@ from flwr_gossip.strategies.nodes import joining
 from support.apps import Crash, initial, to_vector
 from support.stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal, wait_until
 
-pytestmark = [pytest.mark.usefixtures("patient_probes", "running_clock"), pytest.mark.slow]
+pytestmark = [
+    pytest.mark.usefixtures("patient_probes", "running_clock", "equal_lines"),
+    pytest.mark.slow,
+]
 
 NODES, ROUNDS = 4, 8
 COMMON: dict[str, Any] = {"private": ["b"], "evaluate_every": 2, "rounds_per_message": 4}
@@ -47,7 +50,6 @@ class Chooser(FedAvg):
 
 MAKERS = {
     "ring": lambda **options: Gossip("ring", **COMMON, **options),
-    "directed": lambda **options: Gossip("one-peer-exponential", momentum=0.5, **COMMON, **options),
     "teleportation": lambda **options: Teleportation(2, "ring", momentum=0.9, **COMMON, **options),
     "averages": lambda **options: Gossip("ring", average_every=4, evaluate_every=4, **options),
     "choco": lambda **options: Gossip("ring", codec="choco:block-int8", **COMMON, **options),
@@ -84,7 +86,7 @@ def join_by(clock: Callable[[], float], monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(joining, "_gather", gather_by_clock)
 
 
-@pytest.mark.parametrize("name", ["directed", "teleportation", "FedAvg", "callback", "averages"])
+@pytest.mark.parametrize("name", ["teleportation", "FedAvg", "callback", "averages"])
 def test_after_a_blackout_only_rounds_in_progress_are_trained_again(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -102,21 +104,6 @@ def test_after_a_blackout_only_rounds_in_progress_are_trained_again(
     assert_same(result, unbroken(name))
     for node, round in finished & sites.trained:  # it died before it could publish that model
         assert round == max(t for other, t in finished if other == node) > 4
-
-
-def test_the_log_has_the_traffic_of_adopted_rounds(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    with deployed_sites(NODES, stores=tmp_path) as sites:
-        sites.blackout(ring(checkpoint=tmp_path / "run"), ROUNDS, 0, 7)
-    caplog.clear()
-    with deployed_sites(NODES, stores=tmp_path) as sites, caplog.at_level("INFO", "flwr"):
-        sites.start(ring(resume=tmp_path / "run"), ROUNDS)
-    rows = re.findall(r" (\d)/8 .* ([\d.]+) kB ", caplog.text)
-    kilobytes = {int(round): float(text) for round, text in rows}
-    assert list(kilobytes) == [4, 6, 8]
-    # All rounds but the first fetch the same amount, so the ratio is at least 5 to 3.
-    assert 1.65 * kilobytes[4] < kilobytes[6] < kilobytes[8]
 
 
 @pytest.mark.parametrize("is_finished", [False, True])

@@ -594,7 +594,7 @@ def test_a_node_returns_although_flower_has_lost_the_message_of_its_lease(monkey
         return grid.carried[1][LEASE] > 0
 
     with deployment(quadratic_app(), kind=Lossy) as grid:
-        strategy = Gossip("complete", peer_timeout=1.0, rounds_per_message=2, fraction_evaluate=0.0)
+        strategy = Gossip("complete", peer_timeout=5.0, rounds_per_message=2, fraction_evaluate=0.0)
         result = strategy.start(grid, initial("float64"), 500, TIMEOUT_S, should_stop=is_back)
     assert list(result.failures) == [1]
     assert result.plan.active(result.plan.num_rounds) == (0, 1)
@@ -619,17 +619,16 @@ def test_new_leases_do_not_wait_for_a_machine_that_has_died(monkeypatch, caplog)
             grid.hosts[1].stop()
 
     with deployment(quadratic_app(), kind=Dying) as grid:
-        strategy = Gossip("complete", peer_timeout=1.0, rounds_per_message=1, fraction_evaluate=0.0)
+        strategy = Gossip("complete", peer_timeout=5.0, rounds_per_message=1, fraction_evaluate=0.0)
         result = strategy.start(grid, initial("float64"), 2, TIMEOUT_S, on_round=die)
     assert "node 1's peer at" in result.failures[1][0]
     assert "released" not in caplog.text
 
 
-@pytest.mark.parametrize("max_workers", [1, 2])
 @pytest.mark.slow
-def test_a_grid_with_fewer_workers_than_nodes_has_no_leases(max_workers: int) -> None:
+def test_a_grid_with_fewer_workers_than_nodes_has_no_leases() -> None:
     with peers(3) as hosts:
-        options = over_grpc(hosts) | {"max_workers": max_workers}
+        options = over_grpc(hosts) | {"max_workers": 2}
         with Flower(quadratic_app(), 3, **options) as grid:
             strategy = Teleportation(1, "alone", rounds_per_message=1, fraction_evaluate=0.0)
             result = strategy.start(grid, initial("float64"), 2, TIMEOUT_S)

@@ -148,28 +148,24 @@ def test_a_warning_names_the_rounds_of_the_last_segment_that_lacked_the_minimum(
     assert "waits for up to" not in caplog.text
 
 
-@pytest.mark.parametrize("make", [planned, ordered])
 def test_after_join_timeout_the_run_goes_on_with_one_warning(
-    away: set[int], make: Any, caplog: Any, monkeypatch: pytest.MonkeyPatch
+    away: set[int], caplog: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     minutes = count(0, 60)
     stopwatch = SimpleNamespace(now=lambda: time.monotonic() + next(minutes))
     monkeypatch.setattr(minimum, "Stopwatch", lambda grid: stopwatch)
     calls = Calls()
     with one_leaves(calls, away) as grid:
-        serverless(make(), rounds_per_message=2).start(grid, X0, 8)
+        serverless(planned(), rounds_per_message=2).start(grid, X0, 8)
     assert short_rounds(calls) == [4, 5, 6, 7, 8]
     assert caplog.text.count("waits for up to") == 1
     assert caplog.text.count("From round 5 on, the run has 2 nodes, although") == 1
 
 
-@pytest.mark.parametrize("make", [planned, ordered])
-def test_a_stop_ends_the_wait_without_another_round(
-    away: set[int], make: Any, tmp_path: Path
-) -> None:
+def test_a_stop_ends_the_wait_without_another_round(away: set[int], tmp_path: Path) -> None:
     calls = Calls()
     with one_leaves(calls, away) as grid, on_log("waits for up to", (tmp_path / STOP).touch):
-        result = serverless(make(), rounds_per_message=2, folder=tmp_path).start(grid, X0, 8)
+        result = serverless(ordered(), rounds_per_message=2, folder=tmp_path).start(grid, X0, 8)
     assert result.plan.num_rounds == max(round for _, round in calls.trained) == LEAVES
     assert result.served_round == LEAVES
     (pause,) = (one for one in read_run(tmp_path).events if one.kind == "pause")

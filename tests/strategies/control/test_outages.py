@@ -355,7 +355,7 @@ def test_the_others_go_on_without_a_site_until_it_is_back(
 ) -> None:
     """Flower never misses a site that is only cut off, and is no help when it returns."""
     if not is_rebooted:
-        monkeypatch.setattr("superlink.OFFLINE_S", TIMEOUT_S)
+        monkeypatch.setattr("support.superlink.OFFLINE_S", TIMEOUT_S)
     monkeypatch.setattr("flwr_gossip.strategies.control.machine.control.REPEAT_S", TIMEOUT_S)
     monkeypatch.setattr(terms.Terms, "silence_s", 1.5 if is_rebooted else TIMEOUT_S)
     monkeypatch.setattr(service, "LINGER_S", 0.0)

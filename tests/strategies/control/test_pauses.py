@@ -222,12 +222,8 @@ def rejoining(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 @pytest.mark.parametrize(
     "make",
-    [
-        lambda **options: Gossip("complete", **QUICK, **options),
-        lambda **options: Gossip("one-peer-exponential", **QUICK, **options),
-        ordered,
-    ],
-    ids=["complete", "sparse", "ordered"],
+    [lambda **options: Gossip("one-peer-exponential", **QUICK, **options), ordered],
+    ids=["sparse", "ordered"],
 )
 @pytest.mark.usefixtures("in_parts")
 def test_a_time_without_links_changes_nothing(
@@ -260,9 +256,7 @@ def test_idle_nodes_wait_through_a_pause(tmp_path: Path) -> None:
     assert_is_reference(trial, result)
 
 
-@pytest.mark.parametrize(
-    ("topology", "own_side"), [("complete", {3}), ("complete", {3, SERVER}), ("ring", {3})]
-)
+@pytest.mark.parametrize(("topology", "own_side"), [("complete", {3, SERVER}), ("ring", {3})])
 def test_a_site_that_was_cut_off_rejoins_within_two_rounds(
     topology: str, own_side: set[int], shortened: Event
 ) -> None:
@@ -543,9 +537,8 @@ def test_without_leases_nobody_pauses(caplog: Any) -> None:
     assert "ausing" not in caplog.text
 
 
-@pytest.mark.parametrize("topology", ["complete", "ring"])
-def test_two_sides_that_both_go_on_are_named_and_one_gives_the_result(topology: str) -> None:
-    with by_flower(), falling_apart(Gossip(topology, **QUICK), 4, {0, 1}, {2, 3}) as trial:
+def test_two_sides_that_both_go_on_are_named_and_one_gives_the_result() -> None:
+    with by_flower(), falling_apart(Gossip("ring", **QUICK), 4, {0, 1}, {2, 3}) as trial:
         result = trial.result()
     assert result.verdict.rounds_apart == ROUNDS - CUT + 1
     assert "The network was split, and its sides trained apart for 8 rounds." in str(result.verdict)

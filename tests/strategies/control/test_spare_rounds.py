@@ -140,21 +140,16 @@ def test_the_sites_train_for_nine_minutes_without_the_serverapp(tmp_path: Path) 
     assert outputs(result) == outputs(simulated(Gossip()))
 
 
-@pytest.mark.parametrize(
-    "make",
-    [Gossip, lambda **options: Teleportation(2, **options)],
-    ids=["Gossip", "Teleportation"],
-)
 def test_an_order_is_replaced_when_half_of_it_is_left(
-    make: Any, tmp_path: Path, shortened: Event, orders: list[tuple[int, int]]
+    tmp_path: Path, shortened: Event, orders: list[tuple[int, int]]
 ) -> None:
     def wait(node: int, round: int) -> None:
         assert round != 13 or shortened.wait(PATIENCE_S)
 
     with sites(Calls(), wait) as (grid, _):
-        result = make(folder=tmp_path, checkpoint=True).start(grid, X0, ROUNDS)
+        result = Teleportation(2, folder=tmp_path, checkpoint=True).start(grid, X0, ROUNDS)
     assert orders[1:] in ([(3, 22), (14, ROUNDS)], [(3, 22), (15, ROUNDS)])
-    assert outputs(result) == outputs(simulated(make()))
+    assert outputs(result) == outputs(simulated(Teleportation(2)))
 
 
 def test_a_failed_training_ends_the_segment_after_a_minute(

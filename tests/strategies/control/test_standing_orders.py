@@ -119,10 +119,9 @@ def outputs(result: GossipResult, folder: Path) -> dict[str, Any]:
     "make",
     [
         lambda **options: Teleportation(2, "ring", **options),
-        lambda **options: Gossip("one-peer-exponential", **options),
         lambda **options: serverless(FedAvg(), **options),
     ],
-    ids=["Teleportation", "Gossip", "serverless"],
+    ids=["Teleportation", "serverless"],
 )
 def test_each_round_is_recorded_as_it_ends_with_the_same_result(make: Any, tmp_path: Path) -> None:
     live, plain = tmp_path / "live", tmp_path / "plain"
@@ -192,7 +191,7 @@ def test_quick_rounds_are_reported_together(monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.parametrize(
     "report",
     [
-        Report(reached=ROUNDS + 1),
+        Report(reached=4),
         Report(reached=0),
         Report(reached=1, rounds=[1, 2]),
         Report(reached=1, evaluations=EvaluationFacts(evaluated=[1])),
@@ -213,11 +212,11 @@ def test_an_invalid_interim_report_changes_no_metric(report: Any, monkeypatch: A
         return send(metadata, content)
 
     monkeypatch.setattr(reporter, "send_interim", lie)
-    result = train(Gossip(**ONE_SEGMENT))
+    result = train(Gossip(**ONE_SEGMENT), num_rounds=3)
     ((reason,),) = result.failures.values()
     assert reason.startswith("interim report: ")
     losses = [one["loss"] for one in result.train_metrics_clientapp.values()]
-    assert losses == [round + 1 for round in range(1, ROUNDS + 1)]
+    assert losses == [round + 1 for round in (1, 2, 3)]
 
 
 @pytest.mark.slow
