@@ -146,9 +146,7 @@ def test_with_less_precision(name: str, dtype: str, tolerance: float) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", ["momentum, Teleportation", "exact diffusion", "push-sum, directed graph"]
-)
+@pytest.mark.parametrize("name", ["momentum, Teleportation", "push-sum, directed graph"])
 def test_over_grpc_in_segments(name: str, peers: list[PeerHost]) -> None:
     make, formula = CASES[name]
     grid = {

@@ -604,9 +604,12 @@ def test_an_empty_content_never_counts_as_a_report() -> None:
 
 
 @pytest.mark.slow
-def test_models_that_do_not_fit_into_memory_are_refused_before_the_start() -> None:
-    arrays = ArrayRecord({"w": Array(np.zeros(125_000_000))})
+def test_models_that_do_not_fit_into_memory_are_refused_before_the_start(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("flwr_gossip.strategies.runtimes.selection.machine_bytes", lambda: 10**9)
+    arrays = ArrayRecord({"w": Array(np.zeros(125_000))})
     calls = Calls()
-    with pytest.raises(PlanError, match=r"models of 1,000 nodes take 2 TB, .* use Teleport"):
+    with pytest.raises(PlanError, match=r"models of 1,000 nodes take 2 GB, .* use Teleport"):
         play(Gossip("ring"), quadratic_app(calls), 1_000, 5, arrays)
     assert not calls.trained

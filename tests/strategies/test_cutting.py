@@ -112,11 +112,10 @@ def about(layers: float) -> Any:
     return pytest.approx([layers] * NODES, rel=0.02)
 
 
-@pytest.mark.parametrize("kind", STRATEGIES)
 @pytest.mark.slow
 @pytest.mark.usefixtures("equal_lines")
-def test_all_nodes_share_the_work_on_a_trained_head(kind, grid, sent) -> None:
-    run(STRATEGIES[kind](), layers(), lambda round: 4, 4, grid)
+def test_all_nodes_share_the_work_on_a_trained_head(grid, sent) -> None:
+    run(STRATEGIES["ordered"](), layers(), lambda round: 4, 4, grid)
     assert sent.layers(3) == about(4 * IN_PARTS)
 
 

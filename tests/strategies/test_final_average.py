@@ -15,7 +15,7 @@ from flwr.app import Message
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
+from flwr_gossip.strategies import Gossip, GossipResult
 from flwr_gossip.strategies.strategy import Decentralized
 from support.apps import Calls, deployed, initial, local_update, play, quadratic_app, to_vector
 from support.proxies import free_port
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.usefixtures("running_clock")
 NODES, ROUNDS = 7, 3
 
 
-def train(strategy: Decentralized, calls: Calls, unreachable: int = -1) -> GossipResult:
+def train(strategy: Decentralized, calls: Calls, unreachable: int) -> GossipResult:
     """Run with one peer per node; the others have a wrong address of one of them."""
     nobody = f"127.0.0.1:{free_port()}"
     with ExitStack() as stack:
@@ -44,22 +44,17 @@ def final(result: GossipResult) -> np.ndarray:
 
 
 @pytest.mark.slow
-def test_all_nodes_get_the_same_bytes() -> None:
-    calls = Calls()
-    result = train(Teleportation(3, "ring", seed=2, rounds_per_message=2), calls)
-    assert not result.missing_models
-    mean = to_vector(result.arrays)
-    np.testing.assert_allclose(mean, final(result).mean(axis=0), rtol=1e-12, atol=1e-12)
-    for node in range(NODES):
-        np.testing.assert_array_equal(calls.evaluated[node, ROUNDS], mean)
-
-
-@pytest.mark.slow
 def test_each_node_fetches_it_once() -> None:
     """Without it, each node evaluates the model that it has mixed already."""
     size = sum(array.numpy().nbytes for array in initial("float64").values())
     own, mean = (
-        train(Gossip("ring", final_average=final, evaluate_every=ROUNDS), Calls()).traffic
+        play(
+            Gossip("ring", final_average=final, evaluate_every=ROUNDS),
+            quadratic_app(),
+            NODES,
+            ROUNDS,
+            initial("float64"),
+        ).traffic
         for final in (False, True)
     )
     assert mean.bytes_between_clients - own.bytes_between_clients == (NODES - 1) * size

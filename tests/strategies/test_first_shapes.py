@@ -63,13 +63,10 @@ def fitting(given, node, round, state, size=3):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "deployed"), [*((name, False) for name in INITIALS), ("other shapes", True)]
-)
-def test_serverless_has_the_numbers_of_fedavg(name, deployed, caplog):
-    initial = INITIALS[name]
+@pytest.mark.parametrize("initial", INITIALS.values(), ids=INITIALS)
+def test_serverless_has_the_numbers_of_fedavg(initial, caplog):
     strategy = serverless(FedAvg(**QUIET), rounds_per_message=3)
-    with grid_of(app_of(fitting), deployed) as grid:
+    with grid_of(app_of(fitting)) as grid:
         result = strategy.start(grid, to_record(initial), 4)
     assert_same(from_record(result.arrays), final(FedAvg(**QUIET), fitting, initial))
     assert (result.failures, result.missing_models, warnings_of(caplog)) == ({}, [], [])

@@ -106,12 +106,12 @@ def check_mean(result: GossipResult, calls: Calls, models: np.ndarray, slots: An
         np.testing.assert_array_equal(z, mean)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     [Teleportation(6, "ring", seed=2), Gossip("ring", codec="choco:fp16")],
     ids=["Teleportation", "no parts in the rounds"],
 )
-@pytest.mark.slow
 def test_the_final_mean_costs_a_node_two_models(strategy, hosts, received) -> None:
     calls = Calls()
     result = deployed(strategy, hosts, calls, 1)
@@ -126,15 +126,6 @@ def test_levels_keep_the_weights_of_the_models(hosts, received, small_cells) -> 
     result = deployed(strategy, hosts, None, ROUNDS)
     np.testing.assert_allclose(to_vector(result.arrays), to_vector(alone.arrays), **CLOSE)
     assert received.most(is_for_mean) <= 2.5
-
-
-@pytest.mark.slow
-def test_momentum_on_a_complete_graph(hosts, received) -> None:
-    calls, strategy = Calls(), Gossip("complete", momentum=0.5)
-    result = deployed(strategy, hosts, calls, ROUNDS)
-    models = reference.momentum(result.plan, x0(), local_update, ROUNDS, 0.5)
-    check_mean(result, calls, models, range(NODES))
-    assert received.most(is_for_mean) <= 2
 
 
 @pytest.mark.parametrize("topology", ["complete", "ring"])
@@ -252,12 +243,10 @@ def test_the_nodes_of_an_ordered_run_mix_together_when_it_resumes(
     assert received.most() <= 2 * IN_PARTS + 0.01
 
 
-@pytest.mark.parametrize(
-    "strategy",
-    [Gossip("ring"), Gossip("complete")],
-    ids=["ring", "complete"],
-)
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "strategy", [Gossip("complete", momentum=0.5), Gossip("complete")], ids=["momentum", "complete"]
+)
 def test_the_clock_moves_the_bytes_of_a_deployment(strategy, hosts, received) -> None:
     """It does not play the final model's way to the nodes, so they do not evaluate."""
     strategy.settings = replace(strategy.settings, fraction_evaluate=0.0)

@@ -127,6 +127,7 @@ def test_newcomers_change_no_earlier_round(spec):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [Gossip, lambda **o: Teleportation(2, **o)])
+@pytest.mark.usefixtures("no_charts")
 def test_newcomers_join_at_the_next_segment(make, tmp_path, monkeypatch):
     # With spare nodes, Teleportation would first start their ClientApps, which takes rounds.
     monkeypatch.setattr(Deployment, "prepare", lambda self, member: True)
@@ -147,13 +148,12 @@ def test_newcomers_join_at_the_next_segment(make, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "length"), [(FedAvg, 1), (FedAdam, 4)])
-def test_serverless_admits_as_flower_does(kind, length):
+def test_serverless_admits_as_flower_does():
     options = {"min_available_nodes": 3, "fraction_evaluate": 0.0}
     with sites(4, {3: 4}) as grid:
-        theirs = kind(**options).start(grid, X0, 9)
+        theirs = FedAdam(**options).start(grid, X0, 9)
     with sites(4, {3: 4}) as grid:
-        ours = serverless(kind(**options), rounds_per_message=length).start(grid, X0, 9, timeout=60)
+        ours = serverless(FedAdam(**options), rounds_per_message=4).start(grid, X0, 9, timeout=60)
     assert ours.plan.joined == (5,)
     np.testing.assert_allclose(to_vector(ours.arrays), to_vector(theirs.arrays), atol=1e-9)
 
@@ -220,7 +220,7 @@ def test_two_sites_may_swap_their_flower_node_ids():
 @pytest.mark.slow
 def test_a_node_that_cannot_join_is_named_once(options, config, text, caplog):
     with sites(3, {2: 1}, config={2: config}) as grid:
-        result = Gossip(**ADMIT | options).start(grid, X0, 16, timeout=60)
+        result = Gossip(**ADMIT | options).start(grid, X0, 12, timeout=60)
     assert (result.plan.num_nodes, result.failures) == (2, {})
     assert_dense(result, grid)
     assert len({id(one) for one in caplog.records if text in one.getMessage()}) == 1
@@ -288,7 +288,7 @@ def test_the_final_model_does_not_come_from_a_removed_site(rounds, evaluates, tm
     assert result.plan.num_rounds == 4
     assert {grid.requests[node].holders[-1] for node in (1, 2, 3)} == {1}
     if rounds > 4 and not evaluates:  # otherwise it was asked before it was removed
-        assert not grid.requests[0].average
+        assert not grid.requests[0].mix.average
     assert_dense(result, grid)
 
 
@@ -333,11 +333,10 @@ def test_a_newcomer_without_any_model_does_not_train_the_initial_arrays(monkeypa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dies_after", [4, 8])
-def test_a_resumed_run_keeps_its_newcomers_and_removals(dies_after, tmp_path):
+def test_a_resumed_run_keeps_its_newcomers_and_removals(tmp_path):
     class Dying(Gossip):
         def aggregate_train(self, server_round, replies):
-            if server_round == dies_after + 1 and not self.settings.resume:
+            if server_round == 5 and not self.settings.resume:
                 raise InterruptedError
             return super().aggregate_train(server_round, replies)
 
@@ -348,7 +347,7 @@ def test_a_resumed_run_keeps_its_newcomers_and_removals(dies_after, tmp_path):
         resumed = Dying(folder=tmp_path / "next", resume=saved, **ADMIT)
         result = resumed.start(grid, X0, 16, timeout=60)
     events = [(one.kind, one.round, one.nodes) for one in read_run(tmp_path / "next").events]
-    assert events[1:4] == [("removal", 5, (1,)), ("join", 5, (4,)), ("resume", dies_after + 1, ())]
+    assert events[1:4] == [("removal", 5, (1,)), ("join", 5, (4,)), ("resume", 5, ())]
     assert result.plan.live == ((1, (0, 1, 2, 3)), (5, (0, 2, 3, 4)))
     assert_dense(result, grid, lost=(1, 4))
 

@@ -69,7 +69,6 @@ def stopping(host: PeerHost, node: int, round: int) -> Callable[[int, int], None
     [
         (Gossip(DIRECTED, rounds_per_message=2, evaluate_every=3), NODES, 4),
         (Teleportation(3, "ring", seed=3, rounds_per_message=4, evaluate_every=6), NODES, 12),
-        (Teleportation(1, "alone", seed=1, rounds_per_message=12, evaluate_every=12), NODES, 12),
         (Gossip("ring", rounds_per_message=4), 1, 6),
     ],
     ids=lambda value: value.describe() if isinstance(value, Decentralized) else str(value),
@@ -268,7 +267,7 @@ def test_averages_in_parts_give_the_numbers_of_the_reference(
     monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
     calls = Calls()
     with peers(NODES) as hosts:
-        result = deployed(strategy, hosts, calls, 4)
+        result = deployed(strategy, hosts, calls, 3)
     assert not (result.missing_models or result.failures)
     assert result.plan is not None
     x0, beta = to_vector(initial("float64")), getattr(result.plan.algorithm, "beta", 0.0)

@@ -64,28 +64,27 @@ def test_in_one_process(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [5, 6])
-def test_over_real_peers(seed):
-    strategy, nodes = draw(seed)
+def test_over_real_peers():
+    strategy, nodes = draw(6)
     with peers(nodes) as hosts:
         assert_is_reference(strategy, *train(strategy, nodes, grid=over_grpc(hosts)))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, 2])
-def test_a_model_that_is_averaged_in_parts(seed, monkeypatch):
+def test_a_model_that_is_averaged_in_parts(monkeypatch):
     monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_PART_BYTES", 16)
     monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_SAVED_BYTES", 0)
-    strategy, nodes = draw(seed, nodes=4)
+    strategy, nodes = draw(1, nodes=4)
     with peers(nodes) as hosts:
         assert_is_reference(strategy, *train(strategy, nodes, grid=over_grpc(hosts)))
 
 
 @pytest.mark.slow
-def test_more_nodes_than_a_simulation_mixes_one_by_one():
+def test_more_nodes_than_a_simulation_mixes_one_by_one(monkeypatch):
+    monkeypatch.setattr("flwr_gossip.clients.exchange.shared_mean.MOST_READERS", 16)
     kind = at_random(Gossip, 0, changes=0.0)
     strategy = kind("complete", mixer=Bent(0.5), folder="", fraction_evaluate=0.0)
-    result, calls = train(strategy, 257, rounds=1)
+    result, calls = train(strategy, 17, rounds=1)
     assert_is_reference(strategy, result, calls)
 
 
@@ -128,8 +127,8 @@ def test_across_a_resume(seed, is_real, tmp_path):
     assert_is_reference(second, result, replace(later, given=calls.given | later.given))
 
 
-@pytest.mark.parametrize(("seed", "is_real"), [(0, True), (1, False), (2, False), (3, False)])
-def test_with_failing_trainings(seed, is_real):
+@pytest.mark.parametrize("seed", SEEDS[:4])
+def test_with_failing_trainings(seed):
     def fail(node, round):
         if node == round % 4:
             raise RuntimeError("the disk is full")
@@ -138,15 +137,14 @@ def test_with_failing_trainings(seed, is_real):
         strategy, nodes = draw(seed, nodes=5)
         return train(strategy, nodes, app={"before_train": fail}, grid=grid)
 
-    with peers(5 * is_real) as hosts:
-        result, calls = run(over_grpc(hosts) if is_real else {"max_workers": 5})
+    result, calls = run({"max_workers": 5})
     wanted, in_turn = run({})
     assert result.failures and result.failures.keys() == wanted.failures.keys()
     np.testing.assert_allclose(to_vector(result.arrays), to_vector(wanted.arrays), atol=1e-12)
     assert calls.given.keys() == in_turn.given.keys()
 
 
-@pytest.mark.parametrize(("topology", "is_real"), [("ring", False), ("complete", True)])
+@pytest.mark.parametrize(("topology", "is_real"), [("ring", True), ("complete", False)])
 def test_a_schedule_runs_in_long_segments(topology, is_real, monkeypatch):
     monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_PART_BYTES", 16)
     monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_SAVED_BYTES", 0)

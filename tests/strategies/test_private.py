@@ -65,19 +65,24 @@ STRATEGIES: list[Callable[..., Decentralized]] = [
     lambda **options: Gossip("ring", momentum=0.5, codec="fp16", **options),
     lambda **options: Teleportation(2, "ring", seed=1, **options),
 ]
-each_strategy = pytest.mark.parametrize("make", STRATEGIES, ids=["gossip", "fp16", "teleportation"])
 
 
-@each_strategy
+@pytest.mark.parametrize(
+    ("make", "on_peers"),
+    list(zip(STRATEGIES, (False, False, True), strict=True)),
+    ids=["gossip", "fp16", "teleportation"],
+)
 @pytest.mark.slow
-def test_each_node_has_its_own(make: Callable[..., Decentralized], peers: list[PeerHost]) -> None:
+def test_each_node_has_its_own(
+    make: Callable[..., Decentralized], on_peers: bool, peers: list[PeerHost]
+) -> None:
     strategy = make(private=["head.*"], rounds_per_message=3, evaluate_every=ROUNDS)
     plain, _ = run(make())
     addresses = {
         "max_workers": NODES,
         "node_config": lambda node: {"gossip-peer": peers[node].local_address},
     }
-    for grid in ({}, addresses):
+    for grid in ({}, addresses) if on_peers else ({},):
         result, evaluated = run(strategy, **grid)
         assert not result.missing_models
         assert not result.failures

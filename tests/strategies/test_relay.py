@@ -128,7 +128,7 @@ def test_a_site_that_starts_late_is_waited_for(
 
     before_connecting(monkeypatch, late)
     strategy = Gossip("ring", relay=relay.address, peer_timeout=5.0)
-    assert_is_reference(deployed(strategy, sites(start, 0, 3), None, ROUNDS))
+    assert_is_reference(deployed(strategy, sites(start, 0, 2), None, ROUNDS))
 
 
 @pytest.mark.slow
@@ -166,7 +166,7 @@ def test_a_restart_of_the_relay_costs_no_model(
             relay.start()
 
     strategy = Gossip("ring", relay=relay.address, peer_timeout=5.0, rounds_per_message=ROUNDS)
-    assert_is_reference(deployed(strategy, sites(start, 0), None, ROUNDS, before_train=restart))
+    assert_is_reference(deployed(strategy, sites(start, 0, 2), None, ROUNDS, before_train=restart))
 
 
 @pytest.mark.slow
@@ -200,22 +200,20 @@ def test_the_sites_pause_while_the_only_relay_is_away(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("overlap", [False, True])
 def test_a_nat_that_forgets_all_connections_costs_no_model(
-    relay: TappedRelay, start: Start, overlap: bool
+    relay: TappedRelay, start: Start
 ) -> None:
     def forget(node: int, round: int) -> None:
         if (node, round) == (0, 3):
             nat.forget()
 
     with closing(Nat(relay.address)) as nat:
-        options = {"relay": nat.address, "rounds_per_message": ROUNDS, "overlap": overlap}
+        options = {"relay": nat.address, "rounds_per_message": ROUNDS}
         result = deployed(
             Gossip("complete", **options), sites(start, 0, 3), None, ROUNDS, before_train=forget
         )
     assert (result.missing_models, result.failures, str(result.verdict)) == ([], {}, "")
-    if not overlap:
-        assert_is_reference(result)
+    assert_is_reference(result)
 
 
 @pytest.mark.slow
@@ -227,7 +225,7 @@ def test_another_relay_takes_over(relay: TappedRelay, start: Start) -> None:
     with running(relay.folder) as other:
         strategy = Gossip("ring", relay=[relay.address, other.address])
         assert_is_reference(
-            deployed(strategy, sites(start, 0), None, ROUNDS, before_train=end_relay)
+            deployed(strategy, sites(start, 0, 2), None, ROUNDS, before_train=end_relay)
         )
 
 

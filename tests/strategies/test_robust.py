@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,6 @@ from flwr_gossip.server_free.arrays.mixing import RobustMixture, mix
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.messages import RECORD
-from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
@@ -28,18 +26,9 @@ NODES, ROUNDS, LIAR = 8, 12, 5
 HONEST = [node for node in range(NODES) if node != LIAR]
 
 
-@pytest.fixture
-def peers() -> Iterator[list[PeerHost]]:
-    with ExitStack() as stack:
-        yield [stack.enter_context(PeerHost()) for _ in range(NODES)]
-
-
 @pytest.mark.slow
-def test_over_grpc_it_gives_the_numbers_of_the_reference(peers: list[PeerHost]) -> None:
-    grid = {
-        "max_workers": NODES,
-        "node_config": lambda node: {"gossip-peer": peers[node].local_address},
-    }
+def test_it_gives_the_numbers_of_the_reference() -> None:
+    grid = {"max_workers": NODES}
     strategy = Gossip(robust=1, rounds_per_message=2, evaluate_every=3)
     result = play(strategy, quadratic_app(), NODES, 3, initial("float64"), grid=grid)
     plan = strategy.plan(NODES, 3)

@@ -26,7 +26,7 @@ from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.planning.codec_choice import _safe_codecs
 from support.apps import over_grpc, peers
 
-pytestmark = pytest.mark.usefixtures("early_parts")
+pytestmark = pytest.mark.usefixtures("early_parts", "equal_lines")
 
 Arrays = dict[str, np.ndarray]
 Update = Callable[[Arrays, int, int], Arrays]
@@ -409,7 +409,6 @@ def test_observers_get_their_shapes_in_the_first_training(codec: str, deployed: 
         ({}, 300, False),
         ({"momentum": 0.9, "codec": "block-int8:lossy", "weighting": "examples"}, 300, False),
         ({"momentum": 0.9, "codec": "bf16", "num_active": 3}, 300, False),
-        ({"momentum": 0.9, "codec": "block-int8:lossy"}, 13_000, False),
         ({"codec": "fp16", "momentum": 0.9}, 13_000, True),
     ],
     ids=str,

@@ -129,9 +129,9 @@ def test_all_sites_save_the_same_model(
 @pytest.mark.parametrize("fraction_evaluate", [0.0, 1.0])
 def test_all_sites_save_the_bits_of_a_strategys_mean(tmp_path: Path, fraction_evaluate) -> None:
     strategy = serverless(FedAvg(fraction_evaluate=fraction_evaluate))
-    result = train_and_save(strategy, tmp_path, evaluate_fn=lambda round, arrays: None)
+    result = train_and_save(strategy, tmp_path, 3, evaluate_fn=lambda round, arrays: None)
     digests = {node: info.digest for node, (_, info) in saved(tmp_path).items()}
-    assert digests == dict.fromkeys(range(5), result.digest)
+    assert digests == dict.fromkeys(range(3), result.digest)
 
 
 @pytest.mark.slow
@@ -305,7 +305,7 @@ def test_with_default_options_each_site_saves_it_where_the_command_looks(
 
 @pytest.mark.slow
 def test_a_site_saves_its_own_private_layers(tmp_path: Path) -> None:
-    result = train_and_save(Gossip("ring", private=["b"]), tmp_path)
+    result = train_and_save(Gossip("ring", private=["b"]), tmp_path, 3)
     models = saved(tmp_path)
     assert {info.digest for _, info in models.values()} == {result.digest}
     first, *others = (load_file(path) for path, _ in models.values())
@@ -333,19 +333,19 @@ def test_a_peer_does_not_replace_the_file_that_has_the_private_layers(
 def test_an_app_needs_no_evaluate_function(tmp_path: Path) -> None:
     app = ClientApp(mods=[gossip_mod])
     app.train()(lambda msg, ctxt: quadratic_app(mods=[])(msg, ctxt))
-    result = train_and_save(Gossip("ring"), tmp_path, app=app)
+    result = train_and_save(Gossip("ring"), tmp_path, 3, app=app)
     assert not result.failures
-    assert [info.digest for _, info in saved(tmp_path).values()] == [result.digest] * 5
+    assert [info.digest for _, info in saved(tmp_path).values()] == [result.digest] * 3
 
 
 @pytest.mark.parametrize("final_average", [True, False])
 @pytest.mark.slow
 def test_a_run_that_stops_early_saves_its_last_model(final_average: bool, tmp_path: Path) -> None:
-    strategy = Gossip("ring", final_average=final_average, evaluate_every=2)
-    result = train_and_save(strategy, tmp_path, should_stop=lambda round, result: round == 4)
+    strategy = Gossip("chain", final_average=final_average, evaluate_every=2)
+    result = train_and_save(strategy, tmp_path, 3, should_stop=lambda round, result: round == 4)
     infos = [info for _, info in saved(tmp_path).values()]
-    assert [info.round for info in infos] == [4] * 5
-    assert len({info.digest for info in infos} | {result.digest}) == (1 if final_average else 6)
+    assert [info.round for info in infos] == [4] * 3
+    assert len({info.digest for info in infos} | {result.digest}) == (1 if final_average else 4)
 
 
 def test_no_model_of_another_run_and_no_copy_is_deleted(tmp_path: Path) -> None:

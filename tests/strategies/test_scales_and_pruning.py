@@ -18,7 +18,7 @@ from flwr_gossip.strategies import Gossip, serverless
 from support import reference
 from support.apps import local_update, over_grpc, peers, play
 
-pytestmark = pytest.mark.usefixtures("early_parts")
+pytestmark = pytest.mark.usefixtures("early_parts", "equal_lines")
 
 NODES = 4
 QUIET = {"fraction_evaluate": 0.0, "peer_timeout": 60.0}

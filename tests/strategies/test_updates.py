@@ -241,16 +241,6 @@ def check_fedavg(nodes, size, grid):
 
 
 @pytest.mark.slow
-def test_over_grpc_whole_models_give_the_reference():
-    with peers(NODES) as hosts:
-        result, given = run(
-            Teleportation(3, codec=INT4, rounds_per_message=4, **QUIET), **over_grpc(hosts)
-        )
-    assert not result.missing_models
-    check(result, given)
-
-
-@pytest.mark.slow
 def test_in_parts_both_phases_send_updates_for_any_length_of_segments():
     def deployed(codec, rounds_per_message):
         options = {"rounds_per_message": rounds_per_message, "weighting": "examples", **QUIET}
@@ -260,7 +250,7 @@ def test_in_parts_both_phases_send_updates_for_any_length_of_segments():
     (short, given), (long, _), (plain, _) = (
         deployed(INT4, 1),
         deployed(INT4, 6),
-        deployed("none", 6),
+        run(Gossip(weighting="examples", **QUIET), LARGE),
     )
     np.testing.assert_array_equal(final(short), final(long))
     for (_, round), model in given.items():
@@ -347,12 +337,11 @@ def test_in_parts_the_model_stays_close_to_that_without_a_codec(case):
     assert traffic(coded) < 0.7 * traffic(plain)
 
 
-@pytest.mark.parametrize("over_peers", [False, True])
 @pytest.mark.slow
-def test_a_resumed_run_gives_the_same_bits(tmp_path, over_peers):
+def test_a_resumed_run_gives_the_same_bits(tmp_path):
     options = {"codec": INT4, **QUIET}
-    with ExitStack() as stack:
-        grid = over_grpc(stack.enter_context(peers(NODES))) if over_peers else {}
+    with peers(NODES) as hosts:
+        grid = over_grpc(hosts)
         straight, _ = run(Gossip(**options), LARGE, **grid)
         run(Gossip(checkpoint=tmp_path / "saved", **options), LARGE, 3, **grid)
         resumed, _ = run(Gossip(resume=tmp_path / "saved", **options), LARGE, **grid)

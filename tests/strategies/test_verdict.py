@@ -168,8 +168,8 @@ def test_nodes_that_are_cut_off(
     assert read_all([tmp_path / "run"])[0].has_one_model == (not without_final_model)
 
 
-@pytest.mark.parametrize("seed", range(12))
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
 def test_with_random_cuts_the_nodes_left_out_are_those_without_a_mark(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

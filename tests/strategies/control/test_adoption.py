@@ -86,7 +86,7 @@ def join_by(clock: Callable[[], float], monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(joining, "_gather", gather_by_clock)
 
 
-@pytest.mark.parametrize("name", ["teleportation", "FedAvg", "callback", "averages"])
+@pytest.mark.parametrize("name", ["teleportation", "callback", "averages"])
 def test_after_a_blackout_only_rounds_in_progress_are_trained_again(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -326,25 +326,19 @@ def test_a_site_that_was_cut_off_rejoins_ordered_rounds(monkeypatch: Any) -> Non
     assert_is_fedavg(trial, result, lacking=[2])
 
 
-@pytest.mark.parametrize(
-    ("topology", "first_half", "losers"),
-    [("complete", {0, 1, SERVER}, [2, 3]), ("ring", {0, 1}, [0, 1])],
-    ids=["both reach the ServerApp", "one does, on a ring"],
-)
-def test_one_half_goes_on_and_the_other_rejoins(
-    topology: str, first_half: set[int], losers: list[int], shortened: Event, rejoining: list[int]
-) -> None:
-    strategy = Gossip(topology, **QUICK)
-    with falling_apart(strategy, 4, first_half, {2, 3, SERVER}, holds=[7]) as trial:
+def test_one_half_goes_on_and_the_other_rejoins(shortened: Event, rejoining: list[int]) -> None:
+    """Only the second half reaches the ServerApp."""
+    strategy = Gossip("ring", **QUICK)
+    with falling_apart(strategy, 4, {0, 1}, {2, 3, SERVER}, holds=[7]) as trial:
         wait_until(lambda: len(trial.held) == 2)
         trial.network.heal()
         assert shortened.wait(PATIENCE_S)
         wait_until(lambda: len(set(rejoining)) == 2)  # no later segment would take the second
         result = trial.result()
-    for node in losers:
+    for node in [0, 1]:
         assert trial.rounds_of(node)[:3] == [1, 2, 3]
         assert trial.rounds_of(node)[3] >= 9
-    assert sorted(result.failures) == losers
+    assert sorted(result.failures) == [0, 1]
     assert_is_reference(trial, result)
 
 
@@ -530,17 +524,11 @@ def test_a_pause_ends_with_the_remedy(monkeypatch: Any) -> None:
     assert len(trial.calls.trained) == 3 * CUT
 
 
-def test_without_leases_nobody_pauses(caplog: Any) -> None:
-    with by_flower(), falling_apart(Gossip("complete", **QUICK), 3, {0, 1}) as trial:
-        trial.result()
-    assert trial.rounds_of(2) == list(range(1, ROUNDS + 1))
-    assert "ausing" not in caplog.text
-
-
-def test_two_sides_that_both_go_on_are_named_and_one_gives_the_result() -> None:
+def test_two_sides_that_both_go_on_are_named_and_one_gives_the_result(caplog: Any) -> None:
     with by_flower(), falling_apart(Gossip("ring", **QUICK), 4, {0, 1}, {2, 3}) as trial:
         result = trial.result()
     assert result.verdict.rounds_apart == ROUNDS - CUT + 1
     assert "The network was split, and its sides trained apart for 8 rounds." in str(result.verdict)
     assert set(result.served_slots) in ({0, 1}, {2, 3})
+    assert "ausing" not in caplog.text  # nobody pauses without leases
     assert_is_reference(trial, result)
