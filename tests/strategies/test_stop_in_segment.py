@@ -109,12 +109,12 @@ def stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StoppedRun:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "kind", "options"),
-    [("plain", Gossip, {"topology": "ring"}), ("relayed", Teleportation, {"num_active": 2})],
+    [("relayed", Gossip, {"topology": "ring"}), ("plain", Teleportation, {"num_active": 2})],
 )
 def test_the_result_is_that_of_a_shorter_run_and_resumes(
     stopped: StoppedRun, relay: str, start: Any, way: str, kind: Any, options: Any, caplog
 ) -> None:
-    hosts = [start(own_key=way != "plain") for _ in range(5)]
+    hosts = [start(own_key=way != "plain") for _ in range(4)]
     if way == "relayed":
         # The relay shares a busy machine with all sites, and its silence must not be an outage.
         options = {**options, "relay": relay, "peer_timeout": 60.0}
