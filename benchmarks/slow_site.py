@@ -33,16 +33,17 @@ from numpy.typing import NDArray
 from rich.console import Console
 from rich.table import Table
 
-from common.learning_data import load
+from common.learning_data import IntArray, equal_dirichlet, load
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE
 from harness.local_processes import private_folder, program_path
-from late_updates import MOST_LOSS, SITES, split
 from support.local_flower import SuperLink, Value, run_app, superlink, supernodes
 from support.local_servers import pairs
 
 HERE = Path(__file__).parent.absolute()
 APP = HERE / "common" / "slow_site_app"
+SITES, ALPHA, OWN_CLASS = 8, 0.3, 0
+MOST_LOSS = 1.0  # points of accuracy
 SLOWDOWN, SMOOTHED = 5.0, 5
 
 Curve = NDArray[np.float64]
@@ -76,12 +77,23 @@ LARGE = (
 )
 
 
+def split(seed: int, is_large: bool) -> list[IntArray]:
+    """Return the rows of the training data for each site; the first is the slow one."""
+    _, targets = load("digits").train
+    if is_large:
+        parts = equal_dirichlet(targets, 4 * (SITES - 1), ALPHA, seed)
+        return [np.concatenate(parts[SITES - 1 :]), *parts[: SITES - 1]]
+    others = np.flatnonzero(targets != OWN_CLASS)
+    parts = equal_dirichlet(targets[others], SITES - 1, ALPHA, seed)
+    return [np.flatnonzero(targets == OWN_CLASS), *(others[part] for part in parts)]
+
+
 def write_data(path: Path, seed: int, is_large: bool) -> None:
     """Write the digits with the site of each example, so that no site has to load them all."""
     data = load("digits")
     (x, y), (x_test, y_test) = data.train, data.test
     site = np.full(len(y), -1)
-    for number, rows in enumerate(split(not is_large, seed, is_large)):
+    for number, rows in enumerate(split(seed, is_large)):
         site[rows] = number
     np.savez(path, x=x, y=y, x_test=x_test, y_test=y_test, site=site)
 

@@ -1,4 +1,7 @@
-"""Test the layout of a checkout. Imports go one way: tests, benchmarks, examples, the package."""
+"""Test the layout of a checkout.
+
+Imports go one way: tests, benchmarks, ``tests/support``, examples, the package.
+"""
 
 from __future__ import annotations
 
@@ -45,24 +48,34 @@ def test_nothing_adds_to_the_import_path(folder: str) -> None:
 @pytest.mark.parametrize(
     ("folder", "forbidden"),
     [
-        ("benchmarks", {"tests"} | importable("tests")),
+        ("benchmarks", {"tests"} | importable("tests") - {"support"}),
         ("benchmarks/common", importable("benchmarks") - {"common"}),
         ("examples", {"benchmarks", "common", "tests"} | importable("tests")),
-        ("examples/harness", {"namespaces"} | importable("examples") - {"harness"}),
+        ("examples/harness", importable("examples") - {"harness"}),
+        ("tests/support", importable("benchmarks")),
     ],
-    ids=["benchmarks", "common", "examples", "harness"],
+    ids=["benchmarks", "common", "examples", "harness", "support"],
 )
 def test_imports_go_one_way(folder: str, forbidden: set[str]) -> None:
     found = {(file, name) for file in python_files(folder) for name in imports(file) & forbidden}
     assert found == set()
 
 
-@pytest.mark.parametrize("folder", ["benchmarks", "examples", "examples/multi_machine"])
+@pytest.mark.parametrize("folder", ["benchmarks", "examples"])
 def test_the_top_level_has_only_commands_and_they_find_the_harness(folder: str) -> None:
     files = list((ROOT / folder).glob("*.py"))
     assert files
     assert [file.name for file in files if not is_command(file)] == []
     assert (ROOT / folder / "harness").resolve() == ROOT / "examples" / "harness"
+
+
+def test_benchmarks_find_the_support_of_the_tests() -> None:
+    assert (ROOT / "benchmarks" / "support").resolve() == ROOT / "tests" / "support"
+
+
+def test_the_harness_has_only_the_files_of_the_demo() -> None:
+    others = {file.stem for file in python_files("examples/harness") if not file.match("demo_*")}
+    assert others == {"__init__", "local_processes"}
 
 
 def test_editors_find_each_package_in_src() -> None:

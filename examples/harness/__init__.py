@@ -1,5 +1,4 @@
-"""Start Flower, peers and simulated machines on this machine, for examples, benchmarks and tests.
+"""The parts of ``make demo``: its app, its FedAvg, and the processes of its peers.
 
-Python looks for imports in the folder of the script that it runs. So ``benchmarks/`` and
-``examples/multi_machine/`` have a symbolic link to this package, and nothing needs to be installed.
+Tests and benchmarks start their programs with ``local_processes`` too.
 """

@@ -1,11 +1,10 @@
-"""Small versions of ``benchmarks/edge_clock.py``, ``edge_crossover.py`` and ``edge_scale.py``."""
+"""Small versions of ``benchmarks/edge_clock.py`` and ``edge_scale.py``."""
 
 from __future__ import annotations
 
 import pytest
 
 import edge_clock
-import edge_crossover
 import edge_scale
 
 
@@ -29,18 +28,6 @@ def test_times_agree_only_if_they_are_near_and_in_the_same_order():
     assert not edge_clock.agree(real, {"a": 84.0, "b": 110.0})
     assert not edge_clock.agree(real, {"a": 106.0, "b": 105.0})
     assert not edge_clock.agree(real, {"a": 105.0, "b": 105.0})
-
-
-@pytest.mark.slow
-def test_fedavg_wins_with_a_fast_server_and_loses_with_a_slow_one(monkeypatch):
-    monkeypatch.setattr(edge_crossover, "LEARNING_RATES", (0.1,))
-    networks = [edge_crossover.links(rate, message_s=0.0) for rate in (1000.0, 10.0)]
-    (rounds, fedavg), (same_rounds, serverless) = (
-        edge_crossover.seconds_to(0.9, edge_crossover.settings(method, 4, seed=0), 4, networks)
-        for method in ("FedAvg", "serverless(FedAvg)")
-    )
-    assert 1 < rounds == same_rounds < edge_crossover.MOST_ROUNDS
-    assert fedavg[0] < serverless[0] < serverless[1] < fedavg[1]
 
 
 @pytest.mark.slow

@@ -27,6 +27,13 @@ PEER_TIMEOUT_S = 10.0
 """Generous, because honest nodes may get no processor time for some seconds."""
 
 
+@pytest.fixture(autouse=True)
+def _small_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A member turns hostile in round 3, and round 4 begins another segment."""
+    monkeypatch.setattr("hostile.NODES", 5)
+    monkeypatch.setattr("hostile.ROUNDS", 4)
+
+
 @pytest.mark.parametrize("behaviour", sorted(BEHAVIOURS.keys() - SLOW))
 @pytest.mark.slow
 def test_only_the_models_of_the_hostile_member_are_missing(behaviour: str) -> None:

@@ -15,7 +15,6 @@ PARAMETERS, ROUNDS = 250_000, 4
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_forks_cost_no_model_and_no_transfer_starts_again(monkeypatch):
-    pytest.importorskip("torch")
     monkeypatch.setattr(overlap, "NODES", 2)
     timed = overlap.measure(overlap.Case("complete", 1.0, forks=True), True, PARAMETERS, 1, ROUNDS)
     final_model = 4 * PARAMETERS  # the ServerApp gets it from a peer, over the same line

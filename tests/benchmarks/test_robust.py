@@ -6,8 +6,9 @@ import pytest
 
 import robust
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_random_numbers_ruin_plain_averages_only():
     plain, clipped = (
         robust.accuracy(1.0, "noise", seed=0, rounds=5, options=options)

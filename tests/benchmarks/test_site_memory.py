@@ -11,6 +11,7 @@ PARAMETERS = 24 * 30_000
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("equal_lines")
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the memory from /proc")
 @pytest.mark.parametrize("topology, weighting", [("complete", "examples"), ("ring", "equal")])
 def test_a_peer_needs_room_for_four_models(monkeypatch, topology, weighting):

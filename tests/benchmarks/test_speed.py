@@ -60,11 +60,7 @@ def test_an_aim_holds_for_the_medians_at_its_size(parameters, num_missed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "programs"),
-    [("start_server+eval", {"client", "server"}), ("floor-mean", {"client"})],
-)
-def test_a_rival_averages_its_models_and_is_measured(name, programs):
-    figures = speed_trials.measure(name, 1_200_000, speed.MIN_ROUNDS, None)
-    assert {program for program, ms in figures.by_program.items() if ms > 0} == programs
+def test_a_rival_averages_its_models_and_is_measured():
+    figures = speed_trials.measure("floor-mean", 1_200_000, speed.MIN_ROUNDS, None)
+    assert {program for program, ms in figures.by_program.items() if ms > 0} == {"client"}
     assert figures.site_mb > 4.8

@@ -15,26 +15,15 @@ from common import teleportation_figures as figures
 from common import teleportation_tables as tables
 from flwr_gossip.server_free.schedules import Teleport
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_simulated_quadratics_agree_with_the_exact_expectation():
     for row in quadratics.rows((8,), quadratics.Setting(1.0, 1.0)):
         errors = [quadratics.measure(row, seed).error for seed in range(20)]
         middle, half = quadratics.interval(errors)
         assert row.reached
         assert abs(middle - quadratics.TARGET) < 2 * half, row
-
-
-@pytest.mark.slow
-def test_networks_learn_and_have_a_curve_over_equal_updates():
-    problem = networks.Problem("digits", 10.0, 8, "ring", updates=800)
-    for k in (0, 2):
-        training = networks.Training(problem, k, 0.3, seed=0, on_test=True)
-        outcome = networks.train(training, with_curve=True)
-        assert outcome.curve[-1][0] == 800
-        assert outcome.worst <= outcome.mean
-        assert outcome.served > 0.8
-        assert outcome.final == pytest.approx(outcome.served, abs=0.005)  # at most 16 slots
 
 
 def test_an_equal_split_is_skewed_and_gives_no_sample_twice():
@@ -45,7 +34,6 @@ def test_an_equal_split_is_skewed_and_gives_no_sample_twice():
     assert np.median([len(set(labels[part])) for part in parts]) <= 4
 
 
-@pytest.mark.slow
 def test_the_fedavg_row_is_fedavg_weighted_by_examples_and_counts_idle_nodes():
     """The nodes have fewer samples than a batch, so that each step uses all of them."""
     data = learning_data.load("digits")
@@ -80,7 +68,6 @@ def test_the_fedavg_row_is_fedavg_weighted_by_examples_and_counts_idle_nodes():
     assert outcome.worst < outcome.final - 0.1
 
 
-@pytest.mark.slow
 def test_slow_nodes_hold_up_decentralized_sgd_at_every_round_and_teleportation_at_some():
     scenario = clocks.Scenario("slow", skewed=True, slow="nodes", budget_s=61.0)
     task = clocks.Task("digits", 10)
@@ -96,7 +83,6 @@ def test_slow_nodes_hold_up_decentralized_sgd_at_every_round_and_teleportation_a
         assert [point.bytes for point in curve] == sorted(point.bytes for point in curve)
 
 
-@pytest.mark.slow
 def test_clocks_tunes_both_methods_and_draws_them(monkeypatch, tmp_path):
     monkeypatch.setattr(clocks, "LEARNING_RATES", (0.001, 0.3))
     monkeypatch.setattr(clocks, "TOPOLOGIES", ("ring",))

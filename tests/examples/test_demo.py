@@ -11,7 +11,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch
 
 from flwr_gossip.server_free.runs import read_run
 from harness import demo_app
@@ -81,7 +80,10 @@ def test_the_demo_shows_where_the_models_go(tmp_path: Path) -> None:
     assert all(name in report.read_text() for name in ("Gossip", "Teleportation", "FedAvg"))
 
 
+@pytest.mark.slow
 def test_the_gradients_are_those_of_torch() -> None:
+    import torch
+
     weights = demo_app.initial_weights(0)
     images, labels = demo_app.split(12, 0)[0]
     tensors = [torch.tensor(array, requires_grad=True) for array in weights]
@@ -117,7 +119,9 @@ def test_the_demo_installs_little_and_the_tests_add_the_rest(tmp_path: Path) -> 
     _, calls = make(tmp_path, "demo")
     assert "scikit-learn" in calls and "[dev]" not in calls
     assert make(tmp_path, "demo") == (0, "examples/demo.py\n")
-    assert "[dev]" in make(tmp_path, "test")[1]
+    _, calls = make(tmp_path, "test")
+    assert "[test]" in calls and "[dev]" not in calls
+    assert "[dev]" in make(tmp_path, "test-all")[1]
     assert make(tmp_path, "demo") == (0, "examples/demo.py\n")
 
 

@@ -16,6 +16,7 @@ APPS = sorted({file.parent for file in EXAMPLES.rglob("pyproject.toml")} - {UNCO
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("offline_convert")
 @pytest.mark.parametrize("app", APPS, ids=lambda app: app.name)
 def test_convert_adds_only_the_copy(app: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")  # packing takes long

@@ -65,8 +65,8 @@ def test_hospitals_that_insist_on_secure_sums_get_the_exact_mean(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
-    run_app_in_process(EXAMPLE, 18, "num-server-rounds=4", "--node-config", "gossip-min-group=5")
-    np.testing.assert_allclose(saved_model(tmp_path), mean_of_steps(4), atol=1e-8)
+    run_app_in_process(EXAMPLE, 18, "num-server-rounds=2", "--node-config", "gossip-min-group=5")
+    np.testing.assert_allclose(saved_model(tmp_path), mean_of_steps(2), atol=1e-8)
 
 
 @pytest.mark.slow

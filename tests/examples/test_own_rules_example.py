@@ -4,8 +4,6 @@ import inspect
 
 import pytest
 
-pytest.importorskip("sklearn")
-
 import compare
 from own_rules import rules
 

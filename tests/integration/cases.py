@@ -6,6 +6,7 @@ import json
 import tempfile
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import asdict, dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ from support.local_flower import RunOutput, SuperLink, run_app
 from support.reference import Train, dense, evaluated
 
 APP = Path(__file__).parent / "app"
+SHARED_NODES = 3  # of the fixture ``deployment``
 CLOSE = {"rtol": 1e-5, "atol": 1e-5}
 
 Vector = NDArray[np.float64]
@@ -41,7 +43,9 @@ class Case:
 
     ``serve``: an ``evaluate_fn`` gets the mean model. ``config`` is the train config. Its "faults"
     are ``FAULT:NODE:ROUND``, separated by spaces, and its "pause" is the seconds that each training
-    sleeps. ``hidden``: ids of the Flower nodes that this case must not see. ``last``: an error of
+    sleeps. A training waits while its folder "holds" has the file ``NODE-ROUND``.
+
+    ``hidden``: ids of the Flower nodes that this case must not see. ``last``: an error of
     this case ends the run. ``until``: (failed, nodes) ends the case early, once at least ``failed``
     nodes have failed and at least ``nodes`` nodes train again. ``plain``: (Flower node id,
     size) lets a hidden node train another model meanwhile, by an ordinary message.
@@ -175,9 +179,10 @@ def check_numbers(
     """Compare the final model, and all models that clients received, with the dense reference."""
     x0 = to_vector(initial(case.size))
 
-    def reference(x: Vector, rounds: int) -> Vector:
+    @cache
+    def reference(size: int, rounds: int) -> Vector:
         return coded_reference(
-            *(plan, x, train, rounds, missing),
+            *(plan, x0[:size], train, rounds, missing),
             codec=case.options.get("codec", "none"),
             seed=case.options.get("seed", 0),
             tensors=lambda vector: {n: a.numpy() for n, a in to_record(vector).items()},
@@ -186,14 +191,14 @@ def check_numbers(
     for (node, t), z in outcome.given.items():
         slot = plan.slot(node, t)
         assert slot is not None, f"node {node} is not active in round {t}"
-        expected = reference(x0[:PROBE], t - 1)[slot]
+        expected = reference(PROBE, t - 1)[slot]
         np.testing.assert_allclose(z, expected, err_msg=f"given {node=} {t=}", **CLOSE)
     served = list(outcome.raw["served"])
     for (node, t), z in outcome.evaluated.items():
-        mixed = reference(x0[:PROBE], t)
+        mixed = reference(PROBE, t)
         expected = evaluated(plan, mixed[served] if t == plan.num_rounds else mixed, node, t)
         np.testing.assert_allclose(z, expected, err_msg=f"evaluated {node=} {t=}", **CLOSE)
-    final = reference(x0, plan.num_rounds)[served].mean(axis=0)
+    final = reference(x0.size, plan.num_rounds)[served].mean(axis=0)
     np.testing.assert_allclose(outcome.arrays, final, err_msg="the final model", **CLOSE)
 
 

@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 import re
 import signal
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
+
 from flwr_gossip.server_free.files import Journal
 from harness.local_processes import HOME_VARIABLE, Program, wait_until
+from integration.cases import Case, play
+from support.local_flower import SuperLink
 
 
 def kill_all(program: Program) -> None:
@@ -23,26 +26,29 @@ def kill_all(program: Program) -> None:
     program.process.wait(100.0)
 
 
-def server_app_killer(text: str, once: Callable[[], bool] = lambda: True) -> Callable[[str], None]:
-    """Return an ``on_line`` function that kills the ServerApp after ``text``, ``once`` it may."""
+def play_until_killed(link: SuperLink, case: Case, after: int, before: int) -> None:
+    """Kill the ServerApp once the checkpoint has round ``after``, and before round ``before`` ends.
+
+    The case needs the option "checkpoint", and "holds" in its config.
+    """
+    hold = Path(case.config["holds"], f"0-{before}")
     process = 0
+
+    def is_saved() -> bool:  # the log shows a round before the checkpoint has it
+        records = Journal(Path(case.options["checkpoint"], "run.jsonl")).records
+        return any(one.get("type") == "segment" and one["last"] >= after for one in records)
 
     def on_line(line: str) -> None:
         nonlocal process
+        print(line)  # pytest shows it when a test fails
         if found := re.search(r"ServerApp process (\d+)", line):
             process = int(found[1])
-        if text in line:
-            assert wait_until(once, 100.0)
+        if f"[ROUND {after}/" in line:
+            assert process and wait_until(is_saved, 100.0)
             os.kill(process, signal.SIGKILL)
+            hold.unlink()
+            raise InterruptedError  # Flower would notice the death only after a minute
 
-    return on_line
-
-
-def killer_after(round: int, checkpoint: str) -> Callable[[str], None]:
-    """Return a :func:`server_app_killer` that waits for the checkpoint of a round."""
-
-    def is_saved() -> bool:  # the log shows a round before the checkpoint has it
-        records = Journal(Path(checkpoint, "run.jsonl")).records
-        return any(one.get("type") == "segment" and one["last"] >= round for one in records)
-
-    return server_app_killer(f"[ROUND {round}/", is_saved)
+    hold.touch()
+    with pytest.raises(InterruptedError):
+        play(link, [case], timeout_s=400.0, on_line=on_line)

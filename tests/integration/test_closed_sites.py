@@ -1,4 +1,4 @@
-"""One run of ``examples/multi_machine/closed_sites.py --events``, and who is served after it."""
+"""One run of ``support/closed_sites.py --events``, and who is served after it."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from app.marked_models import SIZE, step
-from closed_sites import BEHIND_PROXY, LATE, REMOVED, Deployment
 from harness.local_processes import read
 from support import firewalls
+from support.closed_sites import BEHIND_PROXY, LATE, REMOVED, Deployment
 from support.commands import CALL_S
+from support.marked_app.marked_models import SIZE, step
 from support.needs_nginx import require_nginx
 from support.reference import dense
 from support.sites import RELAY_PORT
@@ -26,6 +26,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(2 * CALL_S),  # so that a command that hangs can say so first
     pytest.mark.skipif(REASON is not None, reason=f"no closed sites: {REASON}"),
+    pytest.mark.xdist_group("supernodes"),
 ]
 
 FORGED, WRONG_KEY = "the ticket is not of this relay", "the certificate is not that of node 3"

@@ -15,7 +15,11 @@ from support.commands import CALL_S, ONLINE, READY, Operator, wait_for
 from support.local_servers import ONE_PORT
 from support.needs_nginx import require_nginx
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * CALL_S)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(2 * CALL_S),
+    pytest.mark.xdist_group("sites"),
+]
 
 
 def digest(code, log):

@@ -16,7 +16,7 @@ from support.source_tree import ROOT
 APP = ROOT / "examples" / "convert_existing" / "with_numpy"
 MISSING = "flwr-gossip was not found in the package registry"
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500), pytest.mark.xdist_group("simulation")]
 
 
 def test_an_app_that_lists_this_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,7 +29,7 @@ from integration.processes import kill_all
 from support.local_flower import superlink, supernode, supernodes
 from support.reference import dense
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("supernodes")]
 
 NODES = 4
 LARGE = 1_000_000

@@ -18,7 +18,7 @@ import pytest
 from support.local_flower import SuperLink, program_path, run_app
 from support.source_tree import ROOT
 
-pytestmark = [pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("simulation")]
 
 QUICKSTART = ROOT / "examples" / "quickstart"
 METHODS = ("teleportation", "gossip", "alone", "fedavg", "serverless")

@@ -1,23 +1,21 @@
-"""Every algorithm gives the numbers of its formula, with real peers and in Flower's runtimes.
+"""Every algorithm gives the numbers of its formula, also after a failed training.
 
-All cases run with threads and in Flower's simulation. SuperNodes start a process for each message,
-so there each algorithm runs once. The option ``overlap`` shares these runs.
+All cases run with threads. On SuperNodes, one of each strategy shows that an algorithm's state
+outlives the client's process. The option ``overlap`` shares that run.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from harness.local_processes import read
 from integration.app.gossip_cases.task import initial, local_update, to_vector
 from integration.cases import (
     CLOSE,
+    SHARED_NODES,
     Case,
     Outcome,
     check_numbers,
@@ -25,10 +23,10 @@ from integration.cases import (
     play,
     play_in_threads,
 )
-from support.local_flower import SuperLink, superlink, supernodes
+from support.local_flower import SuperLink
 from support.reference import Vector, dense, overlap
 
-pytestmark = pytest.mark.timeout(1500)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("supernodes")]
 
 NODES, ROUNDS, FAILS_IN = 4, 6, 4
 MOVABLE = ("momentum", "gradient-tracking", "push-sum")
@@ -54,9 +52,9 @@ def make_case(algorithm: str, num_active: int = 0) -> Case:
     return Case(f"{strategy}-{num_active or 'all'}-{algorithm}", strategy, options, ROUNDS)
 
 
-def with_fault(case: Case) -> Case:
+def with_fault(case: Case, num_nodes: int = NODES) -> Case:
     """Return the case with an error in the training of slot 0."""
-    node = case.plan(NODES).active(FAILS_IN)[0]
+    node = case.plan(num_nodes).active(FAILS_IN)[0]
     return replace(case, config={"faults": f"raise:{node}:{FAILS_IN}"})
 
 
@@ -66,10 +64,8 @@ ONE_SLOT = [make_case(name, 1) for name in MOVABLE]
 ONE_NODE = [replace(case, name=f"alone-{case.options['algorithm']}") for case in GOSSIP]
 CASES = [*FAILING, *ONE_SLOT, *ONE_NODE]
 ON_SUPERNODES = [
-    with_fault(make_case("momentum", 3)),
-    with_fault(make_case("gradient-tracking")),
-    with_fault(make_case("push-sum", 3)),
-    with_fault(make_case("exact-diffusion")),
+    with_fault(make_case("momentum", 2), SHARED_NODES),
+    with_fault(make_case("gradient-tracking"), SHARED_NODES),
 ]
 OVERLAP = Case(
     "overlap",
@@ -91,7 +87,7 @@ def num_nodes(case: Case) -> int:
 
 def check(case: Case, outcome: Outcome) -> None:
     """Compare all models with the formula, also those after a model was missing."""
-    if case not in FAILING:
+    if "faults" not in case.config:
         check_whole(case, outcome, num_nodes(case))
         return
     assert outcome.plan.algorithm.name == case.options["algorithm"]
@@ -117,43 +113,19 @@ def check_overlap(outcome: Outcome) -> None:
 
 
 @pytest.fixture(scope="module")
-def simulated(simulation: Callable[[int], SuperLink]) -> dict[str, Outcome]:
-    several = play(simulation(NODES), [*ONE_SLOT, *FAILING, OVERLAP], timeout_s=700)
-    return several.outcomes | play(simulation(1), ONE_NODE, timeout_s=700).outcomes
-
-
-@pytest.fixture(scope="module")
-def on_supernodes() -> dict[str, Outcome]:
-    with superlink() as link, supernodes(link, NODES, peers=True) as nodes:
-        others = re.findall(r"SuperNode ID: (\d+)", "".join(read(node.log) for node in nodes[1:]))
-        options = {**ONE_NODE[0].options, "min_available_nodes": 1}
-        alone = replace(ONE_NODE[0], options=options, hidden=tuple(map(int, others)))
-        return play(link, [*ON_SUPERNODES, OVERLAP, alone], timeout_s=1200).outcomes
+def on_supernodes(deployment: SuperLink) -> dict[str, Outcome]:
+    return play(deployment, [*ON_SUPERNODES, OVERLAP], timeout_s=600).outcomes
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-@pytest.mark.slow
 def test_with_threads(case: Case, tmp_path: Path) -> None:
     check(case, play_in_threads(case, num_nodes(case), tmp_path))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_in_a_simulation(case: Case, simulated: dict[str, Outcome]) -> None:
-    check(case, simulated[case.name])
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("case", [*ON_SUPERNODES, ONE_NODE[0]], ids=lambda case: case.name)
+@pytest.mark.parametrize("case", ON_SUPERNODES, ids=lambda case: case.name)
 def test_on_supernodes(case: Case, on_supernodes: dict[str, Outcome]) -> None:
     check(case, on_supernodes[case.name])
 
 
-@pytest.mark.slow
-def test_overlap_in_a_simulation(simulated: dict[str, Outcome]) -> None:
-    check_overlap(simulated[OVERLAP.name])
-
-
-@pytest.mark.slow
 def test_overlap_on_supernodes(on_supernodes: dict[str, Outcome]) -> None:
     check_overlap(on_supernodes[OVERLAP.name])

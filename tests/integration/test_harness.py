@@ -6,7 +6,7 @@ import pytest
 
 from support.local_flower import run_app, superlink
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.xdist_group("simulation")]
 
 PYPROJECT = """
 [project]

@@ -1,13 +1,12 @@
 """Test a deployment with mutual TLS in which each machine is a network namespace.
 
-It is that of ``examples/multi_machine/namespaces.py``: one hospital is disconnected during the run,
-and connected again once the run has noticed.
+It is that of ``support/namespaces.py``, with a cheaper app: one hospital is disconnected during the
+run, and connected again once the run has noticed.
 """
 
 from __future__ import annotations
 
 import os
-import re
 import socket
 import struct
 import subprocess
@@ -18,12 +17,12 @@ from contextlib import suppress
 
 import pytest
 
-import namespaces
-from support import machines, sites
-from support.local_flower import RunOutput
+from harness.local_processes import wait_until
+from integration.cases import Case, play
+from support import machines, namespaces, sites
 from support.services import NGINX
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("sites")]
 
 REASON = machines.why_not()
 needs_machines = pytest.mark.skipif(REASON is not None, reason=f"no network namespaces: {REASON}")
@@ -71,6 +70,8 @@ def test_a_link_has_the_delay_and_the_losses_that_were_asked_for() -> None:
     with machines.machines(["a", "b"], machines.Link("50mbit", 0.005, 0.2)) as network:
         one, other = network.all
         with one.inside():
+            # The link also loses the requests for the other's hardware address, which come first.
+            assert wait_until(lambda: reaches(other), 300.0)
             sender = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         with other.inside():
             receiver = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -118,31 +119,30 @@ def read_all(listening: socket.socket) -> bytes:
         return b"".join(iter(lambda: line.recv(1 << 16), b""))
 
 
-@pytest.fixture(scope="module")
-def run() -> Iterator[tuple[RunOutput, namespaces.Outage]]:
+@needs_machines
+def test_a_hospital_that_goes_away_is_missed_and_taken_back() -> None:
+    options = {
+        "topology": "ring",
+        "rounds_per_message": 3,
+        "fraction_evaluate": 0.0,
+        "peer_timeout": 15.0,
+    }
+    # It ends when all three train again, however long that takes.
+    case = Case(
+        "outage", "gossip", options, rounds=900, config={"pause": 1.0}, timeout=3600.0, until=(1, 3)
+    )
     with machines.machines(["superlink", *namespaces.HOSPITALS], namespaces.LINK) as network:
         outage = namespaces.Outage(network, network.all[-1])
         deploy = namespaces.secured if NGINX else sites.deployed
-        with deploy(network) as link:
-            yield namespaces.train(link, network, outage.watch), outage
-
-
-@needs_machines
-def test_a_hospital_that_goes_away_is_missed_and_taken_back(
-    run: tuple[RunOutput, namespaces.Outage],
-) -> None:
-    output, outage = run
-    assert output.completed
+        with deploy(network) as link, network.all[0].inside():
+            played = play(link, [case], timeout_s=namespaces.LIMIT_S, on_line=outage.watch)
     assert [what.split(" is ")[1] for what in outage.happened] == [
         "off the network",
         "back on the network",
     ]
-    text = output.text
-    print(text)  # pytest shows it when the test fails
-    assert "All 6 probed pairs can connect." in text, text
-    gone = text.index("node 2 (partition-id 2) failed")
-    back = text.index("node 2 (partition-id 2) is back.")
-    last = text.rindex(f"/{namespaces.ROUNDS} ")
-    assert gone < back < last
-    rounds = [int(found) for found in re.findall(rf": +(\d+)/{namespaces.ROUNDS} ", text)]
-    assert rounds == sorted(set(rounds)) and rounds[-1] == namespaces.ROUNDS
+    text, outcome = played.run.text, played.outcomes[case.name]
+    assert "All 6 probed pairs can connect." in text
+    assert text.index(outage.missed) < text.index("node 2 (partition-id 2) is back.")
+    last = outcome.plan.num_rounds
+    assert {round for _, round in outcome.given} == set(range(1, last + 1))
+    assert (2, last) in outcome.given

@@ -8,14 +8,15 @@ import pytest
 
 from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free.runs.saved_models import list_models
-from support.local_flower import run_app, superlink, supernodes
+from integration.cases import SHARED_NODES
+from support.local_flower import run_app
 from support.reference import dense
 from support.script_projects import write
 from support.simulated_apps import run_command
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("supernodes")]
 
-NODES, ROUNDS = 3, 4
+NODES, ROUNDS = SHARED_NODES, 4
 
 STRATEGY = """
 import json
@@ -101,21 +102,22 @@ def train(z, node, round):
     return z + 0.5 / round * (np.sin(z + node) + node - z)
 
 
-@pytest.fixture(scope="module")
-def link():
-    with superlink() as link, supernodes(link, NODES, peers=True):
-        yield link
+def saved_at_sites(link):
+    folders = link.home.glob("node-*/gossip/models")
+    return {path: info for folder in folders for path, info in list_models(folder).items()}
 
 
+@pytest.mark.usefixtures("offline_convert")
 @pytest.mark.parametrize(
     ("files", "strategy"),
     [(WITH_SERVER_FN, "teleportation"), (SCRIPTS, "gossip")],
     ids=["server_fn", "scripts"],
 )
-def test_it_saves_the_means_of_the_reference(link, files, strategy, tmp_path):
+def test_it_saves_the_means_of_the_reference(deployment, files, strategy, tmp_path):
     project = write(tmp_path / "old", files)
     run_command(["convert", str(project), "--apply", "--strategy", strategy])
-    text = run_app(project, link).text
+    earlier = saved_at_sites(deployment)
+    text = run_app(project, deployment).text
     saved = [json.loads(line[5:]) for line in text.splitlines() if line.startswith("mean:")]
     planner = Gossip("complete")  # so short a run averages in every round
     if strategy == "teleportation":
@@ -125,7 +127,5 @@ def test_it_saves_the_means_of_the_reference(link, files, strategy, tmp_path):
     wanted = [dense(plan, [1.0, -2.0], train, t + 1).mean(axis=0) for t in range(ROUNDS)]
     np.testing.assert_allclose(saved, wanted, rtol=1e-9)
     assert "runtime: deployment" in text
-    sites = [list_models(one).values() for one in link.home.glob("node-*/gossip/models")]
-    assert [strategy.title() in {one.strategy for one in saved} for saved in sites] == NODES * [
-        True
-    ]
+    new = [info for path, info in saved_at_sites(deployment).items() if path not in earlier]
+    assert [info.strategy for info in new] == NODES * [strategy.title()]

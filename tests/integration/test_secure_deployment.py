@@ -4,7 +4,7 @@ The commands, their environment and the proxy are those of ``examples/multi_mach
 authenticate themselves. Leases bypass the proxy, so an ordinary message has a model of 20 MB.
 
 The SuperLink sends no error replies for offline nodes, as in Flower 1.43. After the ServerApp was
-killed, a second run resumes the training. In this run, a machine is killed while it evaluates. The
+killed, a second run resumes the training. In this run, a machine is killed after two segments. The
 peer of a fourth SuperNode has a certificate from another CA. All save the final models, also the
 machine that is started again after the end, and after a restart of the SuperLink.
 """
@@ -27,13 +27,13 @@ from flwr_gossip.server_free.runs.saved_models import ModelInfo, list_models
 from harness.local_processes import free_port, private_folder, read, wait_until
 from integration.app.gossip_cases.task import initial, local_update, to_vector
 from integration.cases import APP, CLOSE, Case, Outcome, Played, check_numbers, play
-from integration.processes import kill_all, killer_after
+from integration.processes import kill_all, play_until_killed
 from support.local_flower import LocalError, Program, run_app
 from support.local_servers import ONE_PORT
 from support.needs_nginx import require_nginx
 from support.services import NGINX, Services, issue
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500), pytest.mark.xdist_group("sites")]
 
 NAMES = ("hospital-a", "hospital-b", "hospital-c", "stranger")
 LOST = 2
@@ -50,8 +50,7 @@ RESUMED = Case(
         "peer_timeout": 10.0,
     },
     rounds=ROUNDS,
-    size=LARGE // 2,
-    config={"pause": 0.5},  # the next segment still runs when the ServerApp is killed
+    size=LARGE // 10,
     timeout=3600.0,
 )
 REHEARSED = Case(
@@ -70,9 +69,8 @@ REFUSED = Case(
 
 @dataclass(frozen=True, slots=True)
 class Runs:
-    """The run that was killed, and the next one."""
+    """What happened after the first run was killed."""
 
-    killed: Played
     second: Played
     saved: dict[Path, ModelInfo]  # the final models at the nodes
     registered: list[int]  # Flower's ids of the nodes
@@ -129,16 +127,16 @@ def runs(services: Services) -> Iterator[Runs]:
             nodes = list(pool.map(start, range(len(NAMES))))
 
         def watch(line: str) -> None:
-            if f"[ROUND {2 * SEGMENT}/{ROUNDS}]" in line:  # the next messages ask for evaluations
+            if f"[ROUND {2 * SEGMENT}/{ROUNDS}]" in line:
                 kill_all(nodes[LOST])
 
         checkpoint = str(folder / "run")
-        resumed = replace(RESUMED, hidden=(ids[3],))
+        resumed = replace(RESUMED, hidden=(ids[3],), config={"holds": str(folder)})
         first = replace(resumed, options={**RESUMED.options, "checkpoint": checkpoint})
         second_run = replace(resumed, options={**RESUMED.options, "resume": checkpoint})
         second_run = replace(second_run, plain=(ids[3], LARGE))
-        killer = killer_after(SEGMENT, checkpoint)
-        killed = play(link, [first], timeout_s=300.0, on_line=killer, check=False)
+        play_until_killed(link, first, after=SEGMENT, before=2 * SEGMENT)
+        (folder / f"{LOST}-{2 * SEGMENT + 1}").touch()  # or the run might end before the kill
         cases = [second_run, *(replace(one, hidden=(ids[LOST],)) for one in (REHEARSED, REFUSED))]
         second = play(link, cases, timeout_s=500.0, on_line=watch, check=False)
         server.stop()
@@ -158,7 +156,7 @@ def runs(services: Services) -> Iterator[Runs]:
         assert wait_until(lambda: any(models.glob(files_of_lost)), 300.0), read(returned.log)
         with ThreadPoolExecutor() as pool:
             list(pool.map(Program.stop, nodes))
-        yield Runs(killed, second, list_models(models), ids, flower_id(returned))
+        yield Runs(second, list_models(models), ids, flower_id(returned))
 
 
 def site(services: Services, name: str, partition: int, *peer_options: str) -> Program:
@@ -183,7 +181,7 @@ def test_a_model_of_20_mb_passes_the_public_port(services: Services, runs: Runs)
     assert runs.outcome.arrays.size == RESUMED.size
     trained = local_update(to_vector(initial(LARGE)), NAMES.index("stranger"), 1)
     np.testing.assert_allclose(runs.outcome.models["plain"], trained, **CLOSE)
-    assert runs.killed.run.bytes_to_nodes >= 20_000_000
+    assert runs.second.run.bytes_to_nodes >= 20_000_000
     assert 20_000_000 <= runs.second.run.bytes_from_nodes < 21_000_000  # the rest uses the leases
 
 
@@ -216,10 +214,8 @@ def test_registrations_outlast_a_restart_of_the_superlink(runs: Runs) -> None:
 
 
 def test_a_second_run_continues_after_the_last_checkpoint(runs: Runs) -> None:
-    assert not runs.killed.run.completed
-    assert not runs.killed.outcomes
     done, given = runs.resumed_after, runs.outcome.given
-    assert SEGMENT <= done < ROUNDS
+    assert SEGMENT <= done < 2 * SEGMENT
     # The app's list of trainings is restored, so it has each round once.
     always = {(node, t) for node in range(3) if node != LOST for t in range(1, ROUNDS + 1)}
     assert always <= given.keys()

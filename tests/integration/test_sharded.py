@@ -36,6 +36,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(900),
     pytest.mark.filterwarnings("ignore:Tip. In future versions of Ray:FutureWarning"),
+    pytest.mark.xdist_group("simulation"),
 ]
 
 REASON = why_not()
@@ -251,14 +252,16 @@ def test_a_cluster_goes_on_without_a_machine_that_was_cut_off(
             with one.inside():
                 driver = subprocess.Popen(
                     [sys.executable, __file__, str(tmp_path / "result.json")],
+                    stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,
                     text=True,
                     env=os.environ | {"RAY_ADDRESS": head, "PYTHONPATH": paths()},
                 )
-            assert driver.stdout is not None
+            assert driver.stdin is not None and driver.stdout is not None
             for line in driver.stdout:
                 if line == "round 4\n":
                     network.unplug(other)
+                    driver.stdin.close()
             assert driver.wait() == 0
     content = json.loads((tmp_path / "result.json").read_text())
     result = GossipResult(plan=Plan.from_json(content["plan"]))
@@ -266,14 +269,14 @@ def test_a_cluster_goes_on_without_a_machine_that_was_cut_off(
     assert len(content["failures"]) in (4, 5)
     missing = {tuple(one) for one in content["missing"]}
     assert result.plan is not None
-    models = dense(result.plan, to_vector(initial("float64")), local_update, 40, missing)
+    models = dense(result.plan, to_vector(initial("float64")), local_update, ROUNDS, missing)
     mean = models[content["slots"]].mean(axis=0)
     np.testing.assert_allclose(content["model"], mean, rtol=1e-10, atol=1e-12)
 
 
 def paths() -> str:
     """Return the PYTHONPATH of the driver and its shards."""
-    folders = [ROOT / "tests", ROOT / "benchmarks", ROOT / "examples"]
+    folders = [ROOT / "tests", ROOT / "examples"]
     return os.pathsep.join([*map(str, folders), os.environ.get("PYTHONPATH", "")])
 
 
@@ -287,9 +290,10 @@ def main(file: Path) -> None:
 
         def on_round(round: int, result: GossipResult) -> None:
             print(f"round {round}", flush=True)
-            time.sleep(0.1)  # the test has to react
+            if round == 4:
+                sys.stdin.read()  # until the test has cut the machine off
 
-        result = Gossip("ring").start(grid, initial("float64"), 40, on_round=on_round)
+        result = Gossip("ring").start(grid, initial("float64"), ROUNDS, on_round=on_round)
     assert result.plan is not None
     content = {
         "machines": places,

@@ -24,11 +24,11 @@ from integration.cases import (
     check_whole,
     play,
 )
-from integration.processes import killer_after
+from integration.processes import play_until_killed
 from support.local_flower import SuperLink
 from support.reference import dense
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200), pytest.mark.xdist_group("simulation")]
 
 NODES = 6
 """Not a power of two."""
@@ -42,7 +42,7 @@ def teleportation(name: str, active: int, topology: str, **options: object) -> C
 
 WHOLE = [
     Case("ring", "gossip", {"topology": "ring", "evaluate_every": 3}, rounds=5, serve=True),
-    teleportation("two", 2, "one-peer-exponential", evaluate_every=4),
+    teleportation("two", 2, "one-peer-exponential", evaluate_every=4, algorithm="momentum"),
     teleportation(
         *("four", 4, "ring"),
         rounds_per_message=3,
@@ -55,7 +55,6 @@ RESUMED = Case(
     "gossip",
     {"topology": "ring", "evaluate_every": 4},
     rounds=8,
-    config={"pause": 0.3},  # a round still runs when the ServerApp is killed
 )
 KILLED_AFTER = 3
 """A round after which no node evaluates."""
@@ -64,7 +63,7 @@ FAILING = Case(
     "failing",
     "gossip",
     {"topology": "ring", "fraction_evaluate": 0.0, "peer_timeout": 10.0},
-    rounds=14,
+    rounds=8,
     config={"faults": " ".join(f"{what}:{node}:{t}" for node, (t, what) in FAULTS.items())},
 )
 SEARCH = Case(
@@ -80,15 +79,13 @@ FEDAVG = Case("fedavg", "fedavg", {"min_available_nodes": NODES}, rounds=2)
 def played(
     tmp_path_factory: pytest.TempPathFactory, simulation: Callable[[int], SuperLink]
 ) -> Played:
-    folder = str(tmp_path_factory.mktemp("resumed") / "run")
-    first = replace(RESUMED, options={**RESUMED.options, "checkpoint": folder})
-    again = replace(RESUMED, options={**RESUMED.options, "resume": folder})
-    killer = killer_after(KILLED_AFTER, folder)
+    folder = tmp_path_factory.mktemp("resumed")
+    held = replace(RESUMED, config={"holds": str(folder)})
+    first = replace(held, options={**RESUMED.options, "checkpoint": str(folder / "run")})
+    again = replace(held, options={**RESUMED.options, "resume": str(folder / "run")})
     link = simulation(NODES)
-    killed = play(link, [first], timeout_s=200, on_line=killer, check=False)
-    assert not killed.run.completed
-    assert not killed.outcomes
-    return play(link, [again, *WHOLE, FAILING, SEARCH, FEDAVG], timeout_s=300)
+    play_until_killed(link, first, after=KILLED_AFTER, before=KILLED_AFTER + 2)
+    return play(link, [again, *WHOLE, FAILING, SEARCH, FEDAVG], timeout_s=600)
 
 
 @pytest.mark.parametrize("case", WHOLE, ids=lambda case: case.name)

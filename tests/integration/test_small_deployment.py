@@ -14,7 +14,7 @@ from harness.local_processes import wait_until
 from integration.cases import Case, check_folder, check_whole, play
 from support.local_flower import superlink, supernode, supernodes
 
-pytestmark = [pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.timeout(900), pytest.mark.xdist_group("sites")]
 
 NODES = 2
 

@@ -1,6 +1,6 @@
 """Send malformed requests to a real peer process, and check that it survives.
 
-    python tests/support/fuzz_peer.py --runs 10000
+    PYTHONPATH=tests:examples python -m support.fuzz_peer --runs 10000
 
 The inputs cover every method of both services, over gRPC and as raw bytes: random bytes, damaged
 valid requests, hostile names, numbers and shapes, huge declared lengths, invalid tokens, and
@@ -172,6 +172,7 @@ def running_peer(*security: str) -> Iterator[Peer]:
                 process.wait(20)
             finally:
                 process.kill()
+                process.communicate()
 
 
 # ----- malformed inputs

@@ -1,6 +1,6 @@
 """Send malformed messages to a relay on loopback, and check that it survives.
 
-    python tests/support/fuzz_relay.py --runs 10000
+    PYTHONPATH=tests:examples python -m support.fuzz_relay --runs 10000
 
 The inputs are random bytes outside and inside TLS, wrong lengths, deep nesting, and messages with
 damaged bytes or with fields of the wrong type or size. They come as a connection's first message,

@@ -8,6 +8,7 @@ import ssl
 import sys
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from importlib.metadata import version
@@ -27,7 +28,7 @@ from harness.local_processes import (
 
 Value = str | int | float | bool
 
-READY_S = 60.0
+READY_S = 180.0
 STARTS = 3  # attempts to start a server, each on another port, as another program may take one
 
 # Flower 1.38 and 1.39 have separate ports for SuperNodes and for `flwr run`.
@@ -117,7 +118,6 @@ def supernode(
     name: str,
     peer: bool = False,
     peer_options: Sequence[str] = (),
-    env: Mapping[str, str] | None = None,
 ) -> Iterator[Program]:
     """Run a SuperNode until the block ends; it is registered with the SuperLink when it begins.
 
@@ -133,8 +133,6 @@ def supernode(
         Also run a peer (``flwr-gossip supernode``), on a free port.
     peer_options : Sequence[str] (default: ())
         Further options of ``flwr-gossip supernode``. Without certificates the peer has no TLS.
-    env : Mapping[str, str], optional
-        Further environment variables.
     """
     program = [program_path("flower-supernode")]
     if peer:
@@ -150,7 +148,7 @@ def supernode(
         options = [*security, "--superlink", link.fleet_address, "--port", str(port)]
         return [*program, *options, "--node-config", pairs(node_config)]
 
-    node, _ = _start(name, command, link.home / name, ready_text="SuperNode ID:", env=env)
+    node, _ = _start(name, command, link.home / name, ready_text="SuperNode ID:")
     with node:
         yield node
 
@@ -158,18 +156,20 @@ def supernode(
 @contextmanager
 def supernodes(link: SuperLink, number: int, *, peers: bool = False) -> Iterator[list[Program]]:
     """Run ``number`` SuperNodes with partition ids from 0, and a peer for each if ``peers``."""
-    with ExitStack() as stack:
-        yield [
-            stack.enter_context(
-                supernode(
-                    link,
-                    {"partition-id": node, "num-partitions": number},
-                    name=f"node-{node}",
-                    peer=peers,
-                )
-            )
-            for node in range(number)
-        ]
+    stacks = [ExitStack() for _ in range(number)]
+
+    def start_one(node: int) -> Program:
+        config = {"partition-id": node, "num-partitions": number}
+        return stacks[node].enter_context(supernode(link, config, name=f"node-{node}", peer=peers))
+
+    # All at once, since those that run use the processor while they wait for the others.
+    try:
+        with ThreadPoolExecutor() as pool:
+            nodes = list(pool.map(start_one, range(number)))
+        yield nodes
+    finally:
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(ExitStack.close, stacks))
 
 
 def _fleet_port(port: int) -> int:
@@ -196,13 +196,12 @@ def _start(
     home: Path,
     ready_text: str = "",
     certificates: Certificates | None = None,
-    env: Mapping[str, str] | None = None,
 ) -> tuple[Program, int]:
     """Start a server on a free port; try another port if that one was taken in the meantime."""
     for _ in range(STARTS - 1):
         with suppress(PortTaken):
-            return _start_once(name, command, home, ready_text, certificates, env or {})
-    return _start_once(name, command, home, ready_text, certificates, env or {})
+            return _start_once(name, command, home, ready_text, certificates)
+    return _start_once(name, command, home, ready_text, certificates)
 
 
 def _start_once(
@@ -211,10 +210,9 @@ def _start_once(
     home: Path,
     ready_text: str,
     certificates: Certificates | None,
-    env: Mapping[str, str],
 ) -> tuple[Program, int]:
     port = free_port()
-    program = start(name, command(port), home, {**environment(home), **env})
+    program = start(name, command(port), home, environment(home))
 
     def ready() -> bool:
         return _healthy(port, certificates) and ready_text in read(program.log)

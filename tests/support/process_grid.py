@@ -46,6 +46,8 @@ context = multiprocessing.get_context("forkserver")
 # Import what our processes need only once. A process then starts in 30 ms instead of 2 s.
 PRELOADED = [
     "flwr.serverapp",
+    "flwr_gossip.clients.lease.serving",
+    "flwr_gossip.clients.mod",
     "flwr_gossip.clients.segment",
     "flwr_gossip.strategies",
     "flwr_gossip.server_free.peers.client.link",

@@ -1,4 +1,4 @@
-"""A SuperLink and one site on each of the other simulated machines, with open or closed ports."""
+"""A SuperLink and one site on each of the other simulated machines, with open ports."""
 
 from __future__ import annotations
 
@@ -7,10 +7,8 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from harness.local_processes import private_folder, program_path, read, start
-from support import firewalls
+from harness.local_processes import private_folder
 from support.local_flower import Certificates, Program, SuperLink, Value, superlink, supernode
-from support.local_servers import READY_S, environment
 from support.machines import Machine, Machines
 from support.services import issue
 
@@ -31,32 +29,6 @@ def deployed(network: Machines) -> Iterator[SuperLink]:
             ours = certificates(folder, place)
             with place.inside():
                 stack.enter_context(site(link, place, ours, index, len(others)))
-        yield link
-
-
-@contextmanager
-def closed(network: Machines) -> Iterator[SuperLink]:
-    """Like :func:`deployed`, but with stock SuperNodes, which reach a relay at ``RELAY_PORT``.
-
-    The last site is behind an HTTP proxy, and the others are behind a NAT.
-    """
-    first, *routers = network.all
-    with ExitStack() as stack:
-        folder = stack.enter_context(private_folder())
-        link = stack.enter_context(superlink_on(first, folder))
-        home = link.log.parent  # where the ServerApp finds the relay's token
-        command = [program_path("flwr-gossip"), "relay", "--listen", f"0.0.0.0:{RELAY_PORT}"]
-        with first.inside():
-            relay = stack.enter_context(start("relay", command, home, environment(home)))
-        relay.wait_ready(lambda: "The relay listens" in read(relay.log), READY_S)
-        for index, router in enumerate(routers):
-            proxy = folder / "proxy" if router == routers[-1] else None
-            place = stack.enter_context(firewalls.behind(router, proxy))
-            env = {"https_proxy": firewalls.PROXY if proxy else "", "no_proxy": "127.0.0.1"}
-            config: dict[str, Value] = {"partition-id": index, "num-partitions": len(routers)}
-            config["gossip-peer"] = "auto"
-            with place.inside():
-                stack.enter_context(supernode(link, config, name=place.name, env=env))
         yield link
 
 

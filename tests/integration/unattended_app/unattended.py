@@ -48,7 +48,7 @@ class Decaying(FedAvg):
         # A resumed run repeats the query of its first round, which must still count once.
         queries = [Message(RecordDict(), node, "query") for node in grid.get_node_ids()]
         counts = [one.content["queries"]["count"] for one in grid.send_and_receive(queries)]
-        assert counts == [server_round] * 2
+        assert counts == [server_round] * len(queries) != []
         config["rate"] = self.rate
         self.rate *= 0.9
         return super().configure_train(server_round, arrays, config, grid)

@@ -10,9 +10,10 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 
 from common.learning_data import Dataset
-from common.site_perceptrons import LocalTraining, Sites, initial_model, predictions
 from flwr_gossip import gossip_mod
 from flwr_gossip.strategies import serverless
+
+from .model import initial_model, predictions, take_steps
 
 client_app = ClientApp(mods=[gossip_mod])
 server_app = ServerApp()
@@ -35,9 +36,10 @@ def train(msg: Message, context: Context) -> Message:
     rows = np.flatnonzero(sites == site)
     seed = (1000 * config["seed"] + site) * 100_000 + msg.content["config"]["server-round"]
     (trained,) = msg.content["arrays"].to_numpy_ndarrays()
-    trainer = Sites(data, [rows], LocalTraining(0.1), seed)
+    x, y = data.train
+    rng = np.random.default_rng([seed, 0])
     for _ in range(config["work"] if site == 0 else 1):
-        (trained,) = trainer.train(np.array([0]), trained[None])
+        trained = take_steps(trained, x[rows], y[rows], rng)
     time.sleep(max(0.0, ends - time.monotonic()))
     metrics = MetricRecord({"num-examples": len(rows)})
     return Message(RecordDict({"arrays": ArrayRecord([trained]), "metrics": metrics}), reply_to=msg)
@@ -52,7 +54,7 @@ def main(grid: Grid, context: Context) -> None:
     own_class = data.train[1][sites == 0][0]
 
     def test(server_round: int, arrays: ArrayRecord) -> MetricRecord:
-        is_right = predictions(arrays.to_numpy_ndarrays()[0], x, batch_norm=False) == y
+        is_right = predictions(arrays.to_numpy_ndarrays()[0], x) == y
         accuracy, recall = is_right.mean(), is_right[y == own_class].mean()
         return MetricRecord({"accuracy": float(accuracy), "recall": float(recall)})
 

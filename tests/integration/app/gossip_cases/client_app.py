@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
+from pathlib import Path
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
@@ -23,6 +24,8 @@ def train(msg: Message, context: Context) -> Message:
     round = int(config["server-round"])
     z = to_vector(msg.content["arrays"])
     time.sleep(float(config.get("pause", 0.0)))
+    while "holds" in config and Path(str(config["holds"]), f"{node}-{round}").exists():
+        time.sleep(0.1)
     h = to_record(local_update(z, node, round))
     for what in faults(config, node, round):
         h = commit(what, h)

@@ -74,16 +74,20 @@ def play(case: dict[str, Any], grid: Any, folder: Path) -> dict[str, Any]:
     trained: Seen = []
     evaluated: Seen = []
     models: dict[str, np.ndarray] = {}
+    num_failed = 0
 
     def look(round: int, arrays: ArrayRecord) -> MetricRecord:
         models[f"server-{round}"] = to_vector(arrays)
         return MetricRecord({"first": float(models[f"server-{round}"][0])})
 
     def should_stop(round: int, result: Result) -> bool:
+        nonlocal num_failed
         failed, nodes = case["until"]
         assert isinstance(result, GossipResult)
         trained = result.train_metrics_clientapp[round]["nodes"]
-        return len(result.failures) >= failed and trained >= nodes
+        # A node that has failed in this segment may have reported its last round before.
+        earlier, num_failed = num_failed, len(result.failures)
+        return earlier >= failed and trained >= nodes
 
     searching = case["strategy"] == "search"  # its nodes may do a round more than once
     kept = {} if case["strategy"] == "fedavg" else {"folder": str(folder / f"{case['name']}-run")}

@@ -1,10 +1,12 @@
 """Rehearse a deployment with a CA and open ports, with network namespaces instead of machines.
 
-``sudo python examples/multi_machine/namespaces.py`` starts the coordinator and three hospitals.
+It starts the coordinator and three hospitals from the files in ``examples/multi_machine``.
 Each has its own address and a link with 50 Mbit/s, 10 ms delay and a loss of one packet in 200. The
 script issues the certificates and trains examples/quickstart with mutual TLS. Half-way it
 disconnects the third hospital and connects it again later: the run reports this, continues without
 it, and takes it back. At the end, and after Ctrl-C, everything is stopped and removed.
+
+    sudo PYTHONPATH=tests:examples .venv/bin/python -m support.namespaces
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from support.machines import Link, Machine, Machines, as_script, machines
 from support.services import Services, issue
 from support.sites import PEER_PORT
 
-APP = Path(__file__).resolve().parents[1] / "quickstart"
+APP = Path(__file__).resolve().parents[2] / "examples" / "quickstart"
 HOSPITALS = ("hospital-a", "hospital-b", "hospital-c")
 LINK = Link("50mbit", delay_s=0.010, loss=0.005)
 PUBLIC_PORT = 8000

@@ -8,6 +8,8 @@ nftables, tinyproxy and nginx.
 
 Also with ``--all-closed``, ``--delay-ms 50`` and ``--events``, the sites miss no model and get the
 result of a loop in numpy, and no model is readable on the relay's link.
+
+    sudo PYTHONPATH=tests:examples .venv/bin/python -m support.closed_sites
 """
 
 from __future__ import annotations
@@ -28,16 +30,16 @@ from pathlib import Path
 
 import numpy as np
 
-from app.marked_models import MARKER, SIZE, model, step
 from flwr_gossip.server_free.plans import Plan
 from harness.local_processes import LocalError, Program, private_folder, read, wait_until
 from support import firewalls
 from support.commands import ONLINE, READY, READY_S, Operator, place_site, wait_for
 from support.local_servers import Value, pairs
 from support.machines import Link, NoNamespaces, as_script, machines
+from support.marked_app.marked_models import MARKER, SIZE, model, step
 from support.sites import RELAY_PORT
 
-HERE = Path(__file__).resolve().parent
+APP = Path(__file__).resolve().with_name("marked_app")
 STRATEGIES = ("gossip", "teleportation")
 BEHIND_PROXY, REMOVED, LATE = 3, 1, 4
 NAMES = [f"site-{number}" for number in range(LATE + 1)]
@@ -133,7 +135,7 @@ class Deployment:
             actions = {2: self.add_site, 3: self.restart_relay, 7: self.remove_site}
         for round in actions:
             (self.results / f"pause-{round}").touch()
-        words = ["run", str(HERE / "app"), "--run-config", pairs(config)]
+        words = ["run", str(APP), "--run-config", pairs(config)]
         with firewalls.capture(self.machine, RELAY_PORT) as packets:
             pool = ThreadPoolExecutor(1)
             run = pool.submit(self.call, *words, on_line=on_line)
