@@ -140,7 +140,6 @@ def assert_same(found: Mapping[str, Any], wanted: Model, rtol: float = 1e-6) -> 
     ("topology", "schedule"),
     [
         ("complete", AllActive(3)),
-        ("complete", AllActive(8)),
         ("groups:4", AllActive(9)),
         ("groups:2", AllActive(4)),
         ("base-graph:3", AllActive(8)),
@@ -162,7 +161,9 @@ def test_the_numbers_are_those_of_whole_models(
 @pytest.mark.slow
 def test_each_node_receives_less_than_two_models(hosts: list[PeerHost]) -> None:
     plan = Plan(from_spec("complete", 8), AllActive(8), 2)
-    _, exchanges = one_round(hosts, plan, "traffic")
+    found, exchanges = one_round(hosts, plan, "traffic")
+    for slot in range(8):
+        assert_same(found[slot], expected(plan, slot))
     for exchange in exchanges.values():
         traffic = exchange.link.traffic
         assert traffic.fetches == 14

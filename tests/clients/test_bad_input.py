@@ -191,7 +191,7 @@ def check_one_node_less(result: GossipResult, match: str) -> None:
 @pytest.mark.slow
 def test_a_bad_model_of_one_node_costs_that_node_only(what: str) -> None:
     spoiled, match = SPOILED[what]
-    strategy = Gossip("ring", fraction_evaluate=0.0, peer_timeout=2.0)
+    strategy = Gossip("ring", fraction_evaluate=0.0)
     result = play(strategy, app_with(spoiled), NODES, ROUNDS, initial("float64"))
     check_one_node_less(result, match)
 
@@ -200,7 +200,7 @@ def test_a_train_function_that_raises_costs_that_node_only() -> None:
     def spoiled(record: ArrayRecord) -> dict[str, Any]:
         raise ZeroDivisionError("no batches")
 
-    strategy = Gossip("ring", fraction_evaluate=0.0, peer_timeout=2.0)
+    strategy = Gossip("ring", fraction_evaluate=0.0)
     result = play(strategy, app_with(spoiled), NODES, ROUNDS, initial("float64"))
     check_one_node_less(result, r"ZeroDivisionError: no batches")
 
@@ -209,7 +209,7 @@ def test_an_exception_without_a_text_is_named_by_its_type() -> None:
     def spoiled(record: ArrayRecord) -> dict[str, Any]:
         raise KeyError
 
-    strategy = Gossip("ring", fraction_evaluate=0.0, peer_timeout=2.0)
+    strategy = Gossip("ring", fraction_evaluate=0.0)
     result = play(strategy, app_with(spoiled), NODES, ROUNDS, initial("float64"))
     assert "KeyError" in result.failures[VICTIM][0]
 
@@ -218,7 +218,7 @@ def test_an_exception_of_several_lines_is_told_whole() -> None:
     def spoiled(record: ArrayRecord) -> dict[str, Any]:
         raise RuntimeError("size mismatch:\n  layer 1\n  layer 2")
 
-    strategy = Gossip("ring", fraction_evaluate=0.0, peer_timeout=2.0)
+    strategy = Gossip("ring", fraction_evaluate=0.0)
     result = play(strategy, app_with(spoiled), NODES, ROUNDS, initial("float64"))
     assert "layer 2" in result.failures[VICTIM][0]
 
@@ -301,7 +301,7 @@ def test_a_travelling_record_of_another_shape_on_one_node() -> None:
 @pytest.mark.parametrize("k", [1, 3])
 @pytest.mark.slow
 def test_teleportation_refuses_a_bad_model_too(k: int) -> None:
-    strategy = Teleportation(k, "ring", seed=1, fraction_evaluate=0.0, peer_timeout=2.0)
+    strategy = Teleportation(k, "ring", seed=1, fraction_evaluate=0.0)
     t = next(t for t in range(1, 9) if VICTIM in strategy.plan(NODES, 9).active(t))
     app = ClientApp(mods=[gossip_mod])
 

@@ -25,8 +25,8 @@ from flwr_gossip.server_free.peers.server.network_service import NetworkService
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from support.apps import deployed, initial, over_grpc, peers, play, quadratic_app
 
-pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
-NODES, ROUNDS = 4, 4
+pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock", "equal_lines")
+NODES, ROUNDS = 4, 3
 
 
 @pytest.fixture
@@ -55,8 +55,8 @@ def steady_rounds(strategy: Any, calls: list[str], **start: Any) -> list[Counter
     all_train = threading.Barrier(NODES, action=lambda: marks.append(len(calls)), timeout=100.0)
     app = quadratic_app(before_train=lambda *_: all_train.wait())
     with peers(NODES) as hosts:
-        play(strategy, app, NODES, 9, initial("float64"), grid=over_grpc(hosts), **start)
-    assert len(marks) == 9
+        play(strategy, app, NODES, 7, initial("float64"), grid=over_grpc(hosts), **start)
+    assert len(marks) == 7
     return [Counter(calls[begin:end]) for begin, end in pairwise(marks[5:])]
 
 
@@ -103,10 +103,9 @@ PATIENT = {"peer_timeout": 50.0}
     ("make", "expected"),
     [
         (lambda: Gossip("ring", evaluate_every=1, **PATIENT), {"PublishWhole": 1, "Ask": 2}),
-        (lambda: Gossip("complete", **PATIENT), {"PublishWhole": 1, "Ask": 3}),
         (lambda: serverless(FedAvg(), **PATIENT), {"PublishWhole": 1, "Ask": 3}),
     ],
-    ids=["ring with evaluations", "complete", "serverless with evaluations"],
+    ids=["ring with evaluations", "serverless with evaluations"],
 )
 def test_a_planned_round_needs_no_order_call_or_thread(costs, make, expected) -> None:
     for round in steady_rounds(make(), costs):

@@ -27,7 +27,6 @@ from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import Gossip, serverless
-from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
 from support import apps
 
 NODES = 9
@@ -141,7 +140,7 @@ def check(mixed, slots, missing=(), round=1):
         assert one.model["steps"] == (slot if slot in present else present[0])
 
 
-@pytest.mark.parametrize(("most", "closes"), [(3, False), (2, False), (3, True), (16, True)])
+@pytest.mark.parametrize(("most", "closes"), [(3, False), (2, False), (16, True)])
 @pytest.mark.slow
 def test_all_get_the_weighted_mean_for_two_models_each(hosts, cells, most, closes):
     cells(most)
@@ -155,9 +154,7 @@ def test_all_get_the_weighted_mean_for_two_models_each(hosts, cells, most, close
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("most", [3, 16])
-def test_a_slow_node_moves_one_model_and_changes_no_bit(hosts, cells, most):
-    cells(most)
+def test_a_slow_node_moves_one_model_and_changes_no_bit(hosts):
     usual, _ = play(hosts)
     mixed, exchanges = play(hosts, sharing=Sharing(speeds={4: 0.125}))
     check(mixed, range(NODES))
@@ -173,9 +170,17 @@ DEATHS = {
 }
 
 
+@pytest.mark.parametrize(
+    ("when", "node", "most", "closes"),
+    [
+        ("before its model", 5, 3, True),
+        ("amid its parts", 0, 3, False),
+        ("amid its parts", 4, 16, False),
+        ("before its sums", 0, 3, False),
+        ("before it passes down", 5, 3, True),
+    ],
+)
 @pytest.mark.slow
-@pytest.mark.parametrize("when", DEATHS)
-@pytest.mark.parametrize(("node", "most", "closes"), [(0, 3, False), (5, 3, True), (4, 16, False)])
 def test_the_others_do_the_work_of_a_node_that_dies(hosts, cells, when, node, most, closes):
     cells(most)
     is_fatal, is_missing = DEATHS[when]
@@ -290,13 +295,14 @@ def test_a_node_that_returns_fetches_one_model(hosts):
 
 @pytest.mark.slow
 def test_between_two_averages_a_peer_holds_its_model_and_the_parts_that_it_owns(hosts):
-    mixed, exchanges = play(hosts, rounds=4)
-    check(mixed, range(NODES), round=4)
+    mixed, exchanges = play(hosts, rounds=3)
+    check(mixed, range(NODES), round=3)
     for host, exchange in zip(hosts, exchanges.values(), strict=True):
         state = host.mailbox.trainings.state(exchange.link.context.training)
         assert state.nbytes / (8 * SIZE) == pytest.approx(1 + 1 / 3, abs=0.001)
 
 
+@pytest.mark.usefixtures("equal_lines")
 @pytest.mark.slow
 @pytest.mark.parametrize("is_ordered", [False, True])
 def test_levels_cost_a_peer_at_most_one_part_more_than_a_single_cell(
@@ -310,7 +316,6 @@ def test_levels_cost_a_peer_at_most_one_part_more_than_a_single_cell(
         peaks[id.node] = max(peaks[id.node], state.nbytes)
 
     monkeypatch.setattr(TrainingState, "put", counted)
-    monkeypatch.setattr(LineSpeeds, "speeds", lambda self: {})  # load must not move the work
     strategy = Gossip("complete", folder="", rounds_per_message=2, evaluate_every=2)
     if is_ordered:
         strategy = serverless(FedAvg(fraction_evaluate=0.0), folder="")

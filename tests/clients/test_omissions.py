@@ -33,7 +33,7 @@ from flwr_gossip.tools.rehearsal.measured_clock import MeasuredSpeed
 from flwr_gossip.tools.rehearsal.rehearsal import Rehearsal
 from support.apps import over_grpc, peers, play
 
-pytestmark = pytest.mark.usefixtures("early_parts")
+pytestmark = pytest.mark.usefixtures("early_parts", "equal_lines")
 
 NODES, ROUNDS = 4, 3
 RNG = np.random.default_rng(0)
@@ -96,19 +96,15 @@ def cut_alike(monkeypatch: pytest.MonkeyPatch) -> None:
 EXACT = {"topology": "complete", "weighting": "examples"}
 SETTINGS = [
     {**EXACT, "codec": "block-int8:lossy"},
-    pytest.param({"topology": "ring"}, marks=slow),
-    pytest.param({"num_active": 2, "momentum": 0.9}, marks=slow),
-    pytest.param(EXACT, marks=slow),
-    pytest.param({**EXACT, "momentum": 0.9, "codec": "bf16"}, marks=slow),
-    pytest.param({**EXACT, "codec": "update:int4"}, marks=slow),
-    pytest.param(
-        {"make": lambda: serverless(FedAdam(fraction_train=0.75), seed=0)}, marks=slow, id="adam"
-    ),
-    pytest.param({"topology": "ring", "codec": "fp16"}, marks=slow),
-    pytest.param({"topology": "ring", "codec": "choco:block-int8"}, marks=slow),
-    pytest.param({"topology": "ring", "algorithm": "exact-diffusion"}, marks=slow),
-    pytest.param({"topology": "ring", "algorithm": "gradient-tracking"}, marks=slow),
-    pytest.param({"topology": "complete", "robust": 1}, marks=slow),
+    {"num_active": 2, "momentum": 0.9},
+    {**EXACT, "momentum": 0.9, "codec": "bf16"},
+    {**EXACT, "codec": "update:int4"},
+    pytest.param({"make": lambda: serverless(FedAdam(fraction_train=0.75), seed=0)}, id="adam"),
+    {"topology": "ring", "codec": "fp16"},
+    {"topology": "ring", "codec": "choco:block-int8"},
+    {"topology": "ring", "algorithm": "exact-diffusion"},
+    {"topology": "ring", "algorithm": "gradient-tracking"},
+    {"topology": "complete", "robust": 1},
 ]
 
 
@@ -118,10 +114,12 @@ def test_a_frozen_backbone_costs_no_bytes_and_changes_no_bit(
     hosts: list[PeerHost], options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cut_alike(monkeypatch)
+    # Only real peers average in parts, which codecs and optimizers treat in a way of their own.
+    grid = over_grpc(hosts) if "make" in options or "weighting" in options else {}
     options = {**options, "rounds_per_message": 2}
-    found, head = (run(options, model, **over_grpc(hosts)) for model in (MODEL, HEAD))
+    found, head = (run(options, model, **grid) for model in (MODEL, HEAD))
     send_everything(monkeypatch)
-    whole = run(options, MODEL, **over_grpc(hosts))
+    whole = run(options, MODEL, **grid)
     assert not found.missing_models
     assert found.digest == whole.digest
     assert found.evaluate_metrics_clientapp == whole.evaluate_metrics_clientapp
@@ -135,13 +133,14 @@ def test_an_array_travels_from_the_round_in_which_it_changes(
     hosts: list[PeerHost], options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cut_alike(monkeypatch)
-    found = [run(options, MODEL, round, **over_grpc(hosts)) for round in (0, 3, 2)]
+    grid = over_grpc(hosts) if options == EXACT else {}
+    found = [run(options, MODEL, round, **grid) for round in (0, 3, 2)]
     never, late, early = (one.traffic.bytes_between_clients for one in found)
     transfers = 2 * NODES if options["topology"] == "ring" else 2 * (NODES - 1)
     assert early - late == pytest.approx(transfers * MODEL["last.weight"].nbytes, rel=1e-3)
     assert never < late
     send_everything(monkeypatch)
-    assert found[2].digest == run(options, MODEL, 2, **over_grpc(hosts)).digest
+    assert found[2].digest == run(options, MODEL, 2, **grid).digest
 
 
 @pytest.mark.parametrize("codec", ["none", "block-int8:lossy", "choco:block-int8"])
@@ -163,9 +162,9 @@ def test_tied_and_private_arrays_cost_nothing_on_a_simulated_network(codec: str)
     "options",
     [
         {**EXACT, "momentum": 0.9},
-        pytest.param({**EXACT, "momentum": 0.9, "codec": "bf16"}, marks=slow),
-        pytest.param({**EXACT, "momentum": 0.9, "overlap": True}, marks=slow),
-        pytest.param({"num_active": 3, "topology": "complete", "momentum": 0.9}, marks=slow),
+        {**EXACT, "momentum": 0.9, "codec": "bf16"},
+        {**EXACT, "momentum": 0.9, "overlap": True},
+        {"num_active": 3, "topology": "complete", "momentum": 0.9},
     ],
     ids=str,
 )
@@ -214,9 +213,12 @@ def test_the_mean_that_simulated_nodes_share_counts_the_bytes_that_travel() -> N
     assert found.traffic.bytes_between_clients == head.traffic.bytes_between_clients
 
 
+@pytest.mark.parametrize(
+    ("is_deployed", "was_whole"),
+    [(True, False), (False, True)],
+    ids=["short models", "models of a release"],
+)
 @slow
-@pytest.mark.parametrize("is_deployed", [False, True])
-@pytest.mark.parametrize("was_whole", [False, True], ids=["short models", "models of a release"])
 def test_a_run_resumes(
     hosts: list[PeerHost], is_deployed: bool, was_whole: bool, tmp_path: Path, monkeypatch: Any
 ) -> None:

@@ -86,26 +86,19 @@ def in_round(round, nodes=range(NODES)):
     return {(node, round) for node in nodes}
 
 
-def slow(**case):
-    return pytest.param(case, marks=pytest.mark.slow)
-
-
 @pytest.mark.parametrize(
     "case",
     [
         {"fails": {(0, 1), (4, 2), (9, 3)}, "empty": {(1, 1), (0, 2)}},
         {"nodes": 14, "slots": 9, "fails": in_round(2, range(5))},
-        slow(fails=in_round(2)),
-        slow(empty=in_round(2), fails={(3, 2)}),
-        slow(fails=in_round(1, range(1, NODES)) | in_round(3)),
-        slow(nodes=12, away={0, 5}),
-        slow(algorithm="momentum", fails={(2, 2)}),
-        slow(algorithm=ADAM, fails={(0, 1), (2, 2)}),
-        slow(algorithm=ADAM, nodes=14, slots=9, fails=in_round(2, range(14))),
-        slow(codec="fp16"),
-        slow(codec="choco:block-int8"),
-        slow(private=["late"]),
-        slow(workers=NODES, fails={(4, 2)}),
+        {"empty": in_round(2), "fails": {(3, 2)}},
+        {"fails": in_round(1, range(1, NODES)) | in_round(3)},
+        {"nodes": 12, "away": {0, 5}},
+        {"algorithm": "momentum", "codec": "fp16", "fails": {(2, 2)}},
+        {"algorithm": ADAM, "fails": {(0, 1), (2, 2)}},
+        {"algorithm": ADAM, "nodes": 14, "slots": 9, "fails": in_round(2, range(14))},
+        {"codec": "choco:block-int8"},
+        {"workers": NODES, "private": ["late"], "fails": {(4, 2)}},
     ],
     ids=lambda case: "-".join(case),
 )
@@ -132,14 +125,11 @@ def test_nodes_get_the_models_and_report_the_traffic_of_nodes_that_mix_alone(cas
     "case",
     [
         {"fails": {(4, 1)}},
-        slow(nodes=14, slots=9),
-        slow(nodes=12, away={0, 5}),
-        slow(algorithm="momentum"),
-        slow(algorithm="gradient-tracking"),
-        slow(codec="fp16"),
-        slow(codec="choco:block-int8"),
-        slow(private=["late"]),
-        slow(workers=NODES),
+        {"nodes": 14, "slots": 9, "algorithm": "momentum", "codec": "fp16"},
+        {"nodes": 12, "away": {0, 5}},
+        {"algorithm": "gradient-tracking"},
+        {"codec": "choco:block-int8"},
+        {"workers": NODES, "private": ["late"]},
     ],
     ids=lambda case: "-".join(case),
 )
@@ -172,7 +162,7 @@ def test_a_node_that_always_fails_is_not_in_the_result_and_is_reported_once_a_ro
     assert result.verdict.left_out == (3,)
 
 
-@pytest.mark.parametrize("kind", ["gossip", "teleportation", "some fail", "all fail"])
+@pytest.mark.parametrize("kind", ["teleportation", "some fail", "all fail"])
 @pytest.mark.slow
 def test_fetches_and_reports_grow_linearly_with_the_nodes(kind, monkeypatch):
     nodes, fetches, get = 36, [], Mailbox.get

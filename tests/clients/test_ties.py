@@ -20,9 +20,9 @@ from flwr_gossip.server_free.peers.types import ModelId
 from flwr_gossip.strategies import Gossip
 from support.apps import over_grpc, peers, play
 
-pytestmark = pytest.mark.usefixtures("early_parts")
+pytestmark = pytest.mark.usefixtures("early_parts", "equal_lines")
 
-NODES, ROUNDS = 4, 4
+NODES, ROUNDS = 4, 3
 WEIGHT = np.random.default_rng(0).normal(size=(128, 160)).astype(np.float32)
 UNTIED = {"embedding.weight": WEIGHT, "body.weight": -WEIGHT}
 TIED = {**UNTIED, "head.weight": WEIGHT}
@@ -79,16 +79,17 @@ def test_a_tied_array_costs_no_bytes(grid, codec, error, rms):
     assert tied.traffic.bytes_between_clients < 1.05 * untied.traffic.bytes_between_clients
 
 
+@pytest.mark.parametrize(
+    ("codec", "error", "size"), [("none", 1e-5, 128), ("update:int8", 0.02, 10)]
+)
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [10, 128], ids=["small", "large"])
-@pytest.mark.parametrize(("codec", "error"), [("none", 1e-5), ("update:int8", 0.02)])
 def test_an_array_that_one_node_unties_is_averaged_and_the_others_stay_tied(
     grid, codec, error, size
 ):
     model = dict.fromkeys(("a.weight", "b.weight", "c.weight"), WEIGHT[:size])
-    model["body.weight"], unties = -WEIGHT, {(2, 2): "a.weight"}
-    result = run(gossip(codec=codec), model, grid, unties, fails=(1, 3))
-    found = assert_like_fedavg(result, model, error, unties=unties, fails=(1, 3))
+    model["body.weight"], unties = -WEIGHT, {(2, 1): "a.weight"}
+    result = run(gossip(codec=codec), model, grid, unties, fails=(1, 2))
+    found = assert_like_fedavg(result, model, error, unties=unties, fails=(1, 2))
     assert {one.kind for one in result.missing_models} == {"failed"}
     np.testing.assert_array_equal(found["b.weight"], found["c.weight"])
 

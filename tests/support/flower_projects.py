@@ -20,9 +20,7 @@ from support.apps import CrashingApp, over_grpc, peers
 SIZES = [10, 300, 25, 70, 5, 140]
 INITIAL = [np.linspace(-1.0, 1.0, 6).reshape(2, 3), np.zeros(2)]
 
-EVERYWHERE = pytest.mark.parametrize(
-    "over_peers", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["simulated", "peers"]
-)
+EVERYWHERE = pytest.mark.parametrize("over_peers", [False, True], ids=["simulated", "peers"])
 
 
 @dataclass

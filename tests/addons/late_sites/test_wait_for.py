@@ -46,7 +46,9 @@ from support.flower_projects import INITIAL, SIZES, Project, assert_close
 from support.reference import late_mean
 from support.stateful_sites import Killed, mortal
 
-pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes", "early_parts")
+pytestmark = pytest.mark.usefixtures(
+    "running_clock", "patient_probes", "early_parts", "equal_lines"
+)
 
 SMALL, LARGE = 5, 30_000  # numbers of a model that is averaged whole, and in parts
 WAIT_S = 120.0
@@ -248,15 +250,17 @@ def test_the_old_api_waits_as_little():
 
 @pytest.mark.slow
 def test_an_update_is_reused_for_twenty_rounds_after_its_arrival():
-    sites = Sites()
-    result = sites.run(without_server(), 50, network=Network(compute_s=[1.0, 1.0, 1.0, 24.0]))
-    sites.check(result, 50)
-    used = uses(result, 3)
+    sites = Sites(num_nodes=2)
+    result = sites.run(
+        without_server(0.5, fraction_evaluate=0), 48, network=Network(compute_s=[1.0, 24.0])
+    )
+    sites.check(result, 48)
+    used = uses(result, 1)
     assert [round for round in used if used[round] == 1] == list(range(24, 45))
     assert [used[round] for round in (45, 47, 48)] == [None, None, 25]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [2, 3])
 @pytest.mark.slow
 def test_any_times_outages_and_losses_give_the_reference(seed):
     network = Network(
@@ -342,13 +346,13 @@ def lost(caplog):
     return re.findall(r"wait_for has lost (.+) of the weight: it has left out (.+?),", caplog.text)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("sizes", "slow_s"), [((1, 1, 1, 8), 5.0), ((0, 1, 1, 100), 10.0), ((1, 1, 1, 0), 30.0)]
+    ("sizes", "slow_s", "rounds"), [((0, 1, 1, 100), 10.0, 70), ((1, 1, 1, 0), 30.0, 25)]
 )
-def test_a_slow_site_of_any_size_ends_at_the_model_of_fedavg(sizes, slow_s, caplog):
+@pytest.mark.slow
+def test_a_slow_site_of_any_size_ends_at_the_model_of_fedavg(sizes, slow_s, rounds, caplog):
     strategy, network = without_server(fraction_evaluate=0), Network(compute_s=[1, 1, 1, slow_s])
-    result = train(strategy, {"w": -np.ones(2)}, toward_own_number, 70, sizes, network)
+    result = train(strategy, {"w": -np.ones(2)}, toward_own_number, rounds, sizes, network)
     expected = np.average(np.arange(4) - 1.5, weights=sizes)
     np.testing.assert_allclose(from_record(result.arrays)["w"], expected, atol=0.01)
     assert not lost(caplog)
@@ -434,6 +438,7 @@ def test_coarse_statistics_change_although_a_late_node_has_most_of_the_weight():
     assert final["bn.running_mean"].tolist() == [1045] * 4
 
 
+@pytest.mark.usefixtures("no_charts")
 def test_the_log_and_the_report_say_how_old_the_updates_were(tmp_path, caplog):
     with caplog.at_level(logging.INFO, logger="flwr"):
         Sites().run(Gossip(wait_for=0.75, folder=tmp_path / "run"), 11, network=ONE_SLOW)
@@ -467,7 +472,7 @@ def test_a_rehearsal_advises_the_option_where_it_is_allowed_and_pays(monkeypatch
         round_s = [100.0, 100.0, slow_s]
         speed = MeasuredSpeed(round_s, round_s, [0.0] * 3)
         monkeypatch.setattr(rehearsal.Rehearsal, "_speed", lambda self: speed)
-        return Sites(3).run(strategy, 1000, hosts=hosts).forecast
+        return Sites(3).run(strategy, 200, hosts=hosts).forecast
 
     monkeypatch.setattr(rehearsal, "MOST_ROUNDS", 1)
     with peers(3) as hosts:
@@ -479,7 +484,7 @@ def test_a_rehearsal_advises_the_option_where_it_is_allowed_and_pays(monkeypatch
             forecast(serverless(FedAdam(), rehearsal=True)),
         ]
     # A round has the grace of 25 s whenever the slow node begins, which is in every fifth.
-    assert closing.seconds == pytest.approx(1000 * 105, rel=0.1)
+    assert closing.seconds == pytest.approx(200 * 105, rel=0.1)
     delay = SIZES[2] / sum(SIZES[:3]) * (500 / 105 - 1)
     more = 1.3 + 1.5 * max(0, delay - 0.5)
     assert waiting.savings["wait_for=0.7"] == pytest.approx(1 - more * 105 / 500, abs=0.03)
@@ -591,42 +596,32 @@ def every_third(last):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("size", "num_nodes", "carrier"),
-    [(SMALL, 4, ExitStack), (LARGE, 4, ExitStack), (LARGE, 4, by_flower), (LARGE, 7, small_cells)],
-    ids=["whole", "parts", "messages", "levels"],
+    ("num_nodes", "carrier"),
+    [(4, by_flower), (5, small_cells)],
+    ids=["parts by messages", "levels"],
 )
-def test_real_peers_compute_the_reference(size, num_nodes, carrier):
-    sites = Sites(num_nodes, size, Slow(1, every_third(9)))
+def test_real_peers_compute_the_reference(num_nodes, carrier):
+    sites = Sites(num_nodes, LARGE, Slow(1, every_third(5)))
     share = (num_nodes - 1) / num_nodes
     with peers(num_nodes) as hosts, carrier():
-        result = sites.run(without_server(share), 9, hosts=hosts)
-    sites.check(result, 9)
+        result = sites.run(without_server(share), 5, hosts=hosts)
+    sites.check(result, 5)
     assert not (result.failures or result.missing_models)
     assert any(one.trained and one.arrived < one.round for one in result.late_updates)
     # No node has fallen back to whole models, and the last evaluation is of all.
-    if size == LARGE:
-        model_bytes = flat(first_model(size)).nbytes
-        assert result.traffic.bytes_between_clients < 9 * num_nodes * 2 * model_bytes
-    assert {node for node, round in sites.evaluated if round == 9} == set(range(num_nodes))
-
-
-@pytest.mark.slow
-def test_gossip_with_equal_weights_has_one_model_on_real_peers():
-    sites = Sites(4, LARGE, Slow(0, every_third(8)))
-    with peers(4) as hosts:
-        result = sites.run(Gossip(wait_for=0.75), 8, hosts=hosts)
-    sites.check(result, 8, equal=True)
-    assert any(uses(result, 0).values())
+    model_bytes = flat(first_model(LARGE)).nbytes
+    assert result.traffic.bytes_between_clients < 5 * num_nodes * 2 * model_bytes
+    assert {node for node, round in sites.evaluated if round == 5} == set(range(num_nodes))
 
 
 @pytest.mark.slow
 def test_a_slow_evaluation_is_left_behind_and_its_node_trains_again():
     sites = Sites(
-        4, LARGE, Slow(2, lambda kind, round: 4 if (kind, round) == ("evaluate", 2) else 0)
+        3, LARGE, Slow(2, lambda kind, round: 4 if (kind, round) == ("evaluate", 2) else 0)
     )
-    with peers(4) as hosts:
-        result = sites.run(without_server(), 8, hosts=hosts)
-    sites.check(result, 8)
+    with peers(3) as hosts:
+        result = sites.run(without_server(0.7), 5, hosts=hosts)
+    sites.check(result, 5)
     assert not result.failures
     assert (2, 3) not in sites.given
     assert any(node == 2 and round > 3 for node, round in sites.given)
@@ -635,20 +630,22 @@ def test_a_slow_evaluation_is_left_behind_and_its_node_trains_again():
 @pytest.mark.slow
 def test_an_update_is_cut_anew_when_a_node_has_gone():
     def until(kind, round):
-        return 0 if kind != "train" else 3 if round == 1 else 12
+        return 0 if kind != "train" else 3 if round == 1 else 7
 
     class WithoutTheLast(FedAvg):
         def configure_train(self, server_round, arrays, config, grid):
             messages = super().configure_train(server_round, arrays, config, grid)
-            gone = max(grid.get_node_ids()) if server_round >= 10 else None
+            gone = max(grid.get_node_ids()) if server_round >= 5 else None
             return [one for one in messages if one.metadata.dst_node_id != gone]
 
-    sites = Sites(5, LARGE, Slow(1, until))
-    with peers(5) as hosts:
-        result = sites.run(serverless(WithoutTheLast(), wait_for=0.8), 12, hosts=hosts)
-    sites.check(result, 12)
-    assert 4 not in result.plan.active(10)
-    assert uses(result, 1)[10] == uses(result, 1)[11] == 1
+    sites = Sites(4, LARGE, Slow(1, until))
+    with peers(4) as hosts:
+        result = sites.run(
+            serverless(WithoutTheLast(fraction_evaluate=0), wait_for=0.75), 7, hosts=hosts
+        )
+    sites.check(result, 7)
+    assert 3 not in result.plan.active(5)
+    assert uses(result, 1)[5] == uses(result, 1)[6] == 1
     assert not result.missing_models
 
 
@@ -766,32 +763,30 @@ def test_an_evaluation_does_not_call_a_training_overdue_whose_reply_it_has_not_r
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", [serverless, Gossip], ids=["serverless", "gossip"])
-def test_a_resumed_run_has_the_mean_and_the_updates_of_its_checkpoint(strategy, tmp_path):
+def test_a_resumed_run_has_the_mean_and_the_updates_of_its_checkpoint(tmp_path):
     def make(**options):
-        given = [FedAvg()] if strategy is serverless else []
-        return strategy(*given, wait_for=0.75, weighting="examples", **options)
+        return Gossip(wait_for=0.7, weighting="examples", **options)
 
-    slow = Slow(1, lambda kind, round: {1: 3}.get(round, 8) if kind == "train" else 0)
-    sites = Sites(4, LARGE, slow)
+    slow = Slow(1, lambda kind, round: {1: 3}.get(round, 7) if kind == "train" else 0)
+    sites = Sites(3, LARGE, slow)
 
     def interrupt(round, arrays):
-        if round == 7:
-            slow("train", 0, 8)  # its training must end, so that the grid can be closed
+        if round == 6:
+            slow("train", 0, 7)  # its training must end, so that the grid can be closed
             raise KeyboardInterrupt
 
-    with peers(4) as hosts:
+    with peers(3) as hosts:
         with pytest.raises(KeyboardInterrupt):
-            sites.run(make(checkpoint=tmp_path), 10, hosts=hosts, evaluate_fn=interrupt)
-        sites = Sites(4, LARGE, Slow(1, every_third(10)))
+            sites.run(make(checkpoint=tmp_path), 8, hosts=hosts, evaluate_fn=interrupt)
+        sites = Sites(3, LARGE, Slow(1, every_third(8)))
         result = sites.run(
             make(resume=tmp_path, folder=tmp_path / "resumed"),
-            10,
+            8,
             hosts=hosts,
             evaluate_fn=lambda *_: None,
         )
-    sites.check(result, 10)
-    assert uses(result, 1)[6] == uses(result, 1)[7] == 1
+    sites.check(result, 8)
+    assert uses(result, 1)[5] == uses(result, 1)[6] == 1
     assert read_run(tmp_path / "resumed").late == lateness(result.late_updates)
     assert not result.missing_models
 

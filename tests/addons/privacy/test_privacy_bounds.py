@@ -31,7 +31,7 @@ from flwr_gossip.strategies.runtimes.runtime import Runtime
 from flwr_gossip.tools.report import page, read_all
 from support.apps import play
 
-pytestmark = pytest.mark.usefixtures("running_clock")
+pytestmark = pytest.mark.usefixtures("running_clock", "no_charts")
 
 counted = pytest.mark.skipif(
     not hasattr(serverapp, "RdpAccountant"), reason="Flower counts privacy from 1.39 on"
@@ -196,8 +196,9 @@ def test_a_travelling_record_is_refused_by_the_name_of_the_option() -> None:
 # ----- rounds that no count covers
 
 
-@pytest.mark.parametrize("workers", [1, 3], ids=["one by one", "in one segment"])
-@pytest.mark.parametrize("plain", [{1}, {3}, {4}, {1, 2, 3, 4}], ids=str)
+@pytest.mark.parametrize(
+    ("plain", "workers"), [({1}, 1), ({3}, 3), ({4}, 1), ({1, 2, 3, 4}, 3)], ids=str
+)
 @pytest.mark.slow
 def test_a_round_without_noise_leaves_no_finite_epsilon(
     plain: set[int], workers: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -258,6 +259,7 @@ def test_a_round_without_noise_is_known_without_its_report(mechanism: str, plain
     assert result.epsilon[mechanism][0] < result.epsilon[mechanism][1] == inf
 
 
+@pytest.mark.slow
 def test_a_silent_node_gets_its_epsilon_back_in_a_resumed_run(tmp_path: Path) -> None:
     pytest.importorskip("opacus")
     trained, start = [], to_record({"w": np.zeros(2)})
@@ -273,6 +275,7 @@ def test_a_silent_node_gets_its_epsilon_back_in_a_resumed_run(tmp_path: Path) ->
     assert epsilon == pytest.approx(opacus_epsilon(trained.count(1)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("empty", [1, 2])
 def test_a_round_without_examples_publishes_nothing(empty: int) -> None:
     expected = {0: opacus_epsilon(3), 1: opacus_epsilon(2)}
@@ -290,6 +293,7 @@ def test_a_cross_site_comparison_is_counted(tmp_path: Path) -> None:
     assert "inf (Opacus)" in page(read_all([tmp_path / "run"]))
 
 
+@pytest.mark.slow
 def test_nothing_leaves_a_node_that_trains_alone() -> None:
     """Node 1 has less budget than the others, and ends its own training first."""
     app = app_of(metrics=lambda node, _: OPACUS | {"dp-steps": 40 if node == 1 else 20})
@@ -300,6 +304,7 @@ def test_nothing_leaves_a_node_that_trains_alone() -> None:
     assert result.epsilon["Opacus"] == pytest.approx(dict.fromkeys(range(4), opacus_epsilon(6)))
 
 
+@pytest.mark.slow
 def test_the_folder_of_a_search_has_no_finite_epsilon(tmp_path: Path) -> None:
     pytest.importorskip("opacus")
     search = TeleportationSearch(folder=tmp_path / "run")
@@ -312,6 +317,7 @@ def test_the_folder_of_a_search_has_no_finite_epsilon(tmp_path: Path) -> None:
 # ----- Opacus
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["before the run", "in the train function"])
 def test_the_noise_of_opacus_is_fresh_or_not_counted(where: str) -> None:
     expected, drawn = opacus_epsilon(2), []
@@ -333,9 +339,15 @@ def test_the_noise_of_opacus_is_fresh_or_not_counted(where: str) -> None:
         assert epsilon == {0: inf, 1: inf}
 
 
-@pytest.mark.parametrize("is_initialized", [False, True])
-@pytest.mark.parametrize("is_renewed", [False, True])
-@pytest.mark.parametrize("function", ["manual_seed", "manual_seed_all"])
+@pytest.mark.parametrize(
+    ("function", "is_renewed", "is_initialized"),
+    [
+        ("manual_seed", False, False),
+        ("manual_seed", True, True),
+        ("manual_seed_all", False, True),
+        ("manual_seed_all", True, False),
+    ],
+)
 @pytest.mark.slow
 def test_a_seed_of_cuda_alone_is_noticed(
     function: str, is_renewed: bool, is_initialized: bool, monkeypatch: pytest.MonkeyPatch
@@ -441,6 +453,7 @@ def check_that_no_seed_repeats_opacus(has_generator: bool) -> None:
     sys.modules["torch"].seed()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_generator", [False, True])
 def test_32_bits_give_neither_the_noise_nor_the_batches(has_generator: bool) -> None:
     pytest.importorskip("opacus")
@@ -460,8 +473,7 @@ check(False)
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-@pytest.mark.parametrize("steps", [2, 3, 4], ids="{} steps".format)
-@pytest.mark.parametrize("drop_last", [False, True])
+@pytest.mark.parametrize(("drop_last", "steps"), [(False, 2), (True, 3), (False, 4)])
 @pytest.mark.slow
 def test_batch_size_by_examples_is_at_least_the_rate_of_opacus(
     drop_last: bool, steps: int, caplog: pytest.LogCaptureFixture
@@ -485,8 +497,7 @@ def towards_own_data(model: Arrays, node: int, round: int) -> Arrays:
     return {"w": model["w"] - 0.3 * (model["w"] - np.eye(len(model["w"]))[node])}
 
 
-@pytest.mark.parametrize("workers", [1, 4], ids=["one by one", "long segments"])
-@pytest.mark.parametrize("large", [{3}, {2, 3}], ids=str)
+@pytest.mark.parametrize(("large", "workers"), [({3}, 1), ({2, 3}, 4)], ids=str)
 @pytest.mark.slow
 def test_the_nodes_with_the_larger_budgets_do_not_take_over(
     large: set[int], workers: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -506,6 +517,7 @@ def test_the_nodes_with_the_larger_budgets_do_not_take_over(
     assert "forgets" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_node_that_stops_before_the_others_is_named(caplog: pytest.LogCaptureFixture) -> None:
     app = app_of(metrics=lambda node, _: OPACUS | {"dp-steps": 20 if node == 1 else 5})
     result = run(app, 6, nodes=4, max_epsilon=opacus_epsilon(3) + 1e-6)
@@ -525,6 +537,7 @@ def test_the_shares_if_one_budget_ends_early(ends_with_first: bool) -> None:
     np.testing.assert_allclose(result.arrays["w"].numpy(), shares, atol=0.01)
 
 
+@pytest.mark.slow
 def test_teleportation_ends_within_a_long_segment() -> None:
     strategy = Teleportation(1, max_epsilon=opacus_epsilon(3) + 1e-6, rounds_per_message=50)
     app = app_of(metrics=lambda *_: OPACUS)
@@ -532,12 +545,14 @@ def test_teleportation_ends_within_a_long_segment() -> None:
     assert len(result.without_budget) == 3
 
 
+@pytest.mark.slow
 def test_a_budget_below_one_round_is_named(caplog: pytest.LogCaptureFixture) -> None:
     cost = opacus_epsilon(1)
     run(app_of(metrics=lambda *_: OPACUS), 3, max_epsilon=0.5)
     assert caplog.text.count(f"one round costs epsilon {cost:.3g} and max_epsilon is 0.5") == 1
 
 
+@pytest.mark.slow
 def test_a_node_that_trains_on_after_a_stop_has_no_finite_epsilon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

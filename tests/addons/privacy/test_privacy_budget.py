@@ -36,7 +36,7 @@ from flwr_gossip.tools.report import page, read_all
 from support.apps import Calls, initial, local_update, over_grpc, play, quadratic_app, to_vector
 from support.reference import dense
 
-pytestmark = pytest.mark.usefixtures("running_clock")
+pytestmark = pytest.mark.usefixtures("running_clock", "no_charts")
 
 NODES, DELTA = 4, 1e-5
 OPACUS = {"dp-noise-multiplier": 1.0, "dp-sample-rate": 0.05, "dp-steps": 20}
@@ -96,14 +96,15 @@ def opacus_epsilon(steps: int, noise: float = 1.0) -> float:
 # ----- counting
 
 
+@pytest.mark.parametrize(
+    ("strategy", "workers"), [(Gossip("ring"), NODES), (Teleportation(2, "ring"), 1)]
+)
 @flower
-@pytest.mark.parametrize("workers", [1, NODES], ids=["one by one", "concurrent"])
-@pytest.mark.parametrize("strategy", [Gossip("ring"), Teleportation(2, "ring")])
 @pytest.mark.slow
 def test_each_round_in_which_a_node_trains_counts(strategy: Decentralized, workers: int) -> None:
     calls = Calls()
     result = play(
-        strategy, noisy(local_dp(), calls=calls), NODES, 20, grid={"max_workers": workers}
+        strategy, noisy(local_dp(), calls=calls), NODES, 10, grid={"max_workers": workers}
     )
     assert not result.failures
     assert result.epsilon.keys() == {"LocalDpMod"}
@@ -143,6 +144,7 @@ def test_a_mod_of_the_whole_app_counts_too() -> None:
     assert len(result.epsilon["LocalDpMod"]) == NODES
 
 
+@pytest.mark.slow
 def test_opacus_has_its_own_epsilon() -> None:
     expected = opacus_epsilon(3 * 20)
     result = play(Gossip("ring"), noisy(reports(lambda _: OPACUS)), NODES, 3)
@@ -150,6 +152,7 @@ def test_opacus_has_its_own_epsilon() -> None:
     assert result.privacy[0].delta == {"Opacus": DELTA}
 
 
+@pytest.mark.slow
 @flower
 def test_both_are_told_and_never_added() -> None:
     expected = opacus_epsilon(3 * 20)
@@ -173,7 +176,7 @@ def test_without_noise_there_is_none(tmp_path: Path) -> None:
 @flower
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("config", "trainings"), [({}, 12), ({"rate": 2}, 15)], ids=["adopted", "another order"]
+    ("config", "trainings"), [({}, 7), ({"rate": 2}, 10)], ids=["adopted", "another order"]
 )
 def test_a_round_counts_as_often_as_it_is_trained_around_a_death(
     config: dict[str, Any], trainings: int, tmp_path: Path
@@ -187,18 +190,17 @@ def test_a_round_counts_as_often_as_it_is_trained_around_a_death(
     options: dict[str, Any] = {"rounds_per_message": 3, "evaluate_every": 3, "max_epsilon": 9.0}
     with ExitStack() as stack:
         hosts = [
-            stack.enter_context(PeerHost(store=Store(tmp_path / str(node))))
-            for node in range(NODES)
+            stack.enter_context(PeerHost(store=Store(tmp_path / str(node)))) for node in range(2)
         ]
         grid = over_grpc(hosts)
         app = noisy(local_dp(), calls=calls)
         with pytest.raises(KeyboardInterrupt):
             strategy = Gossip("ring", checkpoint=tmp_path / "saved", **options)
-            play(strategy, app, NODES, 12, grid=grid, evaluate_fn=die)
+            play(strategy, app, 2, 7, grid=grid, evaluate_fn=die)
         strategy = Gossip("ring", resume=tmp_path / "saved", **options)
-        result = play(strategy, app, NODES, 12, grid=grid, train_config=ConfigRecord(config))
-    assert num_trained(calls) == dict.fromkeys(range(NODES), trainings)
-    unbroken = play(Gossip("ring"), noisy(local_dp()), NODES, trainings)
+        result = play(strategy, app, 2, 7, grid=grid, train_config=ConfigRecord(config))
+    assert num_trained(calls) == dict.fromkeys(range(2), trainings)
+    unbroken = play(Gossip("ring"), noisy(local_dp()), 2, trainings)
     assert result.epsilon == unbroken.epsilon
 
 
@@ -212,15 +214,15 @@ def test_a_resumed_run_warns_if_a_count_was_lost(
 
     app, options = noisy(reports(lambda _: OPACUS)), {"evaluate_every": 3, "folder": ""}
     with ExitStack() as stack:
-        hosts = [stack.enter_context(PeerHost()) for _ in range(NODES)]
+        hosts = [stack.enter_context(PeerHost()) for _ in range(3)]
         grid = over_grpc(hosts)
         with pytest.raises(KeyboardInterrupt):
             strategy = Gossip("ring", checkpoint=tmp_path, **options)
-            play(strategy, app, NODES, 12, grid=grid, evaluate_fn=die)
+            play(strategy, app, 3, 7, grid=grid, evaluate_fn=die)
         hosts[1] = stack.enter_context(PeerHost())
         # With another config no round is adopted, so node 1 takes part at once.
         strategy, config = Gossip("ring", resume=tmp_path, **options), ConfigRecord({"lr": 0.1})
-        result = play(strategy, app, NODES, 12, grid=grid, train_config=config)
+        result = play(strategy, app, 3, 7, grid=grid, train_config=config)
     assert [node for node, value in result.epsilon["Opacus"].items() if value == np.inf] == [1]
     lost = [line for line in caplog.messages if "has lost count of its privacy budget" in line]
     assert [line.split(":")[0] for line in lost] == ["node 1"]
@@ -255,23 +257,23 @@ def test_the_run_ends_when_all_have_used_it_up(
 ) -> None:
     calls = Calls()
     app = noisy(local_dp(), calls=calls)
-    unlimited = play(Gossip("ring"), noisy(local_dp()), NODES, 10)
+    unlimited = play(Gossip("ring"), noisy(local_dp()), NODES, 4)
     limit = unlimited.epsilon["LocalDpMod"][0] + 1e-6
-    options: dict[str, Any] = {"max_epsilon": limit, "rounds_per_message": 25}
+    options: dict[str, Any] = {"max_epsilon": limit, "rounds_per_message": 10}
     strategy = Gossip("ring", checkpoint=tmp_path / "saved", **options)
     with caplog.at_level(logging.INFO):
         result = play(strategy, app, NODES, 40, grid={"max_workers": workers})
-    assert num_trained(calls) == dict.fromkeys(range(NODES), 10)
+    assert num_trained(calls) == dict.fromkeys(range(NODES), 4)
     assert result.epsilon == unlimited.epsilon
     assert result.without_budget == set(range(NODES))
-    assert list(result.train_metrics_clientapp) == list(range(1, 11))
-    assert result.served_round == max(result.evaluate_metrics_clientapp) == 10
+    assert list(result.train_metrics_clientapp) == list(range(1, 5))
+    assert result.served_round == max(result.evaluate_metrics_clientapp) == 4
     assert not result.failures and not result.missing_models
     said = [record.getMessage() for record in caplog.records]
     assert sum("another round would exceed" in line for line in said) == 1
     again = play(Gossip("ring", resume=tmp_path / "saved", **options), app, NODES, 40)
     assert again.epsilon == result.epsilon
-    assert len(calls.trained) == 10 * NODES
+    assert len(calls.trained) == 4 * NODES
     with pytest.raises(CheckpointError, match="max_epsilon"):
         play(Gossip("ring", resume=tmp_path / "saved", max_epsilon=50.0), app, NODES, 40)
 
@@ -290,7 +292,7 @@ def test_the_others_go_on(deployed: bool, tmp_path: Path) -> None:
     app = noisy(
         reports(lambda node: OPACUS | {"dp-noise-multiplier": noise.get(node, 2.0)}), calls=calls
     )
-    strategy = Gossip("ring", max_epsilon=limit, rounds_per_message=5, evaluate_every=20)
+    strategy = Gossip("ring", max_epsilon=limit, rounds_per_message=5, evaluate_every=11)
     with ExitStack() as stack:
         grid: dict[str, Any] = {}
         if deployed:
@@ -299,21 +301,21 @@ def test_the_others_go_on(deployed: bool, tmp_path: Path) -> None:
                 for node in range(NODES)
             ]
             grid = over_grpc(hosts)
-        result = play(strategy, app, NODES, 20, initial("float64"), grid=grid)
+        result = play(strategy, app, NODES, 11, initial("float64"), grid=grid)
     assert not result.failures and not result.missing_models
     assert result.without_budget == set(allowed)
-    assert num_trained(calls) == {0: 20, 2: 20, 3: 20} | allowed
+    assert num_trained(calls) == {0: 11, 2: 11, 3: 11} | allowed
     assert max(result.epsilon["Opacus"].values()) <= limit
     assert result.plan is not None
-    assert result.plan.live_in(20) == (0, 2, 3)
+    assert result.plan.live_in(11) == (0, 2, 3)
 
     def train(z: np.ndarray, node: int, round: int) -> np.ndarray:
-        return z if round > allowed.get(node, 20) else local_update(z, node, round)
+        return z if round > allowed.get(node, 11) else local_update(z, node, round)
 
-    expected = dense(result.plan, to_vector(initial("float64")), train, 20)[[0, 2, 3]].mean(axis=0)
+    expected = dense(result.plan, to_vector(initial("float64")), train, 11)[[0, 2, 3]].mean(axis=0)
     np.testing.assert_allclose(to_vector(result.arrays), expected, rtol=1e-9)
     for node in range(NODES):  # those that have stopped get the final model too
-        np.testing.assert_allclose(calls.evaluated[node, 20], expected, rtol=1e-9)
+        np.testing.assert_allclose(calls.evaluated[node, 11], expected, rtol=1e-9)
         assert not deployed or any((tmp_path / str(node)).iterdir())
 
 

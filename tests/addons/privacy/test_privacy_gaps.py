@@ -104,6 +104,7 @@ class Twice(FedAvg):
         return super().configure_train(server_round, arrays, config, grid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_epsilon", [None, 9.0])
 @pytest.mark.parametrize("how", [{"kind": OwnStart}, {"kind": Twice}, {"in_thread": True}, {}])
 def test_a_run_that_begins_again_gets_no_new_budget(attempts, how, max_epsilon, caplog):
@@ -123,6 +124,7 @@ def test_a_run_that_begins_again_gets_no_new_budget(attempts, how, max_epsilon, 
     assert attempts.submit(main)
 
 
+@pytest.mark.slow
 def test_the_resume_of_a_run_that_began_again_has_no_epsilon_either(attempts):
     attempts.submit(main_of(dies=2))
     shutil.rmtree(trainings_folder() / "one" / "1")
@@ -137,6 +139,7 @@ def as_noted_by_version_0_9():
     path.write_text(json.dumps(note))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [OwnStart, Twice])
 def test_an_upgrade_gives_no_new_budget(attempts, kind):
     attempts.submit(main_of(kind, dies=2, max_epsilon=9.0))
@@ -146,6 +149,7 @@ def test_an_upgrade_gives_no_new_budget(attempts, kind):
             attempts.submit(main_of(kind, max_epsilon=9.0))
 
 
+@pytest.mark.slow
 def test_after_an_upgrade_a_resumed_run_and_the_next_one_have_an_epsilon(attempts):
     attempts.submit(main_of(dies=2, max_epsilon=9.0))
     as_noted_by_version_0_9()
@@ -153,6 +157,7 @@ def test_after_an_upgrade_a_resumed_run_and_the_next_one_have_an_epsilon(attempt
     assert all(one.epsilon["Opacus"][0] < 9 for one in results)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dies", [0, 1, 2])
 def test_a_resumed_run_counts_all_trainings(attempts, dies, caplog):
     attempts.submit(main_of(dies=dies, max_epsilon=9.0))
@@ -161,6 +166,7 @@ def test_a_resumed_run_counts_all_trainings(attempts, dies, caplog):
     assert caplog.text.count(FIRST_ATTEMPT) == 1
 
 
+@pytest.mark.slow
 def test_a_repeated_rehearsal_has_no_epsilon(attempts):
     rehearse = main_of(rehearsal=True, max_epsilon=9.0)
     attempts.submit(lambda grid: (rehearse(grid), main_of(dies=2)(grid)))
@@ -168,11 +174,13 @@ def test_a_repeated_rehearsal_has_no_epsilon(attempts):
     assert run.epsilon["Opacus"][0] < rehearsal.epsilon["Opacus"][0] == inf
 
 
+@pytest.mark.slow
 def test_new_shapes_do_not_hide_an_interrupted_training(attempts):
     attempts.submit(main_of(size=1, dies=1))
     assert attempts.submit(main_of(size=1)).epsilon["Opacus"][0] >= attempts.epsilon[0]
 
 
+@pytest.mark.slow
 def test_a_node_that_is_not_asked_again_keeps_its_interrupted_training(attempts):
     size = Mock(return_value=3)
 

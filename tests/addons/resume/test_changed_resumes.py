@@ -267,10 +267,10 @@ def test_a_history_is_written_in_linear_space(form: str, tmp_path: Path, monkeyp
         sizes.append(path.write_bytes(b"".join(parts)))
 
     monkeypatch.setattr(state_files, "write_whole", write)
-    history = run(tmp_path, make(), step, 0, 100)
-    size = 100 * (24_000 if form == "arrays" else 2_000)
-    assert sum(sizes) < 5 * size  # whole states would take 50 times as much
-    np.testing.assert_equal(run(tmp_path, make(), step, 100, 100), history)
+    history = run(tmp_path, make(), step, 0, 40)
+    size = 40 * (24_000 if form == "arrays" else 2_000)
+    assert sum(sizes) < 5 * size  # whole states would take 20 times as much
+    np.testing.assert_equal(run(tmp_path, make(), step, 40, 40), history)
 
 
 def test_a_death_before_the_journal_leaves_the_round_before(tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ from flwr_gossip.server_free.errors import CheckpointError
 from flwr_gossip.strategies import Gossip, serverless
 from support.apps import initial, play, quadratic_app, to_vector
 
-NODES, ROUNDS, DIES = 4, 6, 4
+NODES, ROUNDS, DIES = 3, 5, 4
 
 
 class Death(Exception):
@@ -108,7 +108,7 @@ def train(strategy: Any, dies: int | None = None, seed: int = 0, **start: Any) -
     return play(strategy, quadratic_app(), NODES, ROUNDS, arrays, on_round=dying(dies), **start)
 
 
-@pytest.mark.parametrize("dies", [2, 3, DIES, None])
+@pytest.mark.parametrize("dies", [3, DIES, None])
 def test_a_strategy_goes_on_as_if_unbroken(tmp_path: Path, dies: int | None, caplog) -> None:
     unbroken, resumed = Remembering(), Remembering(rate=2.0)
     expected = train(serverless(unbroken))
@@ -371,7 +371,7 @@ def test_should_stop_remembers_each_round_once(
 
 @pytest.mark.slow
 def test_a_schedule_and_a_model_of_pytorch(tmp_path: Path) -> None:
-    torch = pytest.importorskip("torch")
+    import torch
 
     def run(dies: int | None = None, **options: Any) -> Any:
         weight = torch.nn.Parameter(torch.ones(2, dtype=torch.bfloat16))

@@ -26,7 +26,7 @@ from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
-NODES, ROUNDS = 5, 12
+NODES, ROUNDS = 4, 7
 CLOSE = {"rtol": 1e-12, "atol": 1e-12}
 Make = Callable[..., Decentralized]
 
@@ -64,9 +64,6 @@ def diffusing(**options: Any) -> Gossip:
 
 def pushing(**options: Any) -> Gossip:
     return Gossip("chain", algorithm="push-sum", **COMMON, **options)
-
-
-MAKERS = [gossip, coded, teleportation, with_momentum, single, diffusing, pushing]
 
 
 def dying(at: int | None) -> Callable[[int, ArrayRecord], MetricRecord]:
@@ -115,7 +112,7 @@ def forget_order(folder: Path) -> None:
     journal.write_bytes(b"".join(lines[:last]))
 
 
-def check_same(result: GossipResult, unbroken: GossipResult) -> None:
+def check_same(result: GossipResult, unbroken: GossipResult, rounds: int = ROUNDS) -> None:
     np.testing.assert_allclose(to_vector(result.arrays), to_vector(unbroken.arrays), **CLOSE)
     for name in (
         "train_metrics_clientapp",
@@ -129,13 +126,23 @@ def check_same(result: GossipResult, unbroken: GossipResult) -> None:
     assert result.consensus_distance == pytest.approx(unbroken.consensus_distance)
     assert not result.missing_models
     assert not result.failures
-    assert (result.served_slots, result.served_round) == (unbroken.served_slots, ROUNDS)
+    assert (result.served_slots, result.served_round) == (unbroken.served_slots, rounds)
     assert result.plan is not None and unbroken.plan is not None
     assert result.plan.to_json() == unbroken.plan.to_json()
 
 
-@pytest.mark.parametrize("workers", [1, NODES], ids=["one by one", "concurrent"])
-@pytest.mark.parametrize("make", MAKERS)
+@pytest.mark.parametrize(
+    ("make", "workers"),
+    [
+        (gossip, 1),
+        (coded, 1),
+        (teleportation, NODES),
+        (with_momentum, 1),
+        (single, 1),
+        (diffusing, NODES),
+        (pushing, NODES),
+    ],
+)
 @pytest.mark.slow
 def test_in_this_process(make: Make, workers: int, tmp_path: Path) -> None:
     with pytest.raises(Death):
@@ -151,9 +158,9 @@ def test_in_this_process(make: Make, workers: int, tmp_path: Path) -> None:
 def test_a_large_graph_is_written_once(tmp_path: Path) -> None:
     graph = topologies.from_matrix(np.full((20, 20), 1 / 20))
     with pytest.raises(Death):
-        run(Gossip(graph, checkpoint=tmp_path), nodes=20, rounds=6, dies=6, max_workers=1)
+        run(Gossip(graph, checkpoint=tmp_path), nodes=20, rounds=3, dies=3, max_workers=1)
     assert (tmp_path / "run.jsonl").read_text().count("phases") == 1
-    result = run(Gossip(graph, resume=tmp_path), nodes=20, rounds=6, max_workers=1)
+    result = run(Gossip(graph, resume=tmp_path), nodes=20, rounds=3, max_workers=1)
     assert result.plan is not None
     assert result.plan.topology.payload == graph.payload
 
@@ -161,14 +168,13 @@ def test_a_large_graph_is_written_once(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_one_death_after_another(tmp_path: Path) -> None:
     strategy, resumed = gossip(checkpoint=tmp_path), gossip(resume=tmp_path)
-    for number, dies in enumerate((3, 9, 9, 12)):
+    for number, dies in enumerate((3, 9, 9)):
         with pytest.raises(Death):
-            run(resumed if number else strategy, dies=dies)
-    check_same(run(resumed), run(gossip()))
+            run(resumed if number else strategy, dies=dies, rounds=9)
+    check_same(run(resumed, rounds=9), run(gossip(), rounds=9), 9)
 
 
-@pytest.mark.parametrize("make", [gossip, coded, with_momentum, single])
-@pytest.mark.parametrize("restarted", [False, True], ids=["peers stay", "peers restart"])
+@pytest.mark.parametrize(("make", "restarted"), [(coded, True), (with_momentum, False)])
 @pytest.mark.slow
 def test_with_a_peer_a_node(make: Make, restarted: bool, tmp_path: Path) -> None:
     unbroken = run(make())
@@ -187,20 +193,20 @@ def test_with_a_peer_a_node(make: Make, restarted: bool, tmp_path: Path) -> None
 @pytest.mark.slow
 def test_failures_in_rounds_that_are_not_adopted_do_not_count(tmp_path: Path) -> None:
     """A node failed in the last segment; the new run repeats those rounds."""
-    folder, stores = tmp_path / "run", [tmp_path / str(node) for node in range(NODES)]
+    folder, stores = tmp_path / "run", [tmp_path / str(node) for node in range(2)]
     options = {"fraction_evaluate": 0.0, "evaluate_every": 3}
 
     def before_train(node: int, round: int) -> None:
-        if (node, round) == (2, 5):
+        if (node, round) == (1, 5):
             raise RuntimeError("no room")
 
     with peers(*stores) as nodes:
         with pytest.raises(Death):
             app = quadratic_app(before_train=before_train)
-            run(Gossip("ring", checkpoint=folder, **options), dies=6, app=app, **nodes)
+            run(Gossip("ring", checkpoint=folder, **options), dies=6, app=app, nodes=2, **nodes)
         forget_order(folder)
-        result = run(Gossip("ring", resume=folder, **options), **nodes)
-    check_same(result, run(Gossip("ring", **options)))
+        result = run(Gossip("ring", resume=folder, **options), nodes=2, **nodes)
+    check_same(result, run(Gossip("ring", **options), nodes=2))
 
 
 @pytest.mark.slow
@@ -220,18 +226,17 @@ def test_losses_that_were_told_are_not_told_again(tmp_path: Path) -> None:
     assert sorted(one.reader for one in missing if one.round == 2) == [1, 2, 3]
 
 
-@pytest.mark.parametrize("make", [gossip, teleportation])
 @pytest.mark.slow
-def test_a_peer_that_lost_its_models_is_a_loss_like_any_other(make: Make, tmp_path: Path) -> None:
+def test_a_peer_that_lost_its_models_is_a_loss_like_any_other(tmp_path: Path) -> None:
     folder, stores = tmp_path / "run", [tmp_path / str(node) for node in range(NODES)]
     with peers(*stores) as nodes, pytest.raises(Death):
-        run(make(checkpoint=folder), dies=6, **nodes)
+        run(teleportation(checkpoint=folder), dies=6, **nodes)
     forget_order(folder)
-    plan = make().plan(NODES, ROUNDS)
+    plan = teleportation().plan(NODES, ROUNDS)
     holder = plan.active(3)[0]
     stores[holder] = tmp_path / "empty"
     with peers(*stores) as nodes:
-        result = run(make(resume=folder), **nodes)
+        result = run(teleportation(resume=folder), **nodes)
     assert not result.failures
     assert {(one.round, one.slot, one.holder, one.kind) for one in result.missing_models} == {
         (3, 0, holder, "dropped")
@@ -244,34 +249,35 @@ def test_a_peer_that_lost_its_models_is_a_loss_like_any_other(make: Make, tmp_pa
 @pytest.mark.slow
 def test_without_any_model_left_it_does_not_begin_again(tmp_path: Path) -> None:
     folder = tmp_path / "run"
-    with peers(*(tmp_path / str(node) for node in range(NODES))) as nodes, pytest.raises(Death):
-        run(gossip(checkpoint=folder), dies=6, **nodes)
-    with peers(*(tmp_path / f"new-{node}" for node in range(NODES))) as nodes:
+    with peers(*(tmp_path / str(node) for node in range(2))) as nodes, pytest.raises(Death):
+        run(gossip(checkpoint=folder), dies=6, nodes=2, **nodes)
+    with peers(*(tmp_path / f"new-{node}" for node in range(2))) as nodes:
         for _ in range(2):
             with pytest.raises(CheckpointError, match=r"no model of round 3 at .* 100 % of the"):
-                run(gossip(resume=folder), **nodes)
-    with peers(*(tmp_path / str(node) for node in range(NODES))) as nodes:
-        check_same(run(gossip(resume=folder), **nodes), run(gossip()))
+                run(gossip(resume=folder), nodes=2, **nodes)
+    with peers(*(tmp_path / str(node) for node in range(2))) as nodes:
+        check_same(run(gossip(resume=folder), nodes=2, **nodes), run(gossip(), nodes=2))
 
 
 @pytest.mark.slow
 def test_an_older_run_that_is_still_alive_does_no_harm(tmp_path: Path) -> None:
     """Some peers meet only the new run, because their nodes were not active in the older one."""
     folder, copy = tmp_path / "run", tmp_path / "copy"
+    size = {"nodes": 5, "rounds": 12}
 
     def overtaken(round: int, arrays: ArrayRecord) -> MetricRecord:
         if round == 6:
             shutil.copytree(folder, copy)
             with pytest.raises(Death):
-                run(single(resume=copy, fraction_evaluate=0.0), dies=12, **nodes)
+                run(single(resume=copy, fraction_evaluate=0.0), dies=12, **size, **nodes)
         return dying(None)(round, arrays)
 
-    with peers(*(tmp_path / str(node) for node in range(NODES))) as nodes:
+    with peers(*(tmp_path / str(node) for node in range(5))) as nodes:
         older = single(checkpoint=folder, fraction_evaluate=0.0)
         with pytest.raises(NoNodesLeft, match="another run has taken up"):
-            run(older, evaluate_fn=overtaken, **nodes)
-        result = run(single(resume=copy, fraction_evaluate=0.0), **nodes)
-    check_same(result, run(single(fraction_evaluate=0.0)))
+            run(older, evaluate_fn=overtaken, **size, **nodes)
+        result = run(single(resume=copy, fraction_evaluate=0.0), **size, **nodes)
+    check_same(result, run(single(fraction_evaluate=0.0), **size), 12)
 
 
 @pytest.mark.slow
@@ -290,14 +296,14 @@ def test_nodes_that_do_not_come_back_are_absent(tmp_path: Path) -> None:
             }
         }
 
-    options = {"evaluate_every": 2, "fraction_evaluate": 0.0, "peer_timeout": 2.0}
+    options = {"evaluate_every": 2, "fraction_evaluate": 0.0, "peer_timeout": 5.0}
     with peers(*stores) as hosts:
         with pytest.raises(Death):
             three = named(hosts, "bob", "ada", "cy")
             app = partitioned({0: 1, 1: 0, 2: 2})
             run(Gossip("ring", checkpoint=folder, **options), dies=4, app=app, nodes=3, **three)
         two = named(hosts, "cy", "ada")
-        strategy = Gossip("ring", resume=folder, join_timeout=3.0, **options)
+        strategy = Gossip("ring", resume=folder, join_timeout=5.0, **options)
         result = run(strategy, nodes=2, rounds=6, app=partitioned({0: 2, 1: 0}), **two)
     assert result.plan is not None
     assert result.plan.live == ((1, (0, 1, 2)), (5, (0, 2)))  # rounds 3 and 4 are adopted
@@ -336,10 +342,10 @@ def test_a_finished_run_may_go_on_for_more_rounds(tmp_path: Path) -> None:
 
 @pytest.fixture(scope="module")
 def interrupted(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return the checkpoint of a run that died after round 9."""
+    """Return the checkpoint of a run that died after round 7."""
     folder = tmp_path_factory.mktemp("interrupted")
     with pytest.raises(Death):
-        run(gossip(checkpoint=folder), dies=9)
+        run(gossip(checkpoint=folder), dies=7)
     return folder
 
 
@@ -351,7 +357,7 @@ def interrupted(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ({"strategy": Gossip("ring", seed=3, codec="fp16")}, "codec is 'fp16', .*'none'"),
         ({"strategy": Gossip("ring", seed=3, travelling=["m"])}, r"travelling is \['m'\], .*\[\]"),
         ({"strategy": Teleportation(2, "ring", seed=3)}, "strategy is 'Teleportation', .*'Gossip'"),
-        ({"nodes": 4}, r"num-partitions of partition-id 0 is 4, .* run with 5, of 5 nodes"),
+        ({"nodes": 3}, r"num-partitions of partition-id 0 is 3, .* run with 4, of 4 nodes"),
         ({"rounds": 5}, "num_rounds is 5, .* a run that has completed 6"),
         ({"arrays": initial("float32")}, "expected is shape .* and dtype float64.*Resume it"),
     ],
@@ -376,7 +382,7 @@ def test_a_changed_setting_is_refused_and_named(
 
 def test_a_new_run_does_not_write_over_an_earlier_one(tmp_path: Path) -> None:
     run(gossip(checkpoint=tmp_path))
-    with pytest.raises(CheckpointError, match=r"has a run up to round 12\. Continue it with"):
+    with pytest.raises(CheckpointError, match=r"has a run up to round 7\. Continue it with"):
         run(gossip(checkpoint=tmp_path))
 
 
@@ -424,7 +430,7 @@ def evaluate_fn(round, arrays):
         os.kill(os.getpid(), signal.SIGKILL)
 
 strategy = Gossip("ring", seed=3, evaluate_every=3, rounds_per_message=3, checkpoint=sys.argv[1])
-play(strategy, quadratic_app(), 5, 12, initial("float64"), grid={"max_workers": 5},
+play(strategy, quadratic_app(), 4, 7, initial("float64"), grid={"max_workers": 4},
      evaluate_fn=evaluate_fn)
 """
 

@@ -65,10 +65,10 @@ def table(caplog):
 @pytest.mark.slow
 def test_the_history_has_the_rounds_before_the_checkpoint(make, tmp_path):
     with killed_after(2):
-        Project().serve(serverless(make(), checkpoint=tmp_path))
-    theirs = Project().serve(make())
+        Project(2).serve(serverless(make(), checkpoint=tmp_path))
+    theirs = Project(2).serve(make())
     for _ in ("unfinished", "complete"):
-        assert_same_history(Project().serve(serverless(make(), resume=tmp_path)), theirs)
+        assert_same_history(Project(2).serve(serverless(make(), resume=tmp_path)), theirs)
 
 
 def test_metrics_that_cannot_be_stored_are_named_once(tmp_path, caplog):
@@ -86,12 +86,12 @@ def test_the_strategy_aggregates_an_evaluation_that_the_next_segment_brings(is_o
             strategy = serverless(strategy, rounds_per_message=2, **options)
         return project.serve(strategy) if is_old else project.start(strategy)
 
-    with peers(4) as hosts:
+    with peers(2) as hosts:
         with killed_after(2):
-            run(Project(hosts=hosts), checkpoint=tmp_path)
-        resumed = Project(hosts=hosts)
-        ours, theirs = run(resumed, resume=tmp_path), run(Project())
-    assert sum(call[0] == "train" for call in resumed.calls) == 3 * 4
+            run(Project(2, hosts=hosts), checkpoint=tmp_path)
+        resumed = Project(2, hosts=hosts)
+        ours, theirs = run(resumed, resume=tmp_path), run(Project(2))
+    assert sum(call[0] == "train" for call in resumed.calls) == 3 * 2
     if is_old:
         assert_same_history(ours, theirs)
     else:
@@ -106,9 +106,9 @@ def test_the_log_goes_on_where_the_killed_run_has_ended(is_old, tmp_path, caplog
     def run(**options):
         caplog.clear()
         if is_old:
-            Project().serve(serverless(with_callbacks(), **options))
+            Project(2).serve(serverless(with_callbacks(), **options))
         else:
-            Project().start(serverless(FedAvg(), **options), evaluate_fn=lambda *_: {"sum": 1.0})
+            Project(2).start(serverless(FedAvg(), **options), evaluate_fn=lambda *_: {"sum": 1.0})
 
     caplog.set_level("INFO", "flwr")
     with killed_after(2):
@@ -125,10 +125,10 @@ def test_the_log_goes_on_where_the_killed_run_has_ended(is_old, tmp_path, caplog
 def test_the_table_goes_on_with_the_traffic_of_an_unbroken_run(tmp_path, caplog):
     def run(hosts, **options):
         caplog.clear()
-        Project(hosts=hosts).start(serverless(FedAvg(), rounds_per_message=2, **options))
+        Project(2, hosts=hosts).start(serverless(FedAvg(), rounds_per_message=2, **options))
 
     caplog.set_level("INFO", "flwr")
-    with peers(4) as hosts:
+    with peers(2) as hosts:
         run(hosts, checkpoint=tmp_path / "unbroken")
         unbroken = table(caplog)
         with killed_after(2):

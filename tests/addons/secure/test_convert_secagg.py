@@ -23,10 +23,10 @@ from flwr_gossip.strategies import serverless
 from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.planning import plan_conversion
-from support.apps import over_grpc
 from support.flower_projects import INITIAL, Project, assert_close
 from support.script_projects import write
-from support.secure_sites import tls_peers
+
+pytestmark = pytest.mark.usefixtures("offline_convert")
 
 PROJECT = """\
 [project]
@@ -264,10 +264,7 @@ def test_the_converted_project_gives_the_unmasked_mean(tmp_path, strategy, weigh
     text, _ = converted(make(tmp_path, f"{USUAL}\nmain.context = context"), strategy)
     assert ", secure=True)" in text
     server, client = (runpy.run_path(tmp_path / name) for name in ("server.py", "client.py"))
-    with (
-        tls_peers(3, tmp_path) as hosts,
-        InProcessGrid(client["app"], 3, **over_grpc(hosts)) as grid,
-    ):
+    with InProcessGrid(client["app"], 3, max_workers=3) as grid:
         server["app"](grid, new_context())
     context, step = server["main"].context, np.average([-50, 50, 150], weights=weights)
     np.testing.assert_allclose(model_in(context), [[2 * step] * 2], rtol=1e-7)

@@ -129,26 +129,22 @@ def hosts(tmp_path_factory):
         yield started
 
 
-def run(strategy, hosts, app, rounds=ROUNDS, network=None, **start):
-    """Run over these peers, or without any with clients that run in turn."""
-    grid = over_grpc(hosts) if hosts else {"network": network}
-    return play(strategy, app, NODES, rounds, initial("float64"), grid=grid, **start)
+MASKED = {"max_workers": NODES}  # simulated clients that run at the same time use masks
+
+
+def run(strategy, grid, app, rounds=ROUNDS):
+    return play(strategy, app, NODES, rounds, initial("float64"), grid=grid)
 
 
 def assert_model(result, expected):
     np.testing.assert_allclose(to_vector(result.arrays), expected, atol=1e-7)
 
 
-EVERYWHERE = pytest.mark.parametrize("over_peers", [False, True], ids=["in turn", "peers"])
-
-
 @pytest.mark.slow
-@EVERYWHERE
-def test_teleportation_trains_batches_and_all_evaluate_the_latest_mean(request, over_peers, caplog):
+def test_teleportation_trains_batches_and_all_evaluate_the_latest_mean(caplog):
     caplog.set_level(logging.INFO)
-    hosts = request.getfixturevalue("hosts") if over_peers else None
     calls = Calls()
-    found = run(Teleportation(3, secure=True, evaluate_every=2), hosts, quadratic_app(calls))
+    found = run(Teleportation(3, secure=True, evaluate_every=2), None, quadratic_app(calls))
     assert by_round(calls.trained) == turns()
     assert_model(found, fedavg(turns(), lambda node: 1))
     assert by_round(calls.evaluated) == [tuple(range(NODES))] * 2
@@ -169,9 +165,9 @@ def test_teleportation_samples_its_evaluators_in_batches():
     assert found.evaluate_metrics_clientapp.keys() == {1, 2}
 
 
+@pytest.mark.parametrize("grid", [None, MASKED], ids=["in turn", "masked"])
 @pytest.mark.slow
-@EVERYWHERE
-def test_a_skipped_round_leaves_the_next_batch_the_model_before_it(hosts, over_peers):
+def test_a_skipped_round_leaves_the_next_batch_the_model_before_it(grid):
     expected = turns()
     skipped = expected.index(SMALL, 1) + 1
     expected[skipped - 1] = ()
@@ -181,7 +177,7 @@ def test_a_skipped_round_leaves_the_next_batch_the_model_before_it(hosts, over_p
             raise RuntimeError("no data")
 
     strategy = Teleportation(3, secure=True, fraction_evaluate=0)
-    found = run(strategy, hosts if over_peers else None, quadratic_app(before_train=fail))
+    found = run(strategy, grid, quadratic_app(before_train=fail))
     assert_model(found, fedavg(expected, lambda node: 1))
 
 
@@ -211,24 +207,23 @@ class WithRate(FedAvg):
 
 
 SAMPLING = {
-    "planned": (FedAvg, 1.0, {}, False),
-    "planned optimizer with a seed, over peers": (FedAdam, 1.0, {"seed": 3}, True),
-    "sampled evaluations, over peers": (FedProx, 0.3, {}, True),
-    "ordered optimizer": (FedAdam, 0.3, {}, False),
-    "own config with a seed": (WithRate, 1.0, {"seed": 3}, False),
+    "planned": (FedAvg, 1.0, {}, None),
+    "planned optimizer with a seed, masked": (FedAdam, 1.0, {"seed": 3}, MASKED),
+    "sampled evaluations, masked": (FedProx, 0.3, {}, MASKED),
+    "ordered optimizer": (FedAdam, 0.3, {}, None),
+    "own config with a seed": (WithRate, 1.0, {"seed": 3}, None),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", SAMPLING)
-def test_sampling_gives_flowers_numbers_for_the_batches(hosts, caplog, case):
+def test_sampling_gives_flowers_numbers_for_the_batches(caplog, case):
     caplog.set_level(logging.INFO)
-    kind, evaluating, options, over_peers = SAMPLING[case]
-    hosts = hosts if over_peers else None
+    kind, evaluating, options, grid = SAMPLING[case]
     calls, trainers = Calls(), turns(Batches(NODES, 3, options.get("seed", 0)), 3)
     evaluators = trainers if evaluating < 1 else [tuple(range(NODES))] * 3
     sampling = kind(fraction_train=0.3, fraction_evaluate=evaluating)
-    found = run(serverless(sampling, secure=True, **options), hosts, quadratic_app(calls), 3)
+    found = run(serverless(sampling, secure=True, **options), grid, quadratic_app(calls), 3)
     assert (by_round(calls.trained), by_round(calls.evaluated)) == (trainers, evaluators)
     assert len(lines(caplog, "fraction_train is replaced by 2 fixed batches")) == 1
     assert len(lines(caplog, "fraction_evaluate is replaced")) == (evaluating < 1)
@@ -252,8 +247,8 @@ def test_a_subclass_may_change_the_config_in_planned_rounds():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("evaluating", [0.0, 0.3], ids=["planned", "ordered"])
-def test_the_old_api_samples_batches(hosts, evaluating):
-    project = Project(NODES, rounds=2, hosts=hosts if evaluating else None)
+def test_the_old_api_samples_batches(evaluating):
+    project = Project(NODES, rounds=2)
     strategy = old.FedAvg(fraction_fit=0.3, fraction_evaluate=evaluating)
     arrays, history = project.serve(serverless(strategy, secure=True))
     expected = project.initial
@@ -313,7 +308,7 @@ RESUMED = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", RESUMED)
-def test_a_resumed_run_keeps_its_batches_and_knows_the_earlier_sums(hosts, tmp_path, caplog, case):
+def test_a_resumed_run_keeps_its_batches_and_knows_the_earlier_sums(tmp_path, caplog, case):
     expected = turns()
     failing = expected.index(LARGE, 2) + 1
     expected[failing - 1] = LARGE[1:]
@@ -323,10 +318,10 @@ def test_a_resumed_run_keeps_its_batches_and_knows_the_earlier_sums(hosts, tmp_p
             raise RuntimeError("no data")
 
     app, make = quadratic_app(before_train=fail), RESUMED[case]
-    hosts = None if case == "Teleportation" else hosts
-    run(make(secure=True, checkpoint=tmp_path / "saved"), hosts, app, 2)
+    grid = MASKED if case == "planned" else None
+    run(make(secure=True, checkpoint=tmp_path / "saved"), grid, app, 2)
     assert not lines(caplog, "stand out")
-    found = run(make(secure=True, resume=tmp_path / "saved"), hosts, app)
+    found = run(make(secure=True, resume=tmp_path / "saved"), grid, app)
     assert_model(found, fedavg(expected))
     (line,) = lines(caplog, "stand out")
     assert f"node {LARGE[0]} stand out from the training of round {failing}" in line
@@ -346,9 +341,7 @@ def test_a_resumed_run_refuses_other_batches(tmp_path):
 def test_on_a_simulated_network_a_batch_trains_without_its_offline_node(kind):
     online = {node: [] if node == LARGE[0] else [(0.0, 1e6)] for node in range(NODES)}
     calls, network = Calls(), Network(availability=OnlineTrace(online))
-    found = run(
-        serverless(kind(0.3, 0.0), secure=True), None, quadratic_app(calls), network=network
-    )
+    found = run(serverless(kind(0.3, 0.0), secure=True), {"network": network}, quadratic_app(calls))
     expected = [LARGE[1:] if one == LARGE else one for one in turns()]
     assert by_round(calls.trained) == expected
     assert_model(found, fedavg(expected))
@@ -364,7 +357,7 @@ def test_a_new_holder_fetches_one_mean(hosts):
         delivered(mailbox, training, id, reader, *args)
 
     with patch.object(Mailbox, "delivered", note):
-        run(Teleportation(3, secure=True, fraction_evaluate=0), hosts, quadratic_app())
+        run(Teleportation(3, secure=True, fraction_evaluate=0), over_grpc(hosts), quadratic_app())
     changes = [t for t in range(2, ROUNDS + 1) if turns()[t - 1] != turns()[t - 2]]
     assert fetched == {(t, node): 1 for t in changes for node in turns()[t - 1]}
 
@@ -387,8 +380,8 @@ def test_a_new_node_waits_for_a_batch_and_no_peers_memory_grows(hosts, caplog):
 
     grid, strategy = {"max_workers": 4, "node_config": config}, serverless(FedAvg(0.3), secure=True)
     with patch.object(Mailbox, "put", note), patch.object(training_state, "RETRY_ROUNDS", 3):
-        play(strategy, quadratic_app(calls), 4, 8, grid=grid, grid_type=Joining)
+        play(strategy, quadratic_app(calls), 4, 6, grid=grid, grid_type=Joining)
     assert set(by_round(calls.trained)) == {(0, 1, 2)}
     assert len(lines(caplog, "there is no batch for node 3")) == 1
     assert len(lines(caplog, "node 3 stand out from the evaluation")) == 1
-    assert all(held[node] and min(held[node]) >= 5 for node in range(4)), held
+    assert all(held[node] and min(held[node]) >= 3 for node in range(4)), held

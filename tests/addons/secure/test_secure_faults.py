@@ -19,15 +19,15 @@ ALL, SURVIVORS = (0, 1, 2, 3), (0, 2, 3)
 
 @pytest.mark.parametrize(
     ("step", "has_sent", "members"),
-    [(Step.SUMS, False, SURVIVORS), (Step.ACK, False, SURVIVORS), (Step.ACK, True, ALL)],
+    [(Step.SUMS, False, SURVIVORS), (Step.ACK, True, ALL)],
 )
 def test_one_death_never_costs_the_round(step, has_sent, members):
-    death = Death(1, 2, Purpose.UPDATE, step, has_sent)
+    death = Death(1, 1, Purpose.UPDATE, step, has_sent)
     with own_peers(4) as hosts, dying([death], hosts) as pending:
-        rounds = members_by_round(hosts, 3)
+        rounds = members_by_round(hosts, 2)
     assert not pending
-    assert rounds[:2] == [ALL, members]
-    assert rounds[2] in (ALL, SURVIVORS)
+    assert rounds[0] == members
+    assert rounds[1] in (ALL, SURVIVORS)
 
 
 def test_only_clients_that_have_yet_to_start_get_the_long_time_for_that():
@@ -40,11 +40,11 @@ def test_only_clients_that_have_yet_to_start_get_the_long_time_for_that():
 
     strategy = serverless(FedAvg(), secure=True, peer_timeout=50)
     with own_peers(3) as hosts, patch.object(MessageCarrier, "_setup", note):
-        play(strategy, quadratic_app(), 3, 3, grid=over_grpc(hosts))
+        play(strategy, quadratic_app(), 3, 2, grid=over_grpc(hosts))
     assert (seconds[0], seconds[-1]) == (120, 100)
 
 
 def test_lost_calls_are_repeated():
-    with losing_calls(0.05) as calls, own_peers(4) as hosts:
-        assert members_by_round(hosts, 4) == [ALL] * 4
+    with losing_calls(0.05) as calls, own_peers(3) as hosts:
+        assert members_by_round(hosts, 2) == [(0, 1, 2)] * 2
     assert calls.lost

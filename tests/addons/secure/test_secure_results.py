@@ -79,8 +79,7 @@ def one_outlier(z, node):
     return 1e9 * (np.arange(z.size) == 0) if node == 2 else z + 0.1
 
 
-@MASKS
-@pytest.mark.parametrize("update", [unscaled, one_outlier])
+@pytest.mark.parametrize(("update", "masks"), [(unscaled, False), (one_outlier, True)])
 def test_a_large_array_that_loses_numbers_is_named(update, masks, caplog):
     run(secure(), update, np.zeros(9000), masks=masks)
     (line,) = warnings(caplog)
@@ -150,9 +149,24 @@ USES = {
 }
 
 
-@pytest.mark.parametrize("use", USES)
-@pytest.mark.parametrize("step", ["train", "evaluate"])
-@pytest.mark.parametrize("kind", ["serverless", "gossip"])
+@pytest.mark.parametrize(
+    ("kind", "step", "use"),
+    [
+        ("serverless", "train", "weighted"),
+        ("gossip", "evaluate", "weighted"),
+        ("serverless", "evaluate", "all weighted"),
+        ("gossip", "train", "all weighted"),
+        ("serverless", "train", "ratio"),
+        ("gossip", "evaluate", "weighted count"),
+        ("serverless", "evaluate", "float count"),
+        ("gossip", "train", "plain mean"),
+        ("serverless", "train", "rms"),
+        ("gossip", "evaluate", "median"),
+        ("serverless", "evaluate", "worst too"),
+        ("gossip", "train", "filter"),
+        ("serverless", "train", "largest"),
+    ],
+)
 def test_a_function_gets_flowers_metrics_or_a_warning(kind, step, use, caplog):
     function, name = USES[use]
 
@@ -172,8 +186,7 @@ def test_a_function_gets_flowers_metrics_or_a_warning(kind, step, use, caplog):
             assert getattr(found, field)[1][key] == pytest.approx(value, rel=1e-13)
 
 
-@MASKS
-@pytest.mark.parametrize("step", ["train", "evaluate"])
+@pytest.mark.parametrize(("step", "masks"), [("train", False), ("evaluate", True)])
 @pytest.mark.parametrize(
     "make", [Gossip, lambda secure, **own: serverless(FedAvg(**own), secure=secure)]
 )

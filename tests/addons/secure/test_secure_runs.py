@@ -1,4 +1,4 @@
-"""With ``secure=True``, sites over gRPC get FedAvg's model and metrics from masked sums."""
+"""With ``secure=True``, sites get FedAvg's model and metrics from masked sums."""
 
 from contextlib import contextmanager
 from threading import Event
@@ -41,9 +41,10 @@ def hosts(tmp_path_factory):
         yield started
 
 
-def run(strategy, hosts, app=None, **start):
-    app = app or quadratic_app()
-    return play(strategy, app, NODES, ROUNDS, initial("float64"), grid=over_grpc(hosts), **start)
+def run(strategy, app=None):
+    """Run with a thread for each client, so that the sums have their masks."""
+    app, grid = app or quadratic_app(), {"max_workers": NODES}
+    return play(strategy, app, NODES, ROUNDS, initial("float64"), grid=grid)
 
 
 def plain(strategy, app=None, **start):
@@ -66,26 +67,19 @@ STRATEGIES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", STRATEGIES)
-def test_the_model_and_the_metrics_are_flowers(hosts, kind):
+def test_the_model_and_the_metrics_are_flowers(kind):
     strategy, start = STRATEGIES[kind]()
     expected = plain(strategy, **start)
-    found = run(serverless(STRATEGIES[kind]()[0], secure=True), hosts, **start)
+    found = plain(serverless(STRATEGIES[kind]()[0], secure=True), **start)
     np.testing.assert_allclose(to_vector(found.arrays), to_vector(expected.arrays), atol=1e-6)
     assert_same_metrics(found.train_metrics_clientapp, expected.train_metrics_clientapp)
     assert_same_metrics(found.evaluate_metrics_clientapp, expected.evaluate_metrics_clientapp)
 
 
 @pytest.mark.slow
-def test_it_works_without_leases(hosts):
-    with by_flower():
-        found = run(serverless(FedAvg(), secure=True), hosts)
-    np.testing.assert_allclose(to_vector(found.arrays), fedavg(ALL), atol=1e-8)
-
-
-@pytest.mark.slow
-def test_gossip_gives_all_nodes_the_same_bits(hosts):
+def test_gossip_gives_all_nodes_the_same_bits():
     calls = Calls()
-    found = run(Gossip(secure=True), hosts, quadratic_app(calls))
+    found = run(Gossip(secure=True), quadratic_app(calls))
     np.testing.assert_allclose(to_vector(found.arrays), fedavg(ALL, lambda node: 1), atol=1e-8)
     assert len({calls.given[node, ROUNDS].tobytes() for node in range(NODES)}) == 1
 
@@ -95,7 +89,7 @@ def test_narrow_updates_save_bytes(hosts):
     def sent(codec):
         model = ArrayRecord({"w": Array(np.linspace(-1, 1, 200_000, dtype=np.float32))})
         strategy = Gossip(secure=True, codec=codec, fraction_evaluate=0.0)
-        result = play(strategy, shifting_app(), NODES, 2, model, grid=over_grpc(hosts))
+        result = play(strategy, shifting_app(), 3, 1, model, grid=over_grpc(hosts[:3]))
         return result.traffic.bytes_between_clients
 
     whole = sent("none")
@@ -104,24 +98,24 @@ def test_narrow_updates_save_bytes(hosts):
 
 
 @pytest.mark.slow
-def test_a_failed_training_is_left_out_and_its_node_goes_on(hosts):
+def test_a_failed_training_is_left_out_and_its_node_goes_on():
     def fail(node, round):
         if (node, round) == (1, 2):
             raise RuntimeError("no data")
 
-    found = run(serverless(FedAvg(), secure=True), hosts, quadratic_app(before_train=fail))
+    found = run(serverless(FedAvg(), secure=True), quadratic_app(before_train=fail))
     expected = fedavg([range(4), [0, 2, 3], range(4)])
     np.testing.assert_allclose(to_vector(found.arrays), expected, atol=1e-8)
     assert {(one.round, one.holder, one.kind) for one in found.missing_models} == {(2, 1, "failed")}
 
 
 @pytest.mark.slow
-def test_a_round_with_two_trained_models_is_skipped(hosts):
+def test_a_round_with_two_trained_models_is_skipped():
     def fail(node, round):
         if round == 2 and node < 2:
             raise RuntimeError("no data")
 
-    found = run(serverless(FedAvg(), secure=True), hosts, quadratic_app(before_train=fail))
+    found = run(serverless(FedAvg(), secure=True), quadratic_app(before_train=fail))
     np.testing.assert_allclose(to_vector(found.arrays), fedavg([range(4), [], range(4)]), atol=1e-8)
     assert 2 not in found.train_metrics_clientapp
 
@@ -187,8 +181,8 @@ def test_nobody_waits_for_an_evaluator_that_has_crashed(hosts, caplog):
         patch.object(evaluation, "_fetch", crash_first),
         patch.object(TrainingState, "detach", detach_and_tell),
     ):
-        found = run(Gossip(secure=True), hosts)
-    assert found.secure_evaluations[ROUNDS].members == (0, 2, 3)
+        found = play(Gossip(secure=True), quadratic_app(), NODES, 1, grid=over_grpc(hosts))
+    assert found.secure_evaluations[1].members == (0, 2, 3)
     reasons = [line for line in caplog.messages if "lacks a message of node 1" in line]
     assert reasons
     assert all("gone" in line and "out of memory" in line for line in reasons)

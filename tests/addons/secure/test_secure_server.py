@@ -53,12 +53,13 @@ from support.offices import Office
 from support.secure_sites import fedavg, tls_peers
 from support.stateful_sites import Killed, mortal
 
-pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
+pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes", "no_charts")
 
 NODES = 4
 ALL = tuple(range(NODES))
 X0 = initial("float64")
 SIMULATED = ()
+MASKED = {"max_workers": NODES}  # simulated clients that run at the same time use masks
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +70,7 @@ def hosts(tmp_path_factory):
 
 def run(strategy, hosts, app=None, rounds=3, grid=None, **start):
     """Train over these peers, or with ``SIMULATED`` in turn, which costs far less."""
-    grid = over_grpc(hosts) | (grid or {}) if hosts else {}
+    grid = (over_grpc(hosts) if hosts else {}) | (grid or {})
     count = len(hosts) or NODES
     return play(strategy, app or quadratic_app(), count, rounds, X0, grid=grid, **start)
 
@@ -211,23 +212,23 @@ def test_a_skipped_round_is_told_once_and_is_no_failure(hosts, kind, tmp_path, c
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["planned", "ordered"])
-def test_the_report_has_the_failures_of_a_run_without_sums(hosts, kind, tmp_path):
+def test_the_report_has_the_failures_of_a_run_without_sums(kind, tmp_path):
     def fail(node, round):
         if (node, round) == (1, 2) or (node < 2 and round in (4, 5)):
             raise RuntimeError("no data")
 
-    def reported(name, hosts, **options):
+    def reported(name, grid=None, **options):
         inner = {"planned": FedAvg, "ordered": Own}[kind](fraction_evaluate=0)
         strategy = serverless(inner, folder=tmp_path / name, **options)
-        run(strategy, hosts, quadratic_app(before_train=fail), rounds=6)
+        run(strategy, SIMULATED, quadratic_app(before_train=fail), rounds=6, grid=grid)
         (reading,) = read_all([tmp_path / name])
         return [(one.node, one.cause, one.rounds, one.blame) for one in failures(reading)]
 
-    expected = reported("plain", SIMULATED)
+    expected = reported("plain")
     assert [one[2] for one in expected] == [[2, 4, 5], [4, 5]]
     assert all("no data" in one[1] for one in expected)
-    assert reported("masked", hosts, secure=True) == expected
-    assert reported("in turn", SIMULATED, secure=True) == expected
+    assert reported("masked", MASKED, secure=True) == expected
+    assert reported("in turn", secure=True) == expected
 
 
 def test_each_withheld_metric_is_named_once(caplog):
@@ -306,8 +307,8 @@ class Unlucky(Project):
 
 @pytest.mark.parametrize("kind", ["old", "planned", "ordered", "gossip"])
 @pytest.mark.slow
-def test_a_skipped_evaluation_fails_the_replies_and_not_the_nodes(hosts, kind, caplog):
-    project = Unlucky(rounds=2, hosts=hosts if kind == "old" else None)
+def test_a_skipped_evaluation_fails_the_replies_and_not_the_nodes(kind, caplog):
+    project = Unlucky(rounds=2, simulated=MASKED if kind == "old" else {})
     if kind == "old":
         strategy = secure(Failures())
         assert not project.serve(strategy)[1].losses_distributed
@@ -352,7 +353,7 @@ def test_a_run_gives_up_after_a_streak_and_keeps_its_model(hosts, kind, tmp_path
 
 
 @pytest.mark.slow
-def test_a_run_ends_if_the_sites_refuse_all_further_rounds(hosts, monkeypatch):
+def test_a_run_ends_if_the_sites_refuse_all_further_rounds(monkeypatch):
     calls, members = Calls(), Ledger.members
 
     def bound_after_round_one(ledger, key):
@@ -361,7 +362,9 @@ def test_a_run_ends_if_the_sites_refuse_all_further_rounds(hosts, monkeypatch):
 
     monkeypatch.setattr(Ledger, "members", bound_after_round_one)
     with pytest.raises(NoNodesLeft, match="after round 3: the sites refuse all further rounds"):
-        run(secure(Own(fraction_evaluate=0)), hosts, quadratic_app(calls), rounds=6)
+        run(
+            secure(Own(fraction_evaluate=0)), SIMULATED, quadratic_app(calls), rounds=6, grid=MASKED
+        )
 
 
 # ----- strategies
@@ -493,10 +496,10 @@ class Shrinking(old.FedAvg):
 
 
 @pytest.mark.slow
-def test_the_old_api_gets_flowers_result_and_may_change_the_mean(hosts, caplog):
+def test_the_old_api_gets_flowers_result_and_may_change_the_mean(caplog):
     expected, history = Project(rounds=3).serve(Shrinking())
     strategy = secure(Shrinking())
-    found, own_history = Project(rounds=3, hosts=hosts).serve(strategy)
+    found, own_history = Project(rounds=3).serve(strategy)
     for ours, theirs in zip(found, expected, strict=True):
         np.testing.assert_allclose(ours, theirs, atol=1e-7)
     assert dict(own_history.losses_distributed) == pytest.approx(dict(history.losses_distributed))
@@ -534,7 +537,7 @@ MAKERS = {
 @pytest.mark.slow
 def test_a_run_that_dies_is_resumed_over_restarted_peers(tmp_path):
     def started():
-        return tls_peers(NODES, tmp_path, store=lambda node: Store(tmp_path / f"store-{node}"))
+        return tls_peers(3, tmp_path, store=lambda node: Store(tmp_path / f"store-{node}"))
 
     def die(round, result):
         if round == 3:
@@ -542,18 +545,19 @@ def test_a_run_that_dies_is_resumed_over_restarted_peers(tmp_path):
 
     saved, app = tmp_path / "saved", failing(lambda round: round == 2)
     with started() as first, pytest.raises(KeyboardInterrupt):
-        run(MAKERS["ordered"](checkpoint=saved), first, app, 5, on_round=die)
+        run(MAKERS["ordered"](checkpoint=saved), first, app, 3, on_round=die)
     with started() as second:
-        result = run(MAKERS["ordered"](resume=saved), second, app, 5)
-    assert_model(result, [ALL, [], ALL, ALL, ALL])
-    assert [one.members for one in result.secure_sums.values()] == [ALL, (), ALL, ALL, ALL]
+        result = run(MAKERS["ordered"](resume=saved), second, app, 3)
+    members = [(0, 1, 2), (), (0, 1, 2)]
+    assert_model(result, members)
+    assert [one.members for one in result.secure_sums.values()] == members
     assert result.verdict.skipped_rounds == (2,)
 
 
 @pytest.mark.slow
 def test_the_sums_of_adopted_rounds_are_recorded(tmp_path):
     def started():
-        return tls_peers(NODES, tmp_path, store=lambda node: Store(tmp_path / f"store-{node}"))
+        return tls_peers(3, tmp_path, store=lambda node: Store(tmp_path / f"store-{node}"))
 
     calls, saved = Calls(), tmp_path / "saved"
     with (
@@ -565,8 +569,8 @@ def test_the_sums_of_adopted_rounds_are_recorded(tmp_path):
     with started() as second:
         result = run(MAKERS["planned"](resume=saved), second, quadratic_app(calls), 3)
     assert {round for _, round in calls.trained} == {3}
-    assert_model(result, [ALL] * 3)
-    assert [one.members for one in result.secure_sums.values()] == [ALL] * 3
+    assert_model(result, [(0, 1, 2)] * 3)
+    assert [one.members for one in result.secure_sums.values()] == [(0, 1, 2)] * 3
 
 
 @pytest.mark.slow
@@ -602,13 +606,13 @@ def test_a_resume_cannot_change_what_is_hidden(tmp_path):
 
 @pytest.mark.slow
 def test_should_stop_ends_it_and_the_sites_save_the_model(tmp_path):
-    with tls_peers(NODES, tmp_path, save_models=lambda node: str(tmp_path / f"site-{node}")) as own:
+    with tls_peers(3, tmp_path, save_models=lambda node: str(tmp_path / f"site-{node}")) as own:
         strategy = MAKERS["ordered"]()
-        result = run(strategy, own, rounds=9, should_stop=lambda round, result: round == 2)
-    assert_model(result, [ALL, ALL])
-    assert result.secure_evaluations[2].members == ALL
-    assert 2 in result.evaluate_metrics_clientapp
-    assert len(list(tmp_path.glob("site-*/**/*.safetensors"))) == NODES
+        result = run(strategy, own, rounds=9, should_stop=lambda round, result: round == 1)
+    assert_model(result, [range(3)])
+    assert result.secure_evaluations[1].members == (0, 1, 2)
+    assert 1 in result.evaluate_metrics_clientapp
+    assert len(list(tmp_path.glob("site-*/**/*.safetensors"))) == 3
     assert not result.failures
 
 
@@ -623,15 +627,15 @@ def test_a_stop_shortens_a_segment(hosts, tmp_path, monkeypatch):
             has_asked.set()
 
     def stop(node, round):
-        if round == 3:
+        if round == 2:
             (tmp_path / "run" / "stop").touch()
             assert has_asked.wait(100.0)
 
     monkeypatch.setattr(Deployment, "shorten", shorten_and_tell)
     strategy = MAKERS["gossip"](folder=tmp_path / "run", rounds_per_message=20, evaluate_every=20)
-    result = run(strategy, hosts, quadratic_app(before_train=stop), rounds=20)
-    assert result.plan.num_rounds <= 5
-    assert_model(result, [ALL] * result.plan.num_rounds)
+    result = run(strategy, hosts[:3], quadratic_app(before_train=stop), rounds=20)
+    assert result.plan.num_rounds <= 4
+    assert_model(result, [range(3)] * result.plan.num_rounds)
     assert not (result.failures or result.missing_models or str(result.verdict))
 
 

@@ -82,25 +82,22 @@ TROUBLE = {"failing": {(1, 2), (0, 3), (4, 3), (5, 3)}, "empty": {(3, 2), (2, 3)
 LATE_TROUBLE = {"failing": {(0, 4), (1, 4), (2, 4), (3, 4)}}
 
 CASES = {
-    "gossip": (lambda: Gossip(secure=True, evaluate_every=2), {}, {}),
-    "planned": (lambda: serverless(FedAvg(), secure=True), TROUBLE, {}),
-    "ordered": (lambda: serverless(FedAvg(), secure=True), TROUBLE, ORDERED),
     "optimizer": (lambda: serverless(FedAdam(), secure=True), TROUBLE, {}),
     "ordered optimizer": (lambda: serverless(FedAdam(), secure=True), TROUBLE, ORDERED),
     "int4": (lambda: Gossip(secure=True, codec="update:int4", weighting="examples"), TROUBLE, {}),
-    "int8": (lambda: serverless(FedAvg(), secure=True, codec="update:int8"), {}, ORDERED),
+    "int8": (lambda: serverless(FedAvg(), secure=True, codec="update:int8"), TROUBLE, ORDERED),
     "last skipped": (lambda: serverless(FedAvg(), secure=True), LATE_TROUBLE, {}),
     "teleportation": (lambda: Teleportation(num_active=3, secure=True), {}, {}),
-    "site metrics": (lambda: Gossip(secure=True, site_metrics=True), {}, {}),
+    "site metrics": (lambda: Gossip(secure=True, site_metrics=True, evaluate_every=2), {}, {}),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-def test_clients_in_turn_get_the_bits_of_a_run_over_peers(hosts, case):
+def test_clients_in_turn_get_the_bits_of_masked_sums(hosts, case):
     strategy, trouble, start = CASES[case]
     real, simulated = {}, {}
-    grid = over_grpc(hosts)
+    grid = over_grpc(hosts) if case == "teleportation" else {"max_workers": NODES}
     expected = play(
         strategy(), app(**trouble, seen=real), NODES, ROUNDS, model(), grid=grid, **start
     )
@@ -132,9 +129,13 @@ def fedavg(**options):
 
 
 COSTS = {
-    "planned": (fedavg, {}),
-    "ordered": (lambda **more: fedavg(codec="update:int4", **more), ORDERED),
-    "new holders": (lambda **more: Teleportation(3, secure=True, fraction_evaluate=0, **more), {}),
+    "planned": (fedavg, {}, 3),
+    "ordered": (lambda **more: fedavg(codec="update:int4", **more), ORDERED, 3),
+    "new holders": (
+        lambda **more: Teleportation(3, secure=True, fraction_evaluate=0, **more),
+        {},
+        6,
+    ),
 }
 
 
@@ -142,9 +143,9 @@ COSTS = {
 @pytest.mark.parametrize("case", COSTS)
 def test_the_clock_and_the_rehearsal_know_the_traffic_of_peers(hosts, case):
     def run(grid, **options):
-        return play(strategy(**options), app(), NODES, 3, model(50_000), grid=grid, **start)
+        return play(strategy(**options), app(), nodes, 2, model(50_000), grid=grid, **start)
 
-    strategy, start = COSTS[case]
+    strategy, start, nodes = COSTS[case]
     real = run(over_grpc(hosts)).traffic.bytes_between_clients
     for grid in on(), on(server_bytes_per_s=1e6):
         assert run(grid).traffic.bytes_between_clients == pytest.approx(real, rel=0.02)

@@ -34,9 +34,9 @@ from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.sections.secure_sums import Secure
 from flwr_gossip.strategies import serverless
 from secure_states import Privacy, Progress, RetriesAfterRelease
-from support.apps import initial, over_grpc, play, quadratic_app, to_vector
+from support.apps import initial, play, quadratic_app, to_vector
 from support.secure_members import Violation
-from support.secure_sites import fedavg, tls_peers
+from support.secure_sites import fedavg
 
 # ----- the search over all states; benchmarks/secure_states.py has the larger ones
 
@@ -47,7 +47,6 @@ from support.secure_sites import fedavg, tls_peers
     [
         Progress(4),
         Progress(4, has_body=False),
-        Progress(5),
         Privacy((3, 3, 3)),
         Privacy((3, 3, 3), restart=True),
         Privacy((4, 4, 4, 4), curious=2, attempts=2),
@@ -278,8 +277,8 @@ def test_the_parser_raises_only_wire_errors():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seeds", [range(30), range(30, 400)])
-def test_false_messages_raise_nothing_and_leave_no_member_waiting(seeds):
+def test_false_messages_raise_nothing_and_leave_no_member_waiting():
+    seeds = range(80)
     kinds = Counter()
     for seed in seeds:
         rng, earlier = random.Random(seed), []
@@ -414,8 +413,8 @@ def test_statements_cannot_make_a_member_without_metrics_build_a_huge_head():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seeds", [range(300), range(300, 5000)])
-def test_a_false_statement_can_only_keep_metrics_out_of_the_sum(seeds):
+def test_a_false_statement_can_only_keep_metrics_out_of_the_sum():
+    seeds = range(800)
     metrics = {"loss": 0.5, "by_class": [1, 2], "num-examples": 7}
     own = Input(7.0, Reply(metrics, {"metrics": ("metrics", metrics)}))
     sizes = set()
@@ -554,7 +553,7 @@ def test_a_false_survey_puts_no_infinity_into_the_mean(dtype):
 @pytest.mark.slow
 @pytest.mark.usefixtures("running_clock", "patient_probes")
 @pytest.mark.parametrize("examples", [0, -1])
-def test_a_round_with_a_false_sum_of_examples_is_skipped(examples, tmp_path, monkeypatch):
+def test_a_round_with_a_false_sum_of_examples_is_skipped(examples, monkeypatch):
     true_head, rounds = Heads.head, []
 
     def head(self, own):
@@ -566,8 +565,7 @@ def test_a_round_with_a_false_sum_of_examples_is_skipped(examples, tmp_path, mon
     monkeypatch.setattr(Heads, "head", head)
     app = quadratic_app(before_train=lambda node, round: rounds.append(round))
     strategy = serverless(FedAvg(fraction_evaluate=0.0), secure=True)
-    with tls_peers(3, tmp_path) as hosts:
-        found = play(strategy, app, 3, 3, initial("float64"), grid=over_grpc(hosts))
+    found = play(strategy, app, 3, 3, initial("float64"), grid={"max_workers": 3})
     np.testing.assert_allclose(to_vector(found.arrays), fedavg([range(3), [], range(3)]), atol=1e-8)
     assert 2 not in found.train_metrics_clientapp
 

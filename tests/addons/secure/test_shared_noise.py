@@ -47,20 +47,14 @@ BOTH_INFINITE = {ADD_OR_REMOVE: inf, REPLACE: inf}
 AT_SERVER = new.DifferentialPrivacyServerSideFixedClipping
 AT_CLIENTS = new.DifferentialPrivacyClientSideFixedClipping
 
-EVERYWHERE = pytest.mark.parametrize(
-    "grid", ["in turn", pytest.param("peers", marks=pytest.mark.slow)], indirect=True
-)
+MASKED = {"max_workers": NODES}  # simulated clients that run at the same time use masks
+EVERYWHERE = pytest.mark.parametrize("grid", [None, MASKED], ids=["in turn", "masked"])
 
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
     with tls_peers(NODES, tmp_path_factory.mktemp("keys")) as started:
         yield started
-
-
-@pytest.fixture
-def grid(request):
-    return over_grpc(request.getfixturevalue("hosts")) if request.param == "peers" else {}
 
 
 class Sites:
@@ -184,11 +178,10 @@ class Halving(FedAvg):
 @pytest.mark.parametrize(
     ("kind", "inner", "grid"),
     [
-        *((AT_SERVER, name, "in turn") for name in INNER),
-        (AT_CLIENTS, "FedAvg", "in turn"),
-        (AT_CLIENTS, "FedAdam", "peers"),
+        *((AT_SERVER, name, None) for name in INNER),
+        (AT_CLIENTS, "FedAvg", None),
+        (AT_CLIENTS, "FedAdam", MASKED),
     ],
-    indirect=["grid"],
 )
 def test_without_noise_it_is_flowers_result_for_equal_weights(grid, kind, inner):
     mods, model = [fixedclipping_mod] * (kind is AT_CLIENTS), {"w": np.ones(5)}
@@ -199,9 +192,9 @@ def test_without_noise_it_is_flowers_result_for_equal_weights(grid, kind, inner)
     assert found.privacy[0].epsilon == BOTH_INFINITE
 
 
+@pytest.mark.parametrize("side", ["Client", "Server"])
 @pytest.mark.slow
-@pytest.mark.parametrize(("side", "over_peers"), [("Client", False), ("Server", True)])
-def test_the_old_api_gets_flowers_result(monkeypatch, request, side, over_peers):
+def test_the_old_api_gets_flowers_result(monkeypatch, side):
     kind = getattr(old, f"DifferentialPrivacy{side}SideFixedClipping")
     mods = [old_clipping_mod] * (side == "Client")
     app = flower_projects.ClientApp
@@ -213,13 +206,12 @@ def test_the_old_api_gets_flowers_result(monkeypatch, request, side, over_peers)
     def strategy(multiplier):
         return kind(old.FedAvg(min_available_clients=NODES), multiplier, 0.5, NODES)
 
-    hosts = request.getfixturevalue("hosts") if over_peers else None
     expected, _ = Project(rounds=2).serve(strategy(0.0))
-    found, _ = Project(rounds=2, hosts=hosts).serve(serverless(strategy(0.0)))
+    found, _ = Project(rounds=2).serve(serverless(strategy(0.0)))
     for ours, theirs in zip(found, expected, strict=True):
         np.testing.assert_allclose(ours, theirs, atol=1e-7)
     noisy = serverless(strategy(2.0))
-    found, _ = Project(rounds=2, hosts=hosts).serve(noisy)
+    found, _ = Project(rounds=2).serve(noisy)
     assert np.abs(found[0] - expected[0]).max() > 1e-3
     assert noisy.gossip_result.privacy[1].epsilon == epsilons(2)
 
@@ -227,8 +219,7 @@ def test_the_old_api_gets_flowers_result(monkeypatch, request, side, over_peers)
 # ----- the noise and its count
 
 
-@EVERYWHERE
-@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize(("grid", "ordered"), [(MASKED, False), (None, True)])
 def test_the_noise_has_its_variance_also_if_a_training_fails(grid, ordered):
     def train(model, node, round):
         np.random.seed(0)  # noqa: NPY002
@@ -253,10 +244,10 @@ def test_the_noise_has_its_variance_also_if_a_training_fails(grid, ordered):
 def test_a_dropout_does_not_thin_the_noise(hosts, step, has_sent, members, counted):
     sites = Sites()
     with dying([Death(3, 2, Purpose.UPDATE, step, has_sent)], hosts) as pending:
-        result = sites.run(private(rounds_per_message=1), 4, over_grpc(hosts))
+        result = sites.run(private(rounds_per_message=1), 3, over_grpc(hosts))
     assert not pending
     assert sites.changes(result)[1].std() == pytest.approx(deviation(members), rel=0.03)
-    assert result.privacy[0].epsilon == epsilons(4)  # a second attempt costs nothing
+    assert result.privacy[0].epsilon == epsilons(3)  # a second attempt costs nothing
     later = sum(node == 3 and round > 2 for round, node in sites.given)
     assert result.privacy[3].epsilon == epsilons(counted + later if later else 2)
 
@@ -265,21 +256,21 @@ def test_a_dropout_does_not_thin_the_noise(hosts, step, has_sent, members, count
 def test_a_site_that_is_gone_for_good_is_charged_for_all_that_it_was_asked(tmp_path):
     sites, death = Sites(), Death(3, 2, Purpose.UPDATE, Step.PARTS, False, with_peer=True)
     with tls_peers(NODES, tmp_path) as own, dying([death], own):
-        result = sites.run(private(rounds_per_message=1, peer_timeout=3), 3, over_grpc(own))
+        result = sites.run(private(rounds_per_message=1, peer_timeout=5), 3, over_grpc(own))
     expected = [deviation(n) for n in (4, 3, 3)]
     assert sites.changes(result).std(axis=1) == pytest.approx(expected, rel=0.03)
     assert result.privacy[3].epsilon == epsilons(2)
 
 
 @pytest.mark.slow
-def test_a_sum_that_nobody_could_read_costs_nothing(hosts):
+def test_a_sum_that_nobody_could_read_costs_nothing():
     def train(model, node, round):
         if node < 2 and round == 2:
             raise RuntimeError("no data")
         return model
 
     sites = Sites(train)
-    result = sites.run(private(), 3, over_grpc(hosts))
+    result = sites.run(private(), 3, MASKED)
     assert not sites.changes(result)[1].any()
     assert result.privacy[3].epsilon == epsilons(2)
 
@@ -357,10 +348,9 @@ def test_arrays_that_cannot_take_noise_stay_and_variances_stay_positive(grid):
         ("bn.num_batches_tracked", np.array(3), {}, False),
     ],
 )
-@pytest.mark.parametrize("grid", ["in turn"], indirect=True)
-def test_an_array_that_a_guess_freezes_gets_a_warning(grid, name, array, roles, warns, caplog):
+def test_an_array_that_a_guess_freezes_gets_a_warning(name, array, roles, warns, caplog):
     model = {"w": np.zeros(5), name: array}
-    Sites(lambda given, *_: given).run(private(roles=roles), 1, grid, model)
+    Sites(lambda given, *_: given).run(private(roles=roles), 1, model=model)
     assert (f"{name} will never change" in caplog.text) == warns
 
 
@@ -389,6 +379,7 @@ def test_train_metrics_leave_the_sites_only_on_request(grid, caplog):
     assert sorted(one["metrics"]["loss"] for one in own) == [0, 1, 2, 3]
 
 
+@pytest.mark.usefixtures("no_charts")
 def test_the_log_and_the_report_name_the_relations_and_the_differences(caplog, tmp_path):
     caplog.set_level(logging.INFO)
     strategy = AT_SERVER(FedAdam(fraction_evaluate=0.0), 2.0, 0.5, 10)

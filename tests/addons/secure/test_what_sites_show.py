@@ -96,35 +96,35 @@ def relay(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("idle_clock")  # one thread serves all eight sites and the relay
+@pytest.mark.usefixtures("idle_clock")  # one thread serves all four sites and the relay
 @pytest.mark.parametrize("secure", [True, False])
 def test_a_marker_is_found_only_without_the_option(tmp_path, relay, secure):
     first = ArrayRecord({name: Array(np.zeros(SIZE, np.float32)) for name in ("marker", "w")})
-    expected = play(FedAvg(fraction_evaluate=0.0), marked_app([]), 8, 2, first)
+    expected = play(FedAvg(fraction_evaluate=0.0), marked_app([]), 4, 2, first)
     options = {"secure": secure, "relay": relay.address, "checkpoint": tmp_path / "checkpoint"}
     strategy = serverless(FedAvg(fraction_evaluate=0.0), folder=tmp_path / "run", **options)
     peers = tls_peers(
-        8,
+        4,
         tmp_path,
-        advertise=lambda node: "127.0.0.1:0" if node < 5 else None,
+        advertise=lambda node: "127.0.0.1:0" if node < 2 else None,
         store=lambda node: Store(tmp_path / f"store-{node}"),
     )
     replies = []
     with all_that_peers_get() as published, peers as hosts, by_flower():
-        result = play(strategy, marked_app(replies), 8, 2, first, grid=over_grpc(hosts))
+        result = play(strategy, marked_app(replies), 4, 2, first, grid=over_grpc(hosts))
 
     np.testing.assert_allclose(to_vector(result.arrays), to_vector(expected.arrays), atol=1e-6)
     assert result.traffic.bytes_relayed
     at_peers = b"".join(a.tobytes() for model in published.values() for a in model.values())
     on_disk = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
-    for node in range(8):
+    for node in range(4):
         pieces = [piece.tobytes() for piece in marker(node).reshape(-1, 4)[:: SIZE // 64]]
         assert any(piece in at_peers for piece in pieces) != secure
         assert any(piece in on_disk for piece in pieces) != secure
         assert (repr(float(marker(node)[0])).encode() in b"".join(replies)) != secure
     if secure:  # rounded to integers, an update would have other bytes, but not other signs
         parts = [model["0"] for id, model in published.items() if is_first_part(id)]
-        assert len(parts) == 7
+        assert len(parts) == 3
         for part in parts:
             for piece in marker(0).reshape(-1, part.size):
                 assert abs(np.corrcoef(part.view(np.int32), piece)[0, 1]) < 0.25

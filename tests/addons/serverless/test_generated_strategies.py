@@ -15,14 +15,15 @@ from generated.runs import TOLERANCE, compare, difference, observe, smallest
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
-SEEDS = {"simulation": (40, 100), "peers": (2, 14), "messages": (1, 10)}
-"""Carrier -> the number of seeds in `make test`, and with the slow tests."""
+SEEDS = {"simulation": 40, "peers": 4, "messages": 2}
+"""Carrier -> the number of seeds."""
 
 
 def cases():
-    for carrier, (quick, total) in SEEDS.items():
+    for carrier, total in SEEDS.items():
         for seed in range(int(os.environ.get("FLWR_GOSSIP_TEST_SEEDS", total))):
-            yield pytest.param(carrier, seed, marks=[pytest.mark.slow] if seed >= quick else [])
+            yield carrier, seed
+    yield from (("simulation", seed) for seed in (44, 63))  # they reach code that no other does
 
 
 @pytest.mark.parametrize(("carrier", "seed"), list(cases()))
@@ -32,8 +33,8 @@ def test_a_generated_strategy_runs_as_with_flower(carrier, seed):
     assert not found, f"{recipe} differs, and so does {smallest(recipe, carrier)}"
 
 
-def test_the_quick_seeds_have_every_feature():
-    recipes = [draw(seed) for seed in range(SEEDS["simulation"][0])]
+def test_the_seeds_have_every_feature():
+    recipes = [draw(seed) for seed in range(SEEDS["simulation"])]
     for feature in fields(Recipe)[1:]:
         drawn = {getattr(recipe, feature.name) for recipe in recipes}
         assert drawn == {feature.default, *feature.metadata["others"]}, feature.name

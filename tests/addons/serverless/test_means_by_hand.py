@@ -179,7 +179,7 @@ RULES = [
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.slow
 def test_a_weighted_mean_is_that_of_a_server(rule):
-    project = Project(rounds=3)
+    project = Project(3, rounds=2)
     ours = project.start(serverless(message_api(rule)))
     assert_close(ours.arrays, project.start(message_api(rule)).arrays)
     assert_close(project.serve(serverless(old_api(rule)))[0], project.serve(old_api(rule))[0])

@@ -115,10 +115,10 @@ def test_nodes_that_fail_own_no_part():
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("running_clock", "patient_probes")
+@pytest.mark.usefixtures("running_clock", "patient_probes", "equal_lines")
 def test_the_traffic_in_levels_is_that_of_real_peers():
     def traffic(**project):
-        project = Project(num_nodes=17, rounds=2, initial=[np.ones(6000)], **project)
+        project = Project(num_nodes=17, rounds=1, initial=[np.ones(6000)], **project)
         result = project.start(serverless(Own(fraction_evaluate=0.0)))
         return result.traffic.bytes_between_clients
 
@@ -138,12 +138,12 @@ def test_a_mean_that_code_reads_costs_its_way_to_the_server():
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("running_clock", "patient_probes")
-@pytest.mark.parametrize("make", [Eventful, lambda **options: Own(fraction_train=0.75, **options)])
-def test_the_traffic_is_that_of_real_peers(make):
-    simulated, _ = run(serverless(make(fraction_evaluate=0.0)), Network(), initial=LARGE)
+@pytest.mark.usefixtures("running_clock", "patient_probes", "equal_lines")
+def test_the_traffic_is_that_of_real_peers():
+    options = {"fraction_train": 0.75, "fraction_evaluate": 0.0}
+    simulated, _ = run(serverless(Eventful(**options)), Network(), initial=LARGE)
     random.seed(5)
-    real = Project(over_peers=True, initial=LARGE).start(serverless(make(fraction_evaluate=0.0)))
+    real = Project(over_peers=True, initial=LARGE).start(serverless(Eventful(**options)))
     for name in ("bytes_between_clients", "bytes_through_server"):
         wanted = getattr(real.traffic, name)
         assert getattr(simulated.traffic, name) == pytest.approx(wanted, abs=BYTES / 2)

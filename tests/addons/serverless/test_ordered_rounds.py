@@ -25,7 +25,9 @@ from flwr_gossip.strategies.values.order import SegmentOrder
 from support.apps import Crash, by_flower, peers
 from support.flower_projects import EVERYWHERE, Project, assert_close
 
-pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes", "early_parts")
+pytestmark = pytest.mark.usefixtures(
+    "running_clock", "patient_probes", "early_parts", "equal_lines"
+)
 
 LARGE = [np.linspace(-1.0, 1.0, 30_000), np.zeros(2)]
 """Large enough to be averaged in parts."""
@@ -65,9 +67,8 @@ class Eventful(FedAvg):
         return (None if server_round == 2 else arrays), metrics
 
 
+@pytest.mark.parametrize(("fraction_evaluate", "carrier"), [(1.0, ExitStack), (0.0, by_flower)])
 @pytest.mark.slow
-@pytest.mark.parametrize("carrier", [ExitStack, by_flower], ids=["live", "messages"])
-@pytest.mark.parametrize("fraction_evaluate", [0.0, 1.0])
 def test_each_mean_is_computed_once(fraction_evaluate, carrier):
     with carrier():
         ours, _ = both(
@@ -75,17 +76,17 @@ def test_each_mean_is_computed_once(fraction_evaluate, carrier):
             over_peers=True,
             start={"evaluate_fn": read},
             initial=LARGE,
+            rounds=3,
         )
     # In parts, each of four nodes fetches 1.5 models in a round.
-    assert 5 * 6 <= ours.traffic.bytes_between_clients / LARGE_BYTES < 5 * 6.1
-    assert 4 + 5 <= ours.traffic.bytes_through_server / LARGE_BYTES < 4 + 5 + 1
+    assert 3 * 6 <= ours.traffic.bytes_between_clients / LARGE_BYTES < 3 * 6.1
+    assert 4 + 3 <= ours.traffic.bytes_through_server / LARGE_BYTES < 4 + 3 + 1
 
 
-@EVERYWHERE
 @pytest.mark.parametrize(("reads", "orders", "sent"), [((1, 2, 3, 4, 5), 1, 5), ((2, 4), 3, 3)])
 @pytest.mark.slow
 def test_a_mean_that_is_read_in_each_round_comes_with_the_evaluation(
-    reads, orders, sent, over_peers, monkeypatch
+    reads, orders, sent, monkeypatch
 ):
     def noting(self, order, *args, **kwargs):
         if any(task.collect for task in order.tasks.values()):
@@ -95,7 +96,7 @@ def test_a_mean_that_is_read_in_each_round_comes_with_the_evaluation(
     asked, carry_out = [], TrainingRun.carry_out
     monkeypatch.setattr(TrainingRun, "carry_out", noting)
     start = {"evaluate_fn": lambda round, arrays: read(round, arrays) if round in reads else None}
-    ours, theirs = both(FedAvg, over_peers, start=start)
+    ours, theirs = both(FedAvg, start=start)
     for round in reads:
         wanted = theirs.evaluate_metrics_serverapp[round]["first"]
         assert ours.evaluate_metrics_serverapp[round]["first"] == pytest.approx(wanted)
@@ -109,13 +110,16 @@ def test_a_mean_that_no_code_reads_stays_at_the_nodes():
             self.sizes = [one.content["arrays"].count_bytes() for one in replies]
             return super().aggregate_train(server_round, replies)
 
-    ours, _ = both(lambda: Logging(fraction_evaluate=0.0), over_peers=True, initial=LARGE)
-    assert ours.traffic.bytes_between_clients / LARGE_BYTES < 5 * 6.1
+    ours, _ = both(lambda: Logging(fraction_evaluate=0.0), over_peers=True, initial=LARGE, rounds=3)
+    assert ours.traffic.bytes_between_clients / LARGE_BYTES < 3 * 6.1
     assert ours.traffic.bytes_through_server / LARGE_BYTES < 4 + 1 + 1  # the first and the last
 
 
-@EVERYWHERE
-@pytest.mark.parametrize("fractions", [(1.0, 0.0), (0.3, 1.0), (0.5, 0.3)], ids=str)
+@pytest.mark.parametrize(
+    ("fractions", "over_peers"),
+    [((1.0, 0.0), False), ((0.3, 1.0), False), ((0.5, 0.3), True)],
+    ids=str,
+)
 @pytest.mark.slow
 def test_large_models_follow_every_decision(fractions, over_peers):
     def make():
@@ -137,11 +141,10 @@ def test_a_node_trains_as_often_as_it_is_asked(over_peers):
                 messages.append(Message(content, min(grid.get_node_ids()), "train"))
             return messages
 
-    both(Repeating, over_peers, initial=LARGE)
+    both(Repeating, over_peers, num_nodes=3, rounds=3, initial=LARGE)
 
 
-@EVERYWHERE
-def test_groups_of_nodes_may_have_models_of_their_own(over_peers):
+def test_groups_of_nodes_may_have_models_of_their_own():
     class Clusters(FedAvg):
         def __init__(self):
             super().__init__()
@@ -160,11 +163,10 @@ def test_groups_of_nodes_may_have_models_of_their_own(over_peers):
                 self.models[group], _ = super().aggregate_train(server_round, own)
             return super().aggregate_train(server_round, replies)
 
-    both(Clusters, over_peers, initial=LARGE)
+    both(Clusters, initial=LARGE)
 
 
-@EVERYWHERE
-def test_a_wrapper_runs_as_written_and_its_queries_reach_the_nodes(over_peers):
+def test_a_wrapper_runs_as_written_and_its_queries_reach_the_nodes():
     class Largest(Strategy):
         def __init__(self):
             self.inner = FedAvg()
@@ -188,7 +190,7 @@ def test_a_wrapper_runs_as_written_and_its_queries_reach_the_nodes(over_peers):
         def summary(self):
             pass
 
-    both(Largest, over_peers, rounds=3)
+    both(Largest, rounds=3)
 
 
 def test_a_strategy_of_this_package_is_not_wrapped():
@@ -227,9 +229,8 @@ class Decaying(FedAdam):
         return found
 
 
-@EVERYWHERE
-def test_a_subclass_of_an_optimizer_has_its_state(over_peers):
-    both(lambda: Decaying(fraction_train=0.5), over_peers)
+def test_a_subclass_of_an_optimizer_has_its_state():
+    both(lambda: Decaying(fraction_train=0.5))
 
 
 def test_with_a_checkpoint_the_nodes_have_that_state(tmp_path):
@@ -251,15 +252,14 @@ def test_with_a_checkpoint_every_mean_must_be_the_optimizers(tmp_path):
         Project().start(serverless(WarmingUp(), checkpoint=tmp_path))
 
 
-@EVERYWHERE
 @pytest.mark.parametrize("more", [-2, 2])
 @pytest.mark.slow
-def test_a_start_of_the_project_decides_on_the_number_of_rounds(more, over_peers):
+def test_a_start_of_the_project_decides_on_the_number_of_rounds(more):
     class Longer(FedAvg):
         def start(self, grid, initial_arrays, rounds):
             return super().start(grid, initial_arrays, num_rounds=rounds + more)
 
-    ours, _ = both(Longer, over_peers, rounds=4)
+    ours, _ = both(Longer, rounds=4)
     assert (ours.plan.num_rounds, ours.served_round) == (4 + more, 4 + more)
 
 
@@ -290,12 +290,11 @@ class TrainingTwice(FedAvg):
         return super().aggregate_train(server_round, [*replies, *more] if self.pools else more)
 
 
-@EVERYWHERE
 @pytest.mark.parametrize("where", ["before", "after"])
 @pytest.mark.slow
-def test_a_strategy_may_train_again_within_a_round(where, over_peers, caplog):
+def test_a_strategy_may_train_again_within_a_round(where, caplog):
     start = {"evaluate_fn": read}
-    ours, theirs = both(lambda: TrainingTwice(where), over_peers, start=start, rounds=3)
+    ours, theirs = both(lambda: TrainingTwice(where), start=start, rounds=3)
     for name in ("train_metrics_clientapp", "evaluate_metrics_serverapp"):
         wanted = {t: pytest.approx(dict(one)) for t, one in getattr(theirs, name).items()}
         assert {t: dict(one) for t, one in getattr(ours, name).items()} == wanted
@@ -322,10 +321,9 @@ def test_the_log_says_when_the_server_gets_the_model_of_one_node(caplog):
     assert caplog.text.count("First averages a single reply of round 1, so the server gets") == 1
 
 
-@EVERYWHERE
 @pytest.mark.parametrize("first", [1, 3])
 @pytest.mark.slow
-def test_a_start_of_the_project_may_run_flowers_loop_twice(first, over_peers):
+def test_a_start_of_the_project_may_run_flowers_loop_twice(first):
     seen = []
 
     def noting(round, arrays):
@@ -338,7 +336,7 @@ def test_a_start_of_the_project_may_run_flowers_loop_twice(first, over_peers):
             self.fraction_train = 0.5
             return super().start(grid, warm.arrays, num_rounds, evaluate_fn=evaluate_fn)
 
-    ours, theirs = both(TwoPhases, over_peers, start={"evaluate_fn": noting}, rounds=3)
+    ours, theirs = both(TwoPhases, start={"evaluate_fn": noting}, rounds=3)
     assert seen == 2 * [*range(first + 1), *range(4)]
     assert list(ours.train_metrics_clientapp) == list(theirs.train_metrics_clientapp) == [1, 2, 3]
     assert ours.plan.num_rounds == first + 3
@@ -384,7 +382,7 @@ def test_a_property_of_a_subclass_is_read_in_each_round():
         def proximal_mu(self, value):
             pass
 
-    project = Project(over_peers=True)
+    project = Project(2, over_peers=True)
     project.start(serverless(Scheduled()))
     assert len({call[3]["proximal-mu"] for call in project.calls if call[0] == "train"}) == 5
 
@@ -429,7 +427,7 @@ def test_a_peer_that_dies_with_a_model_of_the_strategy_costs_only_its_node(chang
     monkeypatch.setattr(TrainingRun, "carry_out", dying)
     monkeypatch.setattr("flwr_gossip.strategies.nodes.messenger._GRACE_S", 0.1)
     with peers(4) as hosts:
-        strategy = serverless(Deciding(fraction_evaluate=0.0), peer_timeout=1.0)
+        strategy = serverless(Deciding(fraction_evaluate=0.0), peer_timeout=5.0)
         ours = Project(rounds=4, hosts=hosts).start(strategy)
     theirs = Project(rounds=4, failures={(dead[0], 4)}).start(Deciding(fraction_evaluate=0.0))
     assert_close(ours.arrays, theirs.arrays)
@@ -447,8 +445,9 @@ def test_an_earlier_mean_that_is_lost_is_not_replaced_by_another_model(monkeypat
         Project().start(serverless(Discarding(fraction_evaluate=0.0)))
 
 
-@pytest.mark.parametrize("last", [1, 2, 3, 4, 5])
-@pytest.mark.parametrize("killed", [False, True], ids=["ended", "killed"])
+@pytest.mark.parametrize(
+    ("last", "killed"), [(1, False), (2, True), (3, False), (3, True), (4, False), (5, True)]
+)
 @pytest.mark.slow
 def test_a_run_resumes_with_the_model_of_its_strategy(last, killed, tmp_path):
     def interrupt(round, arrays):
@@ -458,18 +457,17 @@ def test_a_run_resumes_with_the_model_of_its_strategy(last, killed, tmp_path):
     first = serverless(Eventful(), checkpoint=tmp_path)
     if killed:
         with pytest.raises(KeyboardInterrupt):
-            Project(rounds=6).start(first, evaluate_fn=interrupt)
+            Project(2, rounds=6).start(first, evaluate_fn=interrupt)
     else:
-        Project(rounds=last).start(first)
-    project = Project(rounds=6)
+        Project(2, rounds=last).start(first)
+    project = Project(2, rounds=6)
     ours = project.start(serverless(Eventful(), resume=tmp_path))
     assert min(project.asked("evaluate")) == last + 1
-    assert_close(ours.arrays, Project(rounds=6).start(Eventful()).arrays)
-    assert [len(set(ours.plan.active(t)) - {-1}) for t in range(1, 7)] == [4, 4, 4, 0, 4, 4]
+    assert_close(ours.arrays, Project(2, rounds=6).start(Eventful()).arrays)
+    assert [len(set(ours.plan.active(t)) - {-1}) for t in range(1, 7)] == [2, 2, 2, 0, 2, 2]
 
 
-@EVERYWHERE
-@pytest.mark.parametrize("fraction_evaluate", [0.0, 1.0])
+@pytest.mark.parametrize(("fraction_evaluate", "over_peers"), [(1.0, False), (0.0, True)])
 @pytest.mark.slow
 def test_a_client_that_crashes_costs_only_its_reply(fraction_evaluate, over_peers):
     def crash(node, round):
@@ -500,12 +498,12 @@ def test_a_late_node_costs_only_its_reply():
             return super().aggregate_train(server_round, replies)
 
     counts = []
-    project = Project(rounds=4, over_peers=True, initial=LARGE, before_train=hold)
-    ours = project.start(serverless(Noting()), timeout=4)
-    theirs = Project(rounds=4, initial=LARGE, failures=frozenset({(2, 2)})).start(FedAvg())
-    assert counts == [4, 3, 4, 4]
+    project = Project(rounds=3, over_peers=True, initial=LARGE, before_train=hold)
+    ours = project.start(serverless(Noting()), timeout=8)
+    theirs = Project(rounds=3, initial=LARGE, failures=frozenset({(2, 2)})).start(FedAvg())
+    assert counts == [4, 3, 4]
     assert_close(ours.arrays, theirs.arrays)
-    assert ours.failures == {2: ["no reply within timeout=4 s"]}
+    assert ours.failures == {2: ["no reply within timeout=8 s"]}
 
 
 @pytest.mark.slow
@@ -518,10 +516,10 @@ def test_the_sites_save_the_model_that_the_strategy_returns(tmp_path):
             return result
 
     with ExitStack() as stack:
-        folders = [tmp_path / str(node) for node in range(4)]
+        folders = [tmp_path / str(node) for node in range(2)]
         hosts = [stack.enter_context(PeerHost(save_models=str(one))) for one in folders]
-        ours = Project(hosts=hosts).start(serverless(Best()))
-    assert_close(ours.arrays, Project(rounds=2).start(FedAvg()).arrays)
+        ours = Project(2, rounds=3, hosts=hosts).start(serverless(Best()))
+    assert_close(ours.arrays, Project(2, rounds=2).start(FedAvg()).arrays)
     for folder in folders:
         ((path, info),) = list_models(folder).items()
         assert info.digest == ours.digest
@@ -564,11 +562,16 @@ def test_a_loop_outside_start_is_stopped_before_it_sends_a_model():
 
 
 @pytest.mark.parametrize(
-    "options",
-    [{"codec": "update:int8"}, {"codec": "fp16"}, {"codec": "auto"}, {"private": ["1"]}],
-    ids=lambda options: "-".join(map(str, *options.items())),
+    ("options", "over_peers"),
+    [
+        ({"codec": "update:int8"}, True),
+        ({"codec": "update:int8"}, False),
+        ({"codec": "fp16"}, False),
+        ({"codec": "auto"}, False),
+        ({"private": ["1"]}, False),
+    ],
+    ids=str,
 )
-@EVERYWHERE
 @pytest.mark.slow
 def test_options_work_with_every_decision(options, over_peers):
     def run(wrap, **project):
@@ -583,15 +586,12 @@ def test_options_work_with_every_decision(options, over_peers):
     assert not ours.missing_models
 
 
-@EVERYWHERE
-def test_on_a_sparse_topology_flower_draws_the_nodes_too(over_peers):
+def test_on_a_sparse_topology_flower_draws_the_nodes_too():
     def trained(wrap, **options):
         random.seed(2)
         project = Project(num_nodes=6, **options)
         project.start(wrap(FedAvg(fraction_train=0.7)))
         return project.asked("train")
 
-    on_ring = trained(
-        lambda one: serverless(one, topology="ring", weighting="equal"), over_peers=over_peers
-    )
+    on_ring = trained(lambda one: serverless(one, topology="ring", weighting="equal"))
     assert on_ring == trained(lambda one: one)

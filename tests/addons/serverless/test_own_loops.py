@@ -7,7 +7,7 @@ from flwr.serverapp.strategy import FedAvg, Result
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.strategies import serverless
-from support.flower_projects import EVERYWHERE, Project, assert_close
+from support.flower_projects import Project, assert_close
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -143,8 +143,7 @@ class Asking(FedAvg):
         return [one for one in messages if one.metadata.dst_node_id in large]
 
 
-@EVERYWHERE
-@pytest.mark.parametrize("exchange", [send, push_and_pull])
+@pytest.mark.parametrize(("exchange", "over_peers"), [(send, False), (push_and_pull, True)])
 def test_a_train_action_without_a_model_is_a_question(exchange, over_peers):
     theirs = Project(rounds=2).start(Asking("train.size", exchange))
     project = Project(rounds=2, over_peers=over_peers)

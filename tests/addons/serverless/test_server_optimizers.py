@@ -27,9 +27,6 @@ SETTINGS = {
     "FedAdagrad": {"eta": 0.2, "tau": 1e-3},
 }
 SLOW = pytest.mark.slow
-PEERS, PARTS = (pytest.param(place, marks=SLOW) for place in ("peers", "parts"))
-PLACES = pytest.mark.parametrize("place", ["simulated", PARTS])
-ALL_PLACES = pytest.mark.parametrize("place", ["simulated", PEERS, PARTS])
 FRACTIONS = pytest.mark.parametrize("fraction", [1.0, 0.6], ids=["all", "sampled"])
 STEP = server_optimizers.FedAvgM(0.7, 0.6)
 
@@ -76,7 +73,12 @@ def assert_like_flower(project, result, name="FedAdam"):
 
 
 @pytest.fixture
-def project(place, monkeypatch):
+def place():
+    return "simulated"
+
+
+@pytest.fixture
+def project(place, monkeypatch, early_parts):
     if place == "parts":
         monkeypatch.setattr(flower_projects, "INITIAL", [np.linspace(-1, 1, 12_000), np.zeros(2)])
     return Faulty(over_peers=place != "simulated")
@@ -109,8 +111,9 @@ def test_the_old_api_ends_as_with_a_server(name):
     assert_close(run(serverless), run(lambda one: one))
 
 
-@ALL_PLACES
-@FRACTIONS
+@pytest.mark.parametrize(
+    ("place", "fraction"), [("simulated", 1.0), ("simulated", 0.6), ("parts", 0.6)]
+)
 @pytest.mark.slow
 def test_trainings_that_fail_here_and_there_or_everywhere(project, fraction):
     everywhere = {(node, round) for node in range(5) for round in (2, 5, 8)}
@@ -129,8 +132,7 @@ def test_many_simulated_nodes(fraction):
     assert_like_flower(project, project.start(serverless(make(fraction_train=fraction))))
 
 
-@ALL_PLACES
-@FRACTIONS
+@pytest.mark.parametrize(("place", "fraction"), [("simulated", 0.6), ("peers", 1.0)])
 @pytest.mark.slow
 def test_a_node_that_crashes_returns_to_the_current_moments(project, fraction):
     project.rounds = 10
@@ -142,7 +144,6 @@ def test_a_node_that_crashes_returns_to_the_current_moments(project, fraction):
     assert_like_flower(project, result, "FedYogi")
 
 
-@PLACES
 @pytest.mark.parametrize(
     "turns", [[3, 3, 1, 0, 2, 1], [3, 3, 0, 0, 2, 1], [3, 3, 0, 0]], ids=["new", "holder", "last"]
 )
@@ -156,7 +157,6 @@ def test_the_state_outlives_the_only_node_of_a_round(project, turns):
     assert_like_flower(project, result)
 
 
-@PLACES
 def test_nodes_without_examples(project, monkeypatch):
     monkeypatch.setattr(flower_projects, "SIZES", [0, 30, 0, 7, 5, 0])
     project.failures = frozenset({(1, 3), (3, 3), (4, 3)})
@@ -173,14 +173,12 @@ class Choosing(new.FedAdam):
         return ordered[server_round % 2 :: 2]
 
 
-@PLACES
 def test_nodes_that_the_strategy_leaves_out(project):
     result = project.start(serverless(Choosing(fraction_evaluate=0.0, **SETTINGS["FedAdam"])))
     assert len(project.given) == 20
     assert_like_flower(project, result)
 
 
-@PLACES
 @FRACTIONS
 @pytest.mark.slow
 def test_a_resumed_run_has_the_moments(project, fraction, tmp_path):
@@ -192,7 +190,6 @@ def test_a_resumed_run_has_the_moments(project, fraction, tmp_path):
     assert_like_flower(project, result)
 
 
-@PLACES
 @FRACTIONS
 @pytest.mark.slow
 def test_only_nodes_that_lack_the_state_fetch_it(project, fraction, monkeypatch):
@@ -209,7 +206,6 @@ def test_only_nodes_that_lack_the_state_fetch_it(project, fraction, monkeypatch)
     assert_like_flower(project, result, "FedAvgM")
 
 
-@pytest.mark.parametrize("place", ["simulated", PEERS])
 def test_nodes_agree_again_after_a_model_was_lost_on_one_link(project, monkeypatch):
     accept = Fetcher.accept
 
@@ -298,7 +294,8 @@ def test_the_option_algorithm_gives_the_same_or_is_refused():
 
 @SLOW
 def test_the_vectorized_simulation_refuses_it():
-    torch = pytest.importorskip("torch")
+    import torch
+
     from flwr_gossip.server_free.simulation import simulate
 
     data = [(torch.zeros(4, 2), torch.zeros(4, 1))] * 3

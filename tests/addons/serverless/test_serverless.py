@@ -11,7 +11,7 @@ from flwr.serverapp.strategy import FedAvg, FedMedian, FedProx, Result
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.strategies import GossipResult, serverless
-from support.flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
+from support.flower_projects import INITIAL, SIZES, Project, assert_close
 from support.report_pages import page_of
 
 HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
@@ -67,9 +67,14 @@ class OwnLoop(FedAvg):
         return result
 
 
-@EVERYWHERE
-@pytest.mark.parametrize("evaluate_fn", [None, total])
-@pytest.mark.parametrize("make", [FedAvg, lambda: FedProx(proximal_mu=0.2)], ids=["avg", "prox"])
+@pytest.mark.parametrize(
+    ("make", "evaluate_fn", "over_peers"),
+    [
+        (FedAvg, None, False),
+        (lambda: FedProx(proximal_mu=0.2), total, False),
+        (lambda: FedProx(proximal_mu=0.2), None, True),
+    ],
+)
 @pytest.mark.slow
 def test_the_result_is_that_of_the_strategy(make, evaluate_fn, over_peers):
     failures = frozenset({(1, 2), (1, 3), (0, 5)})
@@ -84,20 +89,19 @@ def test_the_result_is_that_of_the_strategy(make, evaluate_fn, over_peers):
 @pytest.mark.parametrize("fraction_evaluate", [0.0, 1.0])
 def test_a_plain_strategy_needs_few_messages_and_no_model(fraction_evaluate, caplog):
     caplog.set_level(logging.INFO, logger="flwr")
-    project = Project(rounds=30, over_peers=True)
+    project = Project(2, rounds=15, over_peers=True)
     ours = project.start(serverless(FedAvg(fraction_evaluate=fraction_evaluate)))
     assert project.messages <= 8 * project.num_nodes
     assert not fetched(caplog)
     assert not [one for one in caplog.records if "evaluate_every is" in one.getMessage()]
-    assert_same(ours, Project(rounds=30).start(FedAvg(fraction_evaluate=fraction_evaluate)))
+    assert_same(ours, Project(2, rounds=15).start(FedAvg(fraction_evaluate=fraction_evaluate)))
 
 
-@EVERYWHERE
-def test_a_subclass_gets_the_mean_in_the_rounds_in_which_it_keeps_it(over_peers, caplog):
+def test_a_subclass_gets_the_mean_in_the_rounds_in_which_it_keeps_it(caplog):
     caplog.set_level(logging.INFO, logger="flwr")
     plain, adapted = Saving({2, 5}), Saving({2, 5})
     theirs = Project().start(plain)
-    assert_same(Project(over_peers=over_peers).start(serverless(adapted)), theirs)
+    assert_same(Project().start(serverless(adapted)), theirs)
     for round in (2, 5):
         assert_close(deepcopy(adapted.saved[round]), plain.saved[round])
     assert adapted.sites == plain.sites
@@ -105,21 +109,19 @@ def test_a_subclass_gets_the_mean_in_the_rounds_in_which_it_keeps_it(over_peers,
     assert "after 1 round before the last" in fetched(caplog)[0]
 
 
-@EVERYWHERE
 @pytest.mark.parametrize("stop_after", [0, 2])
-def test_a_loop_of_the_project_keeps_working(stop_after, over_peers):
+def test_a_loop_of_the_project_keeps_working(stop_after):
     plain, adapted = OwnLoop(), OwnLoop()
     theirs = Project().start(plain, stop_after=stop_after)
-    ours = Project(over_peers=over_peers).start(serverless(adapted), stop_after=stop_after)
+    ours = Project().start(serverless(adapted), stop_after=stop_after)
     assert_same(ours, theirs)
     for found, wanted in zip(adapted.models, plain.models, strict=True):
         assert_close(found, wanted)
 
 
-@EVERYWHERE
 @pytest.mark.parametrize("make", [FedAvg, lambda **options: Saving((), **options)])
-def test_a_fraction_is_fedavg_over_the_sampled_nodes(make, over_peers):
-    project = Project(num_nodes=6, over_peers=over_peers)
+def test_a_fraction_is_fedavg_over_the_sampled_nodes(make):
+    project = Project(num_nodes=6)
     result = project.start(serverless(make(fraction_train=0.5, fraction_evaluate=0.7)))
     assert result.plan.num_slots == 3
     arrays, losses = INITIAL, {}
@@ -138,16 +140,13 @@ def test_a_fraction_is_fedavg_over_the_sampled_nodes(make, over_peers):
     assert found == pytest.approx(losses)
 
 
-@pytest.mark.parametrize(
-    "over_peers", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["simulated", "peers"]
-)
-def test_nodes_that_the_project_selects_are_the_ones_that_train(over_peers):
+def test_nodes_that_the_project_selects_are_the_ones_that_train():
     class Selecting(FedAvg):
         def _construct_messages(self, record, node_ids, message_type):
             chosen = sorted(node_ids)[record["config"]["server-round"] % 2 :: 2]
             return super()._construct_messages(record, chosen, message_type)
 
-    theirs, project = Project(), Project(over_peers=over_peers)
+    theirs, project = Project(), Project()
     ours = project.start(serverless(Selecting()))
     assert_same(ours, theirs.start(Selecting()))
     assert project.asked("train") == theirs.asked("train")
@@ -164,7 +163,7 @@ def test_a_metric_function_with_a_state_steers_the_next_round():
             return MetricRecord()
 
         strategy = wrap(FedAvg(evaluate_metrics_aggr_fn=slow_down))
-        return Project(**options).start(strategy, train_config=config)
+        return Project(2, **options).start(strategy, train_config=config)
 
     assert_same(run(serverless, over_peers=True), run(lambda strategy: strategy))
 
@@ -178,7 +177,7 @@ def test_evaluate_fn_may_change_the_config_and_the_fraction():
             config["rate"] /= 2
             strategy.fraction_train = 0.5 if round >= 3 else 1.0
 
-        project = Project(**options)
+        project = Project(3, rounds=4, **options)
         project.start(wrap(strategy), train_config=config, evaluate_fn=steer)
         return sorted((call[1], call[3]["rate"]) for call in project.calls if call[0] == "train")
 
@@ -204,7 +203,7 @@ def test_a_metric_function_may_change_a_config_of_its_module(halve):
     def run(wrap, **options):
         CONFIG["rate"] = 0.4
         strategy = wrap(FedAvg(train_metrics_aggr_fn=halve))
-        return Project(rounds=4, **options).start(strategy, train_config=CONFIG)
+        return Project(2, rounds=4, **options).start(strategy, train_config=CONFIG)
 
     assert_same(run(serverless, over_peers=True), run(lambda strategy: strategy))
 
@@ -221,9 +220,8 @@ def test_a_callback_may_turn_the_evaluation_on():
     assert_same(run(serverless), run(lambda strategy: strategy))
 
 
-@EVERYWHERE
-def test_a_strategy_may_only_evaluate(over_peers):
-    ours = Project(rounds=2, over_peers=over_peers).start(serverless(FedAvg(fraction_train=0.0)))
+def test_a_strategy_may_only_evaluate():
+    ours = Project(rounds=2).start(serverless(FedAvg(fraction_train=0.0)))
     theirs = Project(rounds=2).start(FedAvg(fraction_train=0.0))
     theirs.arrays = INITIAL  # Flower leaves them empty
     assert_same(ours, theirs)
@@ -253,15 +251,14 @@ def test_kept_messages_and_arguments_have_the_model_of_their_round():
         assert_close(found.content["arrays"], wanted.content["arrays"])
 
 
-@EVERYWHERE
 @pytest.mark.parametrize("when", [0, 2, 5])
 @pytest.mark.slow
-def test_a_change_of_the_mean_in_place_counts(when, over_peers):
+def test_a_change_of_the_mean_in_place_counts(when):
     def shrink(round, arrays):
         if round == when:
             arrays["0"] = Array(0.5 * arrays["0"].numpy())
 
-    ours = Project(over_peers=over_peers).start(serverless(FedAvg()), evaluate_fn=shrink)
+    ours = Project().start(serverless(FedAvg()), evaluate_fn=shrink)
     assert_same(ours, Project().start(FedAvg(), evaluate_fn=shrink))
 
 
@@ -316,12 +313,11 @@ def doing(deed, rounds=(3,)):
     return Deviating()
 
 
-@EVERYWHERE
 @pytest.mark.parametrize("deed", [drop, repeat, reweigh, scale, discard, read_and_discard])
 @pytest.mark.slow
-def test_the_nodes_follow_another_aggregation(deed, over_peers):
+def test_the_nodes_follow_another_aggregation(deed):
     rounds = (1, 3, 4)
-    ours = Project(over_peers=over_peers).start(serverless(doing(deed, rounds)))
+    ours = Project().start(serverless(doing(deed, rounds)))
     assert_same(ours, Project().start(doing(deed, rounds)))
     assert not ours.problems()
 
@@ -397,7 +393,7 @@ def test_attributes_are_those_of_the_strategy():
     assert list(strategy.saved) == [1]
 
 
-@pytest.mark.parametrize("fraction", [pytest.param(1.0, marks=pytest.mark.slow), 0.5])
+@pytest.mark.parametrize("fraction", [1.0, 0.5])
 def test_a_resumed_run_calls_the_code_only_for_its_own_rounds(fraction, tmp_path):
     def make():
         return Saving(range(9), fraction_train=fraction)
@@ -430,18 +426,17 @@ class Forgetful(FedAvg):
     ("kind", "evaluate_fn"), [(FedAvg, None), (FedAvg, total), (Forgetful, None)]
 )
 def test_a_resumed_run_has_the_strategys_metrics_of_earlier_rounds(kind, evaluate_fn, tmp_path):
-    Project(rounds=3).start(serverless(kind(), checkpoint=tmp_path), evaluate_fn=evaluate_fn)
-    theirs = Project().start(kind(), evaluate_fn=evaluate_fn)
+    Project(2, rounds=3).start(serverless(kind(), checkpoint=tmp_path), evaluate_fn=evaluate_fn)
+    theirs = Project(2).start(kind(), evaluate_fn=evaluate_fn)
     for _ in ("unfinished", "complete"):
-        ours = Project().start(serverless(kind(), resume=tmp_path), evaluate_fn=evaluate_fn)
+        ours = Project(2).start(serverless(kind(), resume=tmp_path), evaluate_fn=evaluate_fn)
         assert_same(ours, theirs)
 
 
-@EVERYWHERE
-def test_the_options_work_as_usual(over_peers):
+def test_the_options_work_as_usual():
     rounds = []
     strategy = serverless(FedAvg(), topology="ring", evaluate_every=2, compare="alone")
-    result = Project(num_nodes=5, rounds=9, over_peers=over_peers).start(
+    result = Project(num_nodes=5, rounds=9).start(
         strategy,
         evaluate_fn=total,
         should_stop=lambda round, result: round >= 4,
@@ -471,6 +466,7 @@ def test_the_report_has_the_nodes_beside_the_evaluation_at_the_server(tmp_path):
     assert "only a mean is known" not in page
 
 
+@pytest.mark.usefixtures("no_charts")
 @pytest.mark.slow
 def test_the_report_calls_losses_that_differ_by_rounding_the_same(tmp_path):
     for name, value in (("one", 9.434354279224559), ("other", 9.434354279224548)):

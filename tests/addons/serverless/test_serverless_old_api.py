@@ -62,7 +62,6 @@ def assert_same(ours, theirs):
         }
 
 
-@EVERYWHERE
 @pytest.mark.parametrize(
     "make",
     [
@@ -74,9 +73,9 @@ def assert_same(ours, theirs):
     ids=["avg", "prox", "tolerant", "saving"],
 )
 @pytest.mark.slow
-def test_model_history_and_configs_are_those_of_the_strategy(make, over_peers):
+def test_model_history_and_configs_are_those_of_the_strategy(make):
     failures = frozenset({(1, 2), (0, 5)})
-    theirs, ours = Project(failures=failures), Project(failures=failures, over_peers=over_peers)
+    theirs, ours = Project(failures=failures), Project(failures=failures)
     assert_same(ours.serve(serverless(make())), theirs.serve(make()))
     assert sorted(ours.calls, key=lambda call: call[:3]) == sorted(
         theirs.calls, key=lambda call: call[:3]
@@ -92,11 +91,11 @@ def test_a_schedule_needs_few_messages_and_is_asked_once_for_each_round():
         return schedule(round)
 
     options = CALLBACKS | {"on_fit_config_fn": config}
-    project = Project(rounds=30, over_peers=True)
+    project = Project(2, rounds=15, over_peers=True)
     ours = project.serve(serverless(FedAvg(**options)))
     assert project.messages <= 8 * project.num_nodes
-    assert asked == list(range(1, 31))
-    assert_same(ours, Project(rounds=30).serve(FedAvg(**options)))
+    assert asked == list(range(1, 16))
+    assert_same(ours, Project(2, rounds=15).serve(FedAvg(**options)))
 
 
 @pytest.mark.slow
@@ -113,7 +112,7 @@ def test_a_config_may_depend_on_the_metrics():
             fit_metrics_aggregation_fn=remember,
         )
 
-    assert_same(Project(over_peers=True).serve(serverless(make())), Project().serve(make()))
+    assert_same(Project(2, over_peers=True).serve(serverless(make())), Project(2).serve(make()))
 
 
 @pytest.mark.slow
@@ -126,13 +125,12 @@ def test_a_metric_function_may_change_the_strategy():
         strategy = FedProx(proximal_mu=0.4, fit_metrics_aggregation_fn=halve)
         return strategy
 
-    assert_same(Project(over_peers=True).serve(serverless(make())), Project().serve(make()))
+    assert_same(Project(2, over_peers=True).serve(serverless(make())), Project(2).serve(make()))
 
 
-@EVERYWHERE
 @pytest.mark.parametrize("fraction_evaluate", [0.0, 0.5])
-def test_a_fraction_is_fedavg_over_the_sampled_nodes(fraction_evaluate, over_peers):
-    project = Project(num_nodes=6, over_peers=over_peers)
+def test_a_fraction_is_fedavg_over_the_sampled_nodes(fraction_evaluate):
+    project = Project(num_nodes=6)
     strategy = serverless(
         FedAvg(fraction_fit=0.5, fraction_evaluate=fraction_evaluate, **CALLBACKS)
     )
@@ -211,12 +209,12 @@ def test_an_error_of_an_own_server_ends_the_run_when_the_grid_is_closed(over_pee
             return super().fit_round(server_round, timeout)
 
     kept = []
-    two_rounds, _ = Project(rounds=2).serve(FedAvg())
-    Project(rounds=1).serve(serverless(FedAvg()))  # fills Flower's caches
+    two_rounds, _ = Project(2, rounds=2).serve(FedAvg())
+    Project(2, rounds=1).serve(serverless(FedAvg()))  # fills Flower's caches
     before = snapshot()
     strategy = serverless(FedAvg(), folder=tmp_path)
     with pytest.raises(KeyError, match="no such column"):
-        Project(over_peers=over_peers).serve(strategy, Failing)
+        Project(2, over_peers=over_peers).serve(strategy, Failing)
     assert changes(before) == []
     assert read_run(tmp_path).config.status == "failed"
     assert_close(parameters_to_ndarrays(kept[0]), two_rounds)
@@ -274,12 +272,11 @@ def test_an_evaluation_may_replace_the_parameters():
     assert_same(Project().serve(serverless(Halving())), Project().serve(Halving()))
 
 
-@EVERYWHERE
 @pytest.mark.parametrize("failing", [(2, 4), (1, 2, 5)])
 @pytest.mark.slow
-def test_flower_discards_a_round_with_failures(failing, over_peers):
+def test_flower_discards_a_round_with_failures(failing):
     failures = frozenset((1, round) for round in failing)
-    project = Project(failures=failures, over_peers=over_peers)
+    project = Project(failures=failures)
     ours = project.serve(serverless(FedAvg(accept_failures=False, **CALLBACKS)))
     assert_same(ours, Project(failures=failures).serve(FedAvg(accept_failures=False, **CALLBACKS)))
 
@@ -308,9 +305,8 @@ def test_a_wrapper_need_not_be_a_strategy():
     assert_same(Project().serve(serverless(Wrapper())), Project().serve(Wrapper()))
 
 
-@EVERYWHERE
 @pytest.mark.slow
-def test_further_arrays_may_be_sent_and_averaged_with_the_model(over_peers):
+def test_further_arrays_may_be_sent_and_averaged_with_the_model():
     class WithVariates(FedAvg):
         variates = (np.ones(3),)
 
@@ -325,7 +321,7 @@ def test_further_arrays_may_be_sent_and_averaged_with_the_model(over_peers):
             return ndarrays_to_parameters(model), {}
 
     ours, theirs = WithVariates(), WithVariates()
-    assert_same(Project(over_peers=over_peers).serve(serverless(ours)), Project().serve(theirs))
+    assert_same(Project().serve(serverless(ours)), Project().serve(theirs))
     assert_close(ours.variates, theirs.variates)
 
 
