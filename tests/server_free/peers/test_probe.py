@@ -96,7 +96,8 @@ def test_all_that_can_be_wrong_with_an_address(
     monkeypatch.setattr(probing, "DIAGNOSE_S", 1.0)
     closed = f"127.0.0.1:{free_port()}"
     mute = stack.enter_context(mute_socket())
-    nowhere = "no-such-host.invalid:9400"
+    name = "x" * 64 + ".invalid"  # too long for DNS, so no name server is asked
+    nowhere = f"{name}:9400"
     found = probe(stack, None, closed, mute, nowhere, "no address", peer(stack, None))
     assert [(one.reader, one.holder, one.address) for one in found] == [
         (0, 1, closed),
@@ -106,7 +107,7 @@ def test_all_that_can_be_wrong_with_an_address(
     ]
     assert [one.kind for one in found] == ["refused", "timed-out", "no-such-name", "no-such-name"]
     assert "did not answer within 5 s" in found[1].reason
-    assert "'no-such-host.invalid' does not resolve" in found[2].reason
+    assert f"'{name}' does not resolve" in found[2].reason
 
 
 def expired() -> datetime.datetime:
