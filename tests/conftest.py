@@ -54,6 +54,9 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+        # Each grid asks whether anything is frozen. The answer stays the same, but Python would
+        # count a million objects for it.
+        gc.get_freeze_count = cache(gc.get_freeze_count)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

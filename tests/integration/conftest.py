@@ -30,8 +30,10 @@ def _simulation() -> SuperLink:
 @cache
 def _deployment() -> SuperLink:
     _servers.callback(_deployment.cache_clear)
-    link = _servers.enter_context(superlink())
-    _servers.enter_context(supernodes(link, SHARED_NODES, peers=True))
+    with ExitStack() as stack:
+        link = stack.enter_context(superlink())
+        stack.enter_context(supernodes(link, SHARED_NODES, peers=True))
+        _servers.push(stack.pop_all())
     return link
 
 

@@ -56,6 +56,8 @@ def test_a_killed_run_goes_on_and_flwr_stop_keeps_the_model(
         assert command.process.wait(WAIT_S) == 0, read(command.log)
     finally:
         command.process.kill()
+        for hold in tmp_path.glob("hold-*"):  # after a failure, they would block shared SuperNodes
+            hold.unlink()
     assert set(home.glob("gossip/*/*")) <= earlier
 
     weight, rate = 1.0, 0.5

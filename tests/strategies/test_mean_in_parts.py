@@ -128,6 +128,15 @@ def test_levels_keep_the_weights_of_the_models(hosts, received, small_cells) -> 
     assert received.most(is_for_mean) <= 2.5
 
 
+@pytest.mark.slow
+def test_momentum_on_a_complete_graph(hosts, received) -> None:
+    calls, strategy = Calls(), Gossip("complete", momentum=0.5)
+    result = deployed(strategy, hosts, calls, ROUNDS)
+    models = reference.momentum(result.plan, x0(), local_update, ROUNDS, 0.5)
+    check_mean(result, calls, models, range(NODES))
+    assert received.most(is_for_mean) <= 2
+
+
 @pytest.mark.parametrize("topology", ["complete", "ring"])
 @pytest.mark.slow
 def test_a_dead_node_costs_the_holder_one_more_model(topology, hosts, received) -> None:

@@ -333,10 +333,11 @@ def test_a_newcomer_without_any_model_does_not_train_the_initial_arrays(monkeypa
 
 
 @pytest.mark.slow
-def test_a_resumed_run_keeps_its_newcomers_and_removals(tmp_path):
+@pytest.mark.parametrize("dies_after", [4, 8])
+def test_a_resumed_run_keeps_its_newcomers_and_removals(dies_after, tmp_path):
     class Dying(Gossip):
         def aggregate_train(self, server_round, replies):
-            if server_round == 5 and not self.settings.resume:
+            if server_round == dies_after + 1 and not self.settings.resume:
                 raise InterruptedError
             return super().aggregate_train(server_round, replies)
 
@@ -347,7 +348,7 @@ def test_a_resumed_run_keeps_its_newcomers_and_removals(tmp_path):
         resumed = Dying(folder=tmp_path / "next", resume=saved, **ADMIT)
         result = resumed.start(grid, X0, 16, timeout=60)
     events = [(one.kind, one.round, one.nodes) for one in read_run(tmp_path / "next").events]
-    assert events[1:4] == [("removal", 5, (1,)), ("join", 5, (4,)), ("resume", 5, ())]
+    assert events[1:4] == [("removal", 5, (1,)), ("join", 5, (4,)), ("resume", dies_after + 1, ())]
     assert result.plan.live == ((1, (0, 1, 2, 3)), (5, (0, 2, 3, 4)))
     assert_dense(result, grid, lost=(1, 4))
 

@@ -135,6 +135,20 @@ def test_all_sites_save_the_bits_of_a_strategys_mean(tmp_path: Path, fraction_ev
 
 
 @pytest.mark.slow
+def test_a_dead_node_does_not_keep_it_from_others(tmp_path: Path) -> None:
+    def stop(hosts: Sequence[PeerHost], node: int, round: int) -> None:
+        if (node, round) == (2, 4):
+            hosts[2].stop()
+
+    strategy = Gossip("ring", rounds_per_message=ROUNDS, peer_timeout=5.0)
+    result = train_and_save(strategy, tmp_path, before_train=stop)
+    assert list(result.failures) == [2]
+    assert {node: info.digest for node, (_, info) in saved(tmp_path).items()} == dict.fromkeys(
+        (0, 1, 3, 4), result.digest
+    )
+
+
+@pytest.mark.slow
 def test_a_node_that_comes_back_during_the_last_rounds_gets_it(tmp_path: Path) -> None:
     def fail(hosts: Sequence[PeerHost], node: int, round: int) -> None:
         if (node, round) == (2, 1):

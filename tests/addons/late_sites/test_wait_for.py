@@ -347,7 +347,8 @@ def lost(caplog):
 
 
 @pytest.mark.parametrize(
-    ("sizes", "slow_s", "rounds"), [((0, 1, 1, 100), 10.0, 70), ((1, 1, 1, 0), 30.0, 25)]
+    ("sizes", "slow_s", "rounds"),
+    [((1, 1, 1, 8), 5.0, 70), ((0, 1, 1, 100), 10.0, 70), ((1, 1, 1, 0), 30.0, 25)],
 )
 @pytest.mark.slow
 def test_a_slow_site_of_any_size_ends_at_the_model_of_fedavg(sizes, slow_s, rounds, caplog):

@@ -380,8 +380,8 @@ def test_a_new_node_waits_for_a_batch_and_no_peers_memory_grows(hosts, caplog):
 
     grid, strategy = {"max_workers": 4, "node_config": config}, serverless(FedAvg(0.3), secure=True)
     with patch.object(Mailbox, "put", note), patch.object(training_state, "RETRY_ROUNDS", 3):
-        play(strategy, quadratic_app(calls), 4, 6, grid=grid, grid_type=Joining)
+        play(strategy, quadratic_app(calls), 4, 8, grid=grid, grid_type=Joining)
     assert set(by_round(calls.trained)) == {(0, 1, 2)}
     assert len(lines(caplog, "there is no batch for node 3")) == 1
     assert len(lines(caplog, "node 3 stand out from the evaluation")) == 1
-    assert all(held[node] and min(held[node]) >= 3 for node in range(4)), held
+    assert all(held[node] and min(held[node]) >= 5 for node in range(4)), held

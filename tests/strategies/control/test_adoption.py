@@ -106,6 +106,21 @@ def test_after_a_blackout_only_rounds_in_progress_are_trained_again(
         assert round == max(t for other, t in finished if other == node) > 4
 
 
+def test_the_log_has_the_traffic_of_adopted_rounds(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with deployed_sites(NODES, stores=tmp_path) as sites:
+        sites.blackout(ring(checkpoint=tmp_path / "run"), ROUNDS, 0, 7)
+    caplog.clear()
+    with deployed_sites(NODES, stores=tmp_path) as sites, caplog.at_level("INFO", "flwr"):
+        sites.start(ring(resume=tmp_path / "run"), ROUNDS)
+    rows = re.findall(r" (\d)/8 .* ([\d.]+) kB ", caplog.text)
+    kilobytes = {int(round): float(text) for round, text in rows}
+    assert list(kilobytes) == [4, 6, 8]
+    # All rounds but the first fetch the same amount, so the ratio is at least 5 to 3.
+    assert 1.65 * kilobytes[4] < kilobytes[6] < kilobytes[8]
+
+
 @pytest.mark.parametrize("is_finished", [False, True])
 def test_each_adopted_round_has_its_own_traffic_in_the_log(
     is_finished: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture

@@ -326,19 +326,25 @@ def test_a_site_that_was_cut_off_rejoins_ordered_rounds(monkeypatch: Any) -> Non
     assert_is_fedavg(trial, result, lacking=[2])
 
 
-def test_one_half_goes_on_and_the_other_rejoins(shortened: Event, rejoining: list[int]) -> None:
-    """Only the second half reaches the ServerApp."""
-    strategy = Gossip("ring", **QUICK)
-    with falling_apart(strategy, 4, {0, 1}, {2, 3, SERVER}, holds=[7]) as trial:
+@pytest.mark.parametrize(
+    ("topology", "first_half", "losers"),
+    [("complete", {0, 1, SERVER}, [2, 3]), ("ring", {0, 1}, [0, 1])],
+    ids=["both reach the ServerApp", "one does, on a ring"],
+)
+def test_one_half_goes_on_and_the_other_rejoins(
+    topology: str, first_half: set[int], losers: list[int], shortened: Event, rejoining: list[int]
+) -> None:
+    strategy = Gossip(topology, **QUICK)
+    with falling_apart(strategy, 4, first_half, {2, 3, SERVER}, holds=[7]) as trial:
         wait_until(lambda: len(trial.held) == 2)
         trial.network.heal()
         assert shortened.wait(PATIENCE_S)
         wait_until(lambda: len(set(rejoining)) == 2)  # no later segment would take the second
         result = trial.result()
-    for node in [0, 1]:
+    for node in losers:
         assert trial.rounds_of(node)[:3] == [1, 2, 3]
         assert trial.rounds_of(node)[3] >= 9
-    assert sorted(result.failures) == [0, 1]
+    assert sorted(result.failures) == losers
     assert_is_reference(trial, result)
 
 
