@@ -188,12 +188,14 @@ def seeds_of(*kinds, every=1):
     return pytest.mark.parametrize("seed", seeds[::every])
 
 
+@pytest.mark.slow
 @seeds_of("serverless")
 def test_the_plain_run_is_flowers(seed, run):
     federation = draw(seed)
     assert_same_or_named(run(replace(federation, kind="flower")), run(federation))
 
 
+@pytest.mark.slow
 @seeds_of("graph file")
 def test_a_site_mixes_with_its_neighbours_by_name(seed, run):
     federation = replace(draw(seed), failures=frozenset(), average_every=None)
@@ -204,6 +206,7 @@ def test_a_site_mixes_with_its_neighbours_by_name(seed, run):
     np.testing.assert_allclose([given[site, 2] for site in range(len(mixed))], mixed)
 
 
+@pytest.mark.slow
 @seeds_of("serverless", "complete")
 def test_secure(seed, run):
     federation = draw(seed)
@@ -274,6 +277,7 @@ def test_wait_for_names_the_share_of_a_site_that_is_too_slow(seed, run):
     assert not any("has 0 % of the training" in one for one in hasty.warnings)  # of a guessed size
 
 
+@pytest.mark.slow
 def test_wait_for_says_that_a_slow_large_site_needs_more_rounds(run, caplog):
     caplog.set_level(logging.INFO, "flwr")
     federation = replace(draw(0), failures=frozenset())
@@ -281,6 +285,7 @@ def test_wait_for_says_that_a_slow_large_site_needs_more_rounds(run, caplog):
     assert re.search(rf"older models of node {largest_node(federation)} .* plan more", caplog.text)
 
 
+@pytest.mark.slow
 def test_wait_for_names_the_statistics_that_lack_a_large_site(run):
     federation = draw(0)
     options = {"wait_for": 0.7, "roles": {"columns": "statistics"}}

@@ -40,11 +40,13 @@ def is_command(file: Path) -> bool:
     return '\nif __name__ == "__main__":\n' in file.read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["benchmarks", "docs", "examples", "proto", "tests"])
 def test_nothing_adds_to_the_import_path(folder: str) -> None:
     assert [file for file in python_files(folder) if EDITS_THE_PATH.search(file.read_text())] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("folder", "forbidden"),
     [

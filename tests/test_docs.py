@@ -115,6 +115,7 @@ def given() -> Iterator[dict[str, Any]]:
         }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", sorted({name_of(block.path) for block in unmarked("python")}))
 def test_the_python_of_a_page_runs(
     page: str, given: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -166,6 +167,7 @@ def anchors(page: Path) -> set[str]:
 OTHER_PAGES = ["README.md", "CHANGELOG.md", "benchmarks/README.md", "tests/security_claims.md"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", [*PAGES, *(ROOT / one for one in OTHER_PAGES)], ids=name_of)
 def test_links_and_pictures_are_there(page: Path) -> None:
     text = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
@@ -219,7 +221,6 @@ def test_the_reference_has_all_public_names(site: Path) -> None:
     assert "--max-memory" in (site / "reference" / "command-line.html").read_text()
 
 
-@pytest.mark.slow
 def test_pages_load_nothing_from_elsewhere(site: Path) -> None:
     for page in site.rglob("*.html"):
         assert not re.search(r'<(script|link|img)[^>]* (src|href)="http', page.read_text())

@@ -128,21 +128,25 @@ def found_in_files(scan: Callable[[str, str, bool], list[str]]) -> dict[str, lis
     return {module: findings for module, findings in found.items() if findings}
 
 
+@pytest.mark.slow
 def test_no_import_statement_names_an_internal_of_flower() -> None:
     """They are listed in flower_internals/lookup.py, and imported when a feature needs them."""
     assert found_in_files(internals_of_flower) == {}
 
 
+@pytest.mark.slow
 def test_imports_inside_the_package_are_relative() -> None:
     assert found_in_files(lambda source, *_: absolute_imports(source)) == {}
 
 
+@pytest.mark.slow
 def test_no_module_has_an_assert_unpickles_or_shares_random_state() -> None:
     # num_active="sampled" draws its seed from the generator with which Flower samples.
     seed = {"flwr_gossip.strategies.bridge.kept_strategy": ["random.getrandbits(31)"]}
     assert found_in_files(lambda source, *_: unsafe(source)) == seed
 
 
+@pytest.mark.slow
 def test_no_modules_import_each_other_in_a_cycle() -> None:
     sources = {module_name(path): (ROOT / path).read_text() for path in FILES}
     # Add-ons, tools and the clock build on the core, so these import one only if it is asked for.

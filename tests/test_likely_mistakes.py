@@ -236,6 +236,7 @@ def test_one_line_says_what_to_write(mistake: str) -> None:
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_the_log_says_after_which_rounds_the_model_is_evaluated(
     log: pytest.LogCaptureFixture,
 ) -> None:
@@ -271,6 +272,7 @@ def test_the_strategy_forgotten(log: pytest.LogCaptureFixture) -> None:
     assert not [record for record in log.records if record.levelno >= logging.WARNING]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mods", [[gossip_mod], [gossip_mod, gossip_mod]])
 def test_with_both_lines_changed_nothing_is_said(
     mods: list[Any], log: pytest.LogCaptureFixture
@@ -290,6 +292,7 @@ def test_no_number_of_examples(log: pytest.LogCaptureFixture) -> None:
     assert len(lines(log, r"no metric 'num-examples'.*weighted_by_key")) == 1
 
 
+@pytest.mark.slow
 def test_no_evaluate_function(log: pytest.LogCaptureFixture) -> None:
     """Thirteen nodes without it cause one line in the log, and no node is asked to evaluate."""
     result = play(Gossip("ring", evaluate_every=1), app_of(evaluate=None), 13, 4)

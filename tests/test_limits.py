@@ -17,6 +17,7 @@ from flwr_gossip.tools.cli import topology
 from flwr_gossip.tools.cli.app import app
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [

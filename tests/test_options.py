@@ -265,6 +265,7 @@ def test_defaults_cause_no_warning(
     assert warnings_of(caplog) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("runtime", "name", "value"),
     [
@@ -376,6 +377,7 @@ def test_what_defeats_secure_sums_is_refused_before_any_training(make: Any, text
     assert not calls.given
 
 
+@pytest.mark.slow
 def test_a_vectorized_search_warns_once(caplog: pytest.LogCaptureFixture) -> None:
     torch = pytest.importorskip("torch")
     from flwr_gossip.server_free.simulation import simulate_search
@@ -392,6 +394,7 @@ def test_a_vectorized_search_warns_once(caplog: pytest.LogCaptureFixture) -> Non
         ]
 
 
+@pytest.mark.slow
 def test_simulate_takes_the_codec_of_a_planner_of_the_users_own() -> None:
     own: Any = SimpleNamespace(plan=Gossip().plan, codec=Codec("bf16"))
     assert (
@@ -405,6 +408,7 @@ def test_an_interval_without_any_evaluation_is_warned_of(caplog: pytest.LogCaptu
     assert line.startswith("evaluate_every is 2, which has no effect")
 
 
+@pytest.mark.slow
 def test_arguments_of_simulate_take_precedence(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -434,6 +438,7 @@ def test_a_pair_of_options_is_warned_of_by_the_run(
     assert line.startswith(text)
 
 
+@pytest.mark.slow
 def test_max_staleness_loses_no_model_in_threads() -> None:
     """A node that falls behind needs old models, which a peer drops if the option is applied."""
     app = quadratic_app(before_train=lambda node, round: sleep(0.02 * (node > 3)))

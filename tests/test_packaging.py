@@ -54,6 +54,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
     return zipfile.ZipFile(next(target.glob("*.whl")))
 
 
+@pytest.mark.slow
 @needs_git
 def test_the_wheel_has_every_module_that_git_tracks(wheel: zipfile.ZipFile) -> None:
     inside = {name for name in wheel.namelist() if ".dist-info/" not in name}
@@ -61,6 +62,7 @@ def test_the_wheel_has_every_module_that_git_tracks(wheel: zipfile.ZipFile) -> N
     assert "flwr_gossip/py.typed" in inside
 
 
+@pytest.mark.slow
 @needs_git
 def test_the_sdist_has_only_the_package(wheel: zipfile.ZipFile) -> None:
     (sdist,) = Path(str(wheel.filename)).parent.glob("*.tar.gz")
@@ -300,6 +302,7 @@ def test_the_version_is_that_of_pyproject() -> None:
     assert flwr_gossip.__version__ == project["version"]
 
 
+@pytest.mark.slow
 @needs_git
 def test_a_release_is_refused_until_it_is_ready(tmp_path: Path) -> None:
     version = flwr_gossip.__version__
@@ -318,6 +321,7 @@ def test_a_release_is_refused_until_it_is_ready(tmp_path: Path) -> None:
         assert refusal in made.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", INITS)
 def test_all_names_what_a_package_binds(path: str) -> None:
     package = importlib.import_module(module_name(path))

@@ -78,6 +78,7 @@ def test_the_grid_runs() -> None:
     assert not result.failures
 
 
+@pytest.mark.slow
 def test_the_grid_with_a_network_runs() -> None:
     given = {"client_app": quadratic_app(), "initial_arrays": initial()}
     result: Any = run_block("FedAvg()", given | {"InProcessGrid": InProcessGrid})["result"]

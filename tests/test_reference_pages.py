@@ -26,6 +26,7 @@ def text_of(name: str) -> str:
     return (REFERENCE / name).read_text("utf-8")
 
 
+@pytest.mark.slow
 def test_no_page_is_stale(monkeypatch: pytest.MonkeyPatch) -> None:
     spec = spec_from_file_location("generate_docs", ROOT / "docs" / "generate.py")
     generator = module_from_spec(spec)

@@ -44,6 +44,7 @@ def rows(page: str, title: str) -> list[list[str]]:
     return found
 
 
+@pytest.mark.slow
 def test_the_commands_make_certificates_that_a_peer_takes(tmp_path: Path) -> None:
     section = SETUP.split("\n## Certificates\n")[1].split("\n## ")[0]
     for block in re.findall(r"```sh\n(.*?)```", section, flags=re.DOTALL):

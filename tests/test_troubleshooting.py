@@ -51,12 +51,14 @@ def test_each_entry_begins_with_an_error_text() -> None:
     assert [entry.partition(",")[0] for entry in others] == ["- HTTP status 401"]
 
 
+@pytest.mark.slow
 def test_the_product_prints_each_quoted_error() -> None:
     folders = (ROOT / "clients", ROOT / "server_free", ROOT / "strategies", ROOT / "src")
     assert [text for text in quoted(by_flower=False) if not is_printed(text, *folders)] == []
     assert not is_printed("still waiting for node 3", *folders)  # it is only in a docstring
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     tuple(map(int, flwr.__version__.split(".")[:2])) < (1, 42),
     reason="the page quotes Flower 1.42",

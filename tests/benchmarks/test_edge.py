@@ -13,6 +13,7 @@ def _runs(tmp_path, monkeypatch):
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
 
 
+@pytest.mark.slow
 def test_the_simulated_times_are_near_those_of_real_supernodes():
     """The real times are of the default setting without leases; a message took 10.6 s."""
     real = {"FedAvg": 318.3, "Gossip": 102.5, "Teleportation": 114.6}

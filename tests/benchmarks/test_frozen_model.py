@@ -9,6 +9,7 @@ from flwr.app import Array, ArrayRecord
 import frozen_model
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the memory from /proc")
 def test_both_sides_train_the_same_model_and_count_their_bytes():
     rng = np.random.default_rng(0)

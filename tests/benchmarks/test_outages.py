@@ -52,6 +52,7 @@ def misses(run, incident=CUT):
     return "; ".join(judge("serverless", ROUNDS, *run, [incident]).misses)
 
 
+@pytest.mark.slow
 def test_the_oracle_is_flowers_fedavg(tmp_path):
     arrays = ArrayRecord({name: Array(array) for name, array in app.initial().items()})
     with InProcessGrid(app.client, len(SITES), run_config=config(tmp_path)) as grid:
@@ -78,6 +79,7 @@ def test_a_run_of_the_app_passes_and_another_model_does_not(strategy, tmp_path, 
     ]
 
 
+@pytest.mark.slow
 def test_a_site_may_miss_the_rounds_of_its_fault():
     result, trainings = made_up(away=range(4, 9))
     judgement = judge("serverless", ROUNDS, result, trainings, [CUT])
@@ -87,6 +89,7 @@ def test_a_site_may_miss_the_rounds_of_its_fault():
     assert effect.back_s == pytest.approx(9 - 6.2)
 
 
+@pytest.mark.slow
 def test_each_kind_of_wrong_run_is_a_miss():
     away = range(4, 7)
     assert "site 3 is missing in 3 rounds" in misses(made_up(away), replace(CUT, may_lose=()))
@@ -113,6 +116,7 @@ def test_each_kind_of_wrong_run_is_a_miss():
     assert misses((result, trainings + again[4:6])) == "cut: a site trained 2 rounds twice"
 
 
+@pytest.mark.slow
 def test_the_share_of_training_leaves_out_the_faults():
     _, trainings = made_up(away=range(4, 7))
     cut = replace(CUT, began=4.0, ended=7.0)

@@ -37,6 +37,7 @@ def test_a_system_that_skips_a_training_is_refused():
         speed_trials.check_mixing(notes_of([2.5] * SITES, 9), 10)
 
 
+@pytest.mark.slow
 def test_an_ended_process_counts_before_and_after_it_is_reaped():
     """A SuperExec reaps the ClientApp of one run only when it starts that of the next."""
     busy = "import time\nwhile time.process_time() < 0.1: pass"

@@ -182,6 +182,7 @@ def test_a_pair_that_cannot_connect_costs_less_than_whole_models(hosts: list[Pee
     assert np.median(received) < 4
 
 
+@pytest.mark.slow
 def test_a_missing_member_counts_as_the_own_model(hosts: list[PeerHost]) -> None:
     """Nobody averages its part for the others, so they do it themselves."""
     plan = Plan(from_spec("complete", 5), AllActive(5), 2)
@@ -199,6 +200,7 @@ def test_a_missing_member_counts_as_the_own_model(hosts: list[PeerHost]) -> None
         assert exchanges[slot].link.traffic.bytes_fetched < 3 * NUM_BYTES
 
 
+@pytest.mark.slow
 def test_a_model_that_only_some_have_is_missing_for_all(hosts: list[PeerHost]) -> None:
     plan = Plan(from_spec("complete", 5), AllActive(5), 2)
     found, exchanges = one_round(hosts, plan, "crash", crashes=3)
@@ -227,6 +229,7 @@ def large_model(seed: int) -> Model:
     return {"odd": numbers[:100_001], "rest": numbers[100_001:].reshape(400, 500)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_invalid", [False, True])
 def test_averages_are_received_in_their_places(
     hosts: list[PeerHost], monkeypatch: Any, is_invalid: bool
@@ -256,6 +259,7 @@ def test_averages_are_received_in_their_places(
     assert len(buffers) == 4 * 3 + (3 * 4 if is_invalid else 0)
 
 
+@pytest.mark.slow
 def test_a_node_that_returns_reads_the_parts_of_all_models(hosts: list[PeerHost]) -> None:
     plan = Plan(from_spec("complete", 5), AllActive(5), 2)
     plan = plan.with_live(1, [0, 1, 2, 3]).with_live(2, range(5))
@@ -266,6 +270,7 @@ def test_a_node_that_returns_reads_the_parts_of_all_models(hosts: list[PeerHost]
         assert not exchanges[slot].missing
 
 
+@pytest.mark.slow
 def test_a_part_of_another_model_is_refused(hosts: list[PeerHost]) -> None:
     """A foreign model costs its sender only its own model, as a whole one would."""
     plan = Plan(from_spec("complete", 4), AllActive(4), 2)
@@ -288,6 +293,7 @@ def test_a_part_without_floats_must_be_empty(codec: str) -> None:
     assert answer.kind == "refused"
 
 
+@pytest.mark.slow
 def test_a_node_does_not_fetch_its_own_part(hosts: list[PeerHost], monkeypatch: Any) -> None:
     asked = []
     for host in hosts[:3]:

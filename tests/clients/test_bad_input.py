@@ -299,7 +299,6 @@ def test_a_travelling_record_of_another_shape_on_one_node() -> None:
 
 
 @pytest.mark.parametrize("k", [1, 3])
-@pytest.mark.slow
 def test_teleportation_refuses_a_bad_model_too(k: int) -> None:
     strategy = Teleportation(k, "ring", seed=1, fraction_evaluate=0.0)
     t = next(t for t in range(1, 9) if VICTIM in strategy.plan(NODES, 9).active(t))

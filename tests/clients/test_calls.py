@@ -99,6 +99,7 @@ PEER = "/flwr_gossip.peers.Peer"
 PATIENT = {"peer_timeout": 50.0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "expected"),
     [
@@ -112,6 +113,7 @@ def test_a_planned_round_needs_no_order_call_or_thread(costs, make, expected) ->
         assert round == {name: NODES * n for name, n in expected.items()}
 
 
+@pytest.mark.slow
 def test_teleportation_opens_a_stream_to_each_holder_at_most_once(costs) -> None:
     for round in steady_rounds(Teleportation(NODES, **PATIENT), costs):
         assert round["PublishWhole"] == NODES
@@ -121,6 +123,7 @@ def test_teleportation_opens_a_stream_to_each_holder_at_most_once(costs) -> None
     assert costs.count(f"new call {PEER}/Ask") <= NODES * NODES
 
 
+@pytest.mark.slow
 def test_an_ordered_round_keeps_its_streams(costs) -> None:
     strategy = serverless(FedAvg(), **PATIENT)
     for round in steady_rounds(strategy, costs, evaluate_fn=lambda round, arrays: None):

@@ -43,6 +43,7 @@ def test_watch(tmp_path: Path) -> None:
     assert "simulated time: 1 min 15 s, real time: 1 s" in lines[1]
 
 
+@pytest.mark.slow
 def test_the_live_display() -> None:
     file = io.StringIO()
     with run_display(CONFIG, True, file) as show:

@@ -61,7 +61,6 @@ def test_neither_a_buffer_nor_a_freed_model_stays_after_the_mixing():
 
 @pytest.mark.parametrize("topology", ["ring", "complete"])
 @pytest.mark.parametrize("fault", ["", "neighbour", "neighbour and own peer"])
-@pytest.mark.slow
 def test_the_own_model_is_freed_before_the_next_one_arrives(topology, fault, monkeypatch, caplog):
     monkeypatch.setattr(fetcher, "MIN_COLLECTED_BYTES", 0)
     plan = Plan(topologies.from_spec(topology, num_nodes=3), AllActive(3), 1)

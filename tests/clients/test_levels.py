@@ -153,7 +153,6 @@ def test_all_get_the_weighted_mean_for_two_models_each(hosts, cells, most, close
         assert one.is_common
 
 
-@pytest.mark.slow
 def test_a_slow_node_moves_one_model_and_changes_no_bit(hosts):
     usual, _ = play(hosts)
     mixed, exchanges = play(hosts, sharing=Sharing(speeds={4: 0.125}))
@@ -230,7 +229,6 @@ def test_parts_that_keep_going_missing_agree_in_one_tree(hosts, monkeypatch, nam
     assert np.mean([received(one) for one in exchanges.values()]) < 6  # whole models would add 8
 
 
-@pytest.mark.slow
 def test_a_failed_training_is_named_by_all(hosts):
     mixed, exchanges = play(hosts, fails=[0])
     check(mixed, range(NODES), missing=[0])
@@ -238,7 +236,6 @@ def test_a_failed_training_is_named_by_all(hosts):
     assert max(map(received, exchanges.values())) < 4
 
 
-@pytest.mark.slow
 def test_a_broken_link_in_a_cell_costs_the_others_both_its_models(hosts):
     mixed, _ = play(hosts, cut=[(3, 4), (4, 3)])
     for slot in (3, 4):
@@ -249,7 +246,6 @@ def test_a_broken_link_in_a_cell_costs_the_others_both_its_models(hosts):
     check(mixed, set(range(NODES)) - {3, 4}, missing=[3, 4])
 
 
-@pytest.mark.slow
 def test_without_levels_it_costs_only_its_two_ends(hosts):
     mixed, _ = play(hosts, cut=[(1, 4), (4, 1)], sharing=Sharing(is_flat=True))
     for slot, one in mixed.items():
@@ -258,7 +254,6 @@ def test_without_levels_it_costs_only_its_two_ends(hosts):
         np.testing.assert_allclose(one.model["w"], mean(present), rtol=0, atol=1e-14)
 
 
-@pytest.mark.slow
 def test_with_equal_weights_the_own_model_stands_in(hosts):
     mixed, _ = play(hosts, fails=[2], weighted_by="")
     total = sum(model(slot)["w"] for slot in range(NODES) if slot != 2)
@@ -266,7 +261,6 @@ def test_with_equal_weights_the_own_model_stands_in(hosts):
     np.testing.assert_allclose(mixed[2].model["w"], total / 8, atol=1e-14)
 
 
-@pytest.mark.slow
 def test_a_codec_gives_all_the_same_bits(hosts):
     mixed, exchanges = play(hosts, codec="bf16")
     for one in mixed.values():
@@ -275,7 +269,6 @@ def test_a_codec_gives_all_the_same_bits(hosts):
     assert np.mean([received(one) for one in exchanges.values()]) < 0.7
 
 
-@pytest.mark.slow
 def test_sampled_nodes_hand_over_for_two_models_each(hosts):
     plan = Plan(from_spec("complete", 7), Teleport(NODES, 7, seed=1), 2)
     mixed, exchanges = play(hosts, plan)
@@ -285,7 +278,6 @@ def test_sampled_nodes_hand_over_for_two_models_each(hosts):
     assert sum(map(received, exchanges.values())) < 2.2 * 7
 
 
-@pytest.mark.slow
 def test_a_node_that_returns_fetches_one_model(hosts):
     plan = Plan(from_spec("complete", NODES), AllActive(NODES), 2)
     mixed, exchanges = play(hosts, plan.with_live(1, range(8)).with_live(2, range(NODES)))
@@ -387,7 +379,6 @@ def test_a_peer_waits_only_for_the_nodes_that_will_ask_it():
     assert in_levels.awaited(4, 1) == {3, 5}
 
 
-@pytest.mark.slow
 def test_all_nodes_find_the_same_majority_of_starts(hosts, monkeypatch):
     """A server optimizer goes on from that state, so a cell must not follow its own."""
     publish = Exchange.publish

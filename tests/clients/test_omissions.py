@@ -158,6 +158,7 @@ def test_tied_and_private_arrays_cost_nothing_on_a_simulated_network(codec: str)
     assert models.same_bits(arrays["embedding.weight"], arrays["head.weight"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -175,6 +176,7 @@ def test_with_momentum_the_clock_counts_no_frozen_array(options: dict[str, Any])
     assert found.simulated_seconds == head.simulated_seconds
 
 
+@pytest.mark.slow
 def test_frozen_arrays_do_not_end_a_run_before_max_seconds() -> None:
     network = Network(upload_bytes_per_s=1e5, server_bytes_per_s=1e9, compute_s=1.0)
     whole = run(EXACT, MODEL, network=network)
@@ -182,6 +184,7 @@ def test_frozen_arrays_do_not_end_a_run_before_max_seconds() -> None:
     assert (limited.plan.num_rounds, limited.digest) == (ROUNDS, whole.digest)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("compute_s", "codecs"), [(1.5, {}), (0.75, {3: "bf16"})])
 def test_the_choice_of_a_codec_counts_no_frozen_array(
     compute_s: float, codecs: dict[int, str], caplog: pytest.LogCaptureFixture
@@ -208,6 +211,7 @@ def test_a_rehearsal_counts_no_frozen_array(
         assert ('codec="bf16"' in savings) == helps
 
 
+@pytest.mark.slow
 def test_the_mean_that_simulated_nodes_share_counts_the_bytes_that_travel() -> None:
     found, head = (play(Gossip(**EXACT), app(), 9, 2, to_record(one)) for one in (MODEL, HEAD))
     assert found.traffic.bytes_between_clients == head.traffic.bytes_between_clients

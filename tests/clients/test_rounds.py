@@ -52,6 +52,7 @@ def has_arrays(value):
     return any(map(has_arrays, parts))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "start",
     [
@@ -127,6 +128,7 @@ def lost_count(monkeypatch):
     monkeypatch.setattr(PrivacyBudget, "charge", failing)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("break_round", [full_peer, lost_count])
 def test_a_round_that_ends_the_segment_still_reports_on_the_one_before(break_round, monkeypatch):
     right = run(Gossip, "ring", app=quadratic_app())

@@ -156,6 +156,7 @@ def test_bytes_are_corrected_even_if_the_spared_fetches_cancel_out():
     assert (counted.bytes_fetched, counted.fetches) == (140, 3)
 
 
+@pytest.mark.slow
 def test_a_node_that_always_fails_is_not_in_the_result_and_is_reported_once_a_round():
     result, _ = run(fails={(3, round) for round in (1, 2, 3)})
     assert [(one.round, one.holder) for one in result.missing_models] == [(1, 3), (2, 3), (3, 3)]

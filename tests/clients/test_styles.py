@@ -49,6 +49,7 @@ def ring_plan(rounds: int = ROUNDS) -> Plan:
 # --- numpy ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_numpy_list_style() -> None:
     app = ClientApp(mods=[gossip_mod])
 
@@ -71,6 +72,7 @@ def test_numpy_list_style() -> None:
     np.testing.assert_allclose(to_vector(result.arrays), final.mean(axis=0), rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_a_numpy_function_may_return_float64_for_float32() -> None:
     app = ClientApp(mods=[gossip_mod])
 
@@ -141,6 +143,7 @@ def test_other_record_keys_reach_the_functions() -> None:
     assert "examples" not in metrics
 
 
+@pytest.mark.slow
 def test_optimizer_state_in_the_context_stays_through_rounds_and_segments() -> None:
     """Momentum in Context.state survives all rounds of a node, however they are cut in segments."""
     app = ClientApp(mods=[gossip_mod])
@@ -171,6 +174,7 @@ def test_optimizer_state_in_the_context_stays_through_rounds_and_segments() -> N
 # --- records that travel ----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_travelling_record_goes_with_its_slot_and_is_mixed() -> None:
     app = ClientApp(mods=[gossip_mod])
     found: dict[int, list[bool]] = {}
@@ -223,6 +227,7 @@ def metrics_app(metrics: Callable[[int, int], dict[str, Any]]) -> ClientApp:
     return app
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 def test_list_valued_and_int_metrics(workers: int) -> None:
     app = metrics_app(
@@ -242,6 +247,7 @@ def test_list_valued_and_int_metrics(workers: int) -> None:
         assert metrics["steps"] == 10 * t
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 def test_lists_of_other_lengths_in_each_round(workers: int) -> None:
     app = metrics_app(lambda node, t: {"epochs": [float(t)] * t, "num-examples": 1})
@@ -258,6 +264,7 @@ def test_metrics_that_cannot_be_averaged_do_not_lose_the_run() -> None:
     assert result.train_metrics_clientapp[2]["loss"] == 2.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 def test_a_metric_that_is_there_only_in_some_rounds(workers: int) -> None:
     app = metrics_app(lambda node, t: {"loss": 1.0} | ({"rare": float(t)} if t % 2 == 0 else {}))

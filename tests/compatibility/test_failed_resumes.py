@@ -89,6 +89,7 @@ def test_a_deployment_is_not_resumed_without_its_peers(tmp_path):
     assert content(tmp_path) == before
 
 
+@pytest.mark.slow
 def test_files_of_the_user_stay_in_a_checkpoint_folder(tmp_path):
     (tmp_path / "run.jsonl").write_text('{"my": "notes"}\n')
     with pytest.raises(CheckpointError, match="damaged at line 1"):

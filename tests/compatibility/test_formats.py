@@ -102,6 +102,7 @@ def layout(folder):
     return found
 
 
+@pytest.mark.slow
 def test_this_version_has_its_own_numbers():
     assert list(recorded())[-1] == VERSION, WHAT_TO_DO
     assert numbers() == {name: recorded()[VERSION][name] for name in numbers()}, WHAT_TO_DO
@@ -128,6 +129,7 @@ def fields_of(version):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("earlier", "later"), list(pairwise(recorded())))
 def test_each_change_has_a_new_number_and_a_migration(earlier, later):
     old, new = recorded()[earlier], recorded()[later]
@@ -163,6 +165,7 @@ def test_a_newer_file_says_so(pattern, read, error, tmp_path):
         read(file)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "error"),
     [
@@ -208,6 +211,7 @@ def test_a_newer_saved_model_says_so(tmp_path, caplog):
 # ----- mixed versions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "protocol", "advice"),
     [
@@ -224,6 +228,7 @@ def test_mixed_versions_name_the_side_to_upgrade(version, protocol, advice):
         play(flwr_gossip.Gossip(), app, 2, 1)
 
 
+@pytest.mark.slow
 def test_a_peer_that_was_not_restarted_is_named_before_round_1(tmp_path, monkeypatch):
     monkeypatch.setattr(host, "WIRE_VERSION", 5)
     monkeypatch.setattr(host, "plugin_version", lambda: "0.1.0")

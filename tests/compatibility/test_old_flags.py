@@ -43,6 +43,7 @@ def test_both_names_together_are_refused(command: str, old: str, new: str) -> No
     assert f"{new} and {old} say the same" in refused.output
 
 
+@pytest.mark.slow
 def test_the_old_flags_for_times_and_links_give_the_same_ranking() -> None:
     command = "topology --nodes 2 --json --model-bytes 4MB"
     old = run(f"{command} --bandwidth 1MB --latency 0.5 --train-time 2")

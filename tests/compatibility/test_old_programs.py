@@ -91,6 +91,7 @@ def test_a_subclass_implements_variance() -> None:
     assert variance.asked == 0.5
 
 
+@pytest.mark.slow
 def test_model_parameters_have_four_bytes() -> None:
     app = distribution("flwr-gossip").entry_points["flwr-gossip"].load()
 
@@ -149,6 +150,7 @@ def test_members_of_returned_objects() -> None:
     assert codec.numbers.name == "bf16"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_end", [False, True])
 def test_an_own_strategy_and_its_folder(at_end: bool, tmp_path: Path) -> None:
     class Ring(Decentralized):

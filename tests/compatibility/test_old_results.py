@@ -50,6 +50,7 @@ def without_lines(value):
 today = cache(result_of)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # old members are read too
 @pytest.mark.parametrize(("version", "name"), [(v, n) for v in RECORDED for n in RECORDED[v]])
 def test_a_program_gets_the_whole_result_of_its_release(version, name):

@@ -95,6 +95,7 @@ def test_a_run_resumes_after_a_year_as_if_it_had_never_died(version, name, tmp_p
     check_result(resume(tmp_path, name), right)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["default", pytest.param("deployed-large", marks=pytest.mark.slow)]
 )
@@ -107,6 +108,7 @@ def test_an_upgraded_checkpoint_can_be_resumed_again(version, name, tmp_path):
     check_result(resume(tmp_path, name), right)
 
 
+@pytest.mark.slow
 def test_an_old_training_keeps_unreturned_arrays_in_each_resume_unless_told(tmp_path, caplog):
     name = "unreturned-optional"
     right = unpack("0.8.0+42b278d", tmp_path, name)["results"][name]
@@ -116,6 +118,7 @@ def test_an_old_training_keeps_unreturned_arrays_in_each_resume_unless_told(tmp_
     assert list(resume(tmp_path, name, rounds=ROUNDS + 1, unreturned="drop").arrays) == ["0"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", WITH_SITES)
 def test_a_supervised_training_goes_on(version, tmp_path, caplog):
     right = unpack(version, tmp_path, "home")["results"]["default"]
@@ -245,6 +248,7 @@ def test_privacy_is_counted_on(version, tmp_path, caplog):
     assert "no privacy count" not in caplog.text
 
 
+@pytest.mark.slow
 @counts_privacy
 def test_rounds_whose_privacy_nobody_counted_are_named(tmp_path, caplog):
     unpack(FIRST, tmp_path, "noise")
@@ -301,6 +305,7 @@ def test_the_count_of_unlisted_missing_models_is_kept(tmp_path):
     assert read_run(file.parent).missing_left_out == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_run_that_diverged_opens(version, tmp_path):
     unpack(version, tmp_path, "runs")

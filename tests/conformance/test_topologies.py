@@ -232,6 +232,7 @@ def test_every_form_is_tested_here() -> None:
 # --- the mixing matrix ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @every_form
 @few
 @given(data=st.data())
@@ -252,6 +253,7 @@ def test_w_is_doubly_stochastic_and_has_the_stated_degree_and_symmetry(
         np.testing.assert_allclose(w.sum(axis=1), 1, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 @every_form
 @few
 @given(data=st.data(), later=st.integers(0, 100))
@@ -272,6 +274,7 @@ def test_rows_readers_and_degree_agree_with_the_matrix(
     np.testing.assert_array_equal(sparse.toarray(), w)
 
 
+@pytest.mark.slow
 @every_form
 @fewer
 @given(data=st.data())
@@ -284,6 +287,7 @@ def test_a_row_can_be_changed_without_changing_the_topology(form: str, data: st.
 # --- rounds -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @forms_where(lambda entry: entry.kind != "fresh")
 @few
 @given(data=st.data())
@@ -315,6 +319,7 @@ def test_rounds_without_a_period_are_all_different(form: str, data: st.DataObjec
     assert first == [topology.matrix(round).tobytes() for round in range(1, 17)]
 
 
+@pytest.mark.slow
 @every_form
 @few
 @given(data=st.data())
@@ -336,6 +341,7 @@ def test_models_reach_every_node_over_a_period_and_no_round_is_without_effect(
 # --- the graph, its names and its spectrum ----------------------------------------------------
 
 
+@pytest.mark.slow
 @forms_where(lambda entry: entry.graph)
 @few
 @given(data=st.data())
@@ -362,6 +368,7 @@ def test_other_names_of_the_nodes_only_permute_w(form: str, data: st.DataObject)
     np.testing.assert_allclose(np.linalg.eigvalsh(renamed), np.linalg.eigvalsh(w), atol=1e-12)
 
 
+@pytest.mark.slow
 @forms_where(lambda entry: entry.kind != "fresh")
 @few
 @given(data=st.data())
@@ -389,6 +396,7 @@ def test_modes_are_the_spectrum(form: str, data: st.DataObject) -> None:
         np.testing.assert_allclose(variances, variances.mean(), atol=1e-12)
 
 
+@pytest.mark.slow
 @every_form
 @few
 @given(data=st.data())
@@ -403,6 +411,7 @@ def test_a_spec_names_its_topology(form: str, data: st.DataObject) -> None:
 # --- many nodes, and none ---------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @forms_where(lambda entry: entry.at_scale)
 def test_a_sparse_row_needs_no_memory_for_all_nodes(form: str) -> None:
     spec, n = FORMS[form].at_scale
@@ -422,6 +431,7 @@ def test_a_sparse_row_needs_no_memory_for_all_nodes(form: str) -> None:
     assert peak - before < n  # bytes: less than one for each node
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["complete", "star", "two-cliques"])
 def test_a_dense_row_costs_no_more_than_its_length(spec: str) -> None:
     topology = from_spec(spec, num_nodes=50_000)  # n^2 steps would take minutes
@@ -431,6 +441,7 @@ def test_a_dense_row_costs_no_more_than_its_length(spec: str) -> None:
     from_spec(spec, num_nodes=10**12)  # costs nothing, because no row is computed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", sorted(FORMS))
 @pytest.mark.parametrize("n", ["8", None, 9.5, True])
 def test_a_number_of_nodes_that_is_no_integer_is_refused(form: str, n: object) -> None:
@@ -442,6 +453,7 @@ def test_a_number_of_nodes_that_is_no_integer_is_refused(form: str, n: object) -
         from_spec(spec, num_nodes=n)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @every_form
 @pytest.mark.parametrize("n", [1, 2])
 def test_one_and_two_nodes_work_or_are_refused_with_a_reason(form: str, n: int) -> None:
@@ -467,6 +479,7 @@ def test_one_and_two_nodes_work_or_are_refused_with_a_reason(form: str, n: int) 
     assert topology.max_degree == (n - 1 if FORMS[form].connects else 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "form", sorted({*FORMS} - {"davis-southern-women", "grid:RxC", "torus:RxC"})
 )
@@ -478,6 +491,7 @@ def test_sizes_below_one_are_refused(form: str, n: int) -> None:
         from_spec(spec, num_nodes=n)
 
 
+@pytest.mark.slow
 @every_form
 @fewer
 @given(data=st.data(), beyond=st.sampled_from([-1, 0, 100]))

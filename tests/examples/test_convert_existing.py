@@ -44,6 +44,7 @@ def test_two_lines_change_and_their_imports() -> None:
     assert len(added) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("offline_convert")
 def test_the_dependency_in_the_readme_is_the_one_that_convert_writes(tmp_path: Path) -> None:
     (shown,) = (block for block in blocks_of(FOLDER / "README.md") if block.language == "toml")

@@ -115,6 +115,7 @@ def make(folder: Path, target: str, status: int = 0) -> tuple[int, str]:
     return done.returncode, calls.read_text()
 
 
+@pytest.mark.slow
 def test_the_demo_installs_little_and_the_tests_add_the_rest(tmp_path: Path) -> None:
     _, calls = make(tmp_path, "demo")
     assert "scikit-learn" in calls and "[dev]" not in calls
@@ -125,6 +126,7 @@ def test_the_demo_installs_little_and_the_tests_add_the_rest(tmp_path: Path) -> 
     assert make(tmp_path, "demo") == (0, "examples/demo.py\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["demo", "install"])
 def test_a_failed_installation_stops_make_and_is_repeated(target: str, tmp_path: Path) -> None:
     status, calls = make(tmp_path, target, status=1)

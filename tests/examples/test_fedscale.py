@@ -14,6 +14,7 @@ from fedscale import main
 from flwr_gossip.server_free.simulation import read_availability, read_network
 
 
+@pytest.mark.slow
 def test_speeds_and_intervals_are_converted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

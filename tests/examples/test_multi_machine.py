@@ -55,6 +55,7 @@ def test_peers_are_started_with_options_that_exist(file: str, command: str) -> N
     assert supernode.superlink.endswith(":8000")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("status", "is_done"), [("0", 1), ("130", 1), ("143", 0), ("KILL", 0)])
 def test_a_reboot_starts_only_an_unfinished_training(tmp_path, status: str, is_done: int) -> None:
     command, env = unit("flwr-gossip-run@", {})
@@ -112,6 +113,7 @@ def test_a_container_runs_one_command_and_gets_only_its_own_invitation(name: str
     assert service["volumes"][0] == f"{name}:/data"
 
 
+@pytest.mark.slow
 def test_a_renewed_certificate_leaves_the_registered_key_as_it_is(tmp_path: Path) -> None:
     certificate = tmp_path / "site.pem"
     key = tmp_path / "site.auth"

@@ -74,6 +74,7 @@ def test_of_flowers_routes_only_those_for_supernodes_pass(services: Services) ->
     assert seen == [(route.path, 0) for route in fleet.routes]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "path",
     [

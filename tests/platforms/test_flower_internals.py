@@ -121,7 +121,6 @@ def test_the_old_api_trains_or_names_what_it_lacks(module, hide, expected_of_old
         assert_close(arrays, expected_of_old_api)
 
 
-@pytest.mark.slow
 def test_the_installed_release_has_each_internal():
     lacking = [name for name in lookup.PLACES if lookup.find(name) is None]
     assert lacking == ([] if ONE_PORT else ["FleetHttpClient", "NodeAuthHttpInterceptor"])
@@ -212,7 +211,6 @@ def test_a_proxy_with_other_parameters_is_an_error(hide):
     assert_explains(caught.value, "old API", "GridClientProxy(node_id, grid, run_id)")
 
 
-@pytest.mark.slow
 def test_scripts_need_one_start_function(hide):
     hide("flwr.simulation", "flwr.server")
     assert "start_client" in {name for _, name in start_functions()}
@@ -318,6 +316,7 @@ class Polling:
         return replies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fraction_evaluate", [0.0, 1.0])
 def test_serverless_works_if_flowers_loop_polls(fraction_evaluate, monkeypatch):
     project = partial(Project, failures=frozenset({(1, 2)}), rounds=3)

@@ -37,6 +37,7 @@ def test_pull_messages_takes_the_arguments_of_both() -> None:
         assert answered(grid.pull_messages()) == []
 
 
+@pytest.mark.slow
 def test_a_sharded_grid_returns_all_replies_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without starting Ray: one reply has arrived, and a shard has the other."""
     sharded = pytest.importorskip("flwr_gossip.server_free.simulation.sharded")
@@ -90,6 +91,7 @@ class BrokenUpload(InProcessGrid):
             yield from errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("drops", [False, True], ids=["as installed", "as in 1.43"])
 def test_a_reply_whose_upload_broke_is_a_failure_of_its_node(drops: bool) -> None:
     strategy = Gossip("ring", fraction_evaluate=0)

@@ -31,6 +31,7 @@ def test_a_peer_opens_as_many_files_as_the_system_really_allows(
     assert limits.max_connections() == connections
 
 
+@pytest.mark.slow
 def test_the_peers_of_the_demo_end_without_proc(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_processes, "processes_of", lambda home: [])
     with demo_peers.peers(1) as running:

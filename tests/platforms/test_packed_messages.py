@@ -61,6 +61,7 @@ def test_a_node_cannot_reply_for_another_one() -> None:
     assert (found.error.code, found.error.reason) == (2, "no")
 
 
+@pytest.mark.slow
 @given(st.integers(0, 10_000), st.binary(min_size=1, max_size=4))
 def test_damaged_bytes_raise_only_our_error(place: int, wrong: bytes) -> None:
     asked = sample()

@@ -10,6 +10,7 @@ from flwr.clientapp import ClientApp
 from flwr_gossip.server_free.simulation import InProcessGrid, in_process
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("frozen", "calls"), [(0, 1), (375, 1), (5000, 0)])
 def test_the_grid_freezes_objects_unless_the_program_has(
     frozen: int, calls: int, monkeypatch: pytest.MonkeyPatch

@@ -53,6 +53,7 @@ def test_a_timeline_gives_its_training_transfers_and_waiting():
     assert mean_shares(row) == pytest.approx(expected, abs=0.01)
 
 
+@pytest.mark.slow
 def test_the_row_of_many_devices_is_small_and_has_the_slowest():
     states = DeviceStates(10_000)
     for node in range(10_000):

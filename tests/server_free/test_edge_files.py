@@ -44,6 +44,7 @@ def edges(topology: Topology) -> set[tuple[int, int]]:
 # --- what is read -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "content",
     [
@@ -224,6 +225,7 @@ def test_unreadable_files_are_refused(written: Any, tmp_path: Path) -> None:
             from_edge_file(path, 4)
 
 
+@pytest.mark.slow
 def test_the_size_of_a_text_file_is_limited(written: Any) -> None:
     assert read_text(written("0 1\n1 2\n"), 8) == "0 1\n1 2\n"
     with pytest.raises(PlanError, match=r"edges\.txt is too large, allowed are 8 bytes"):

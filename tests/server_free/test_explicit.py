@@ -62,6 +62,7 @@ def stacks(draw: st.DrawFn) -> np.ndarray:
 # --- networkx graphs ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(graph=connected_graphs())
 def test_any_connected_graph_makes_a_topology(graph: nx.Graph[int]) -> None:
@@ -99,6 +100,7 @@ def test_graph_nodes_count_in_sorted_order() -> None:
     assert edges(topologies.from_networkx(mixed)) == {(0, 2), (2, 0), (1, 2), (2, 1)}
 
 
+@pytest.mark.slow
 def test_the_order_in_which_edges_are_added_does_not_matter() -> None:
     # The own weight is 1 minus a sum, whose last bit depends on the order of its terms.
     for seed in range(30):
@@ -122,6 +124,7 @@ def test_a_single_node_is_connected() -> None:
 # --- matrices -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(stack=stacks())
 def test_any_mixing_matrices_survive_serialization(stack: np.ndarray) -> None:

@@ -405,11 +405,13 @@ missing_models = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(missing_models, max_size=4))
 def test_missing_models_survive_serialization(some: list[MissingModel]) -> None:
     assert MissingModel.load(MissingModel.dump(some)) == some
 
 
+@pytest.mark.slow
 @given(
     st.builds(
         Measured,

@@ -70,6 +70,7 @@ def check_regular(topology: Topology, degree: int, round: int) -> None:
         assert topology.degree(node, round) == degree == topology.max_degree
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "degree"), VALID)
 def test_every_possible_size_and_degree_can_be_drawn(n: int, degree: int) -> None:
     topology = random_regular(n, degree)
@@ -108,6 +109,7 @@ def test_all_perfect_matchings_are_equally_likely() -> None:
     assert chisquare(list(counts.values())).pvalue > RARE
 
 
+@pytest.mark.slow
 def test_graphs_that_lack_only_a_matching_are_drawn_uniformly() -> None:
     topology = random_regular(6, 4, seed=3)  # all but a matching
     counts = Counter(fingerprint(topology, round) for round in range(1, 1001))
@@ -207,6 +209,7 @@ def test_the_graph_of_a_round_is_drawn_only_once(monkeypatch: pytest.MonkeyPatch
     assert len(asked) == 2
 
 
+@pytest.mark.slow
 def test_old_rounds_are_evicted_from_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     forget_all_graphs()
     monkeypatch.setattr(random_graphs, "_CACHED_NEIGHBORS", 0)
@@ -222,6 +225,7 @@ def test_old_rounds_are_evicted_from_the_cache(monkeypatch: pytest.MonkeyPatch) 
     assert kept < 8 * 2000 * 4 * 8  # bytes: fewer than eight rounds
 
 
+@pytest.mark.slow
 def test_a_hundred_thousand_nodes_take_no_square_memory() -> None:
     n = 100_000
     tracemalloc.start()
@@ -238,6 +242,7 @@ def test_a_hundred_thousand_nodes_take_no_square_memory() -> None:
 # --- G(n, p) ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(n=st.integers(1, 30), p=st.floats(0.3, 1), seed=st.integers(0, 2**63 - 1))
 def test_a_random_graph_is_connected_and_its_spec_recreates_it(n: int, p: float, seed: int) -> None:
@@ -370,6 +375,7 @@ def test_small_worlds_that_are_never_connected_are_refused(monkeypatch: pytest.M
 # --- small worlds -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(
     n=st.integers(5, 30),
@@ -428,6 +434,7 @@ def test_small_worlds_look_like_the_connected_ones_of_networkx(
 # --- the same for ever --------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "n", "round", "expected"),
     [

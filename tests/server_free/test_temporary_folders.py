@@ -103,6 +103,7 @@ def test_the_next_process_removes_what_killed_ones_left(folder: Path, start: Sta
         assert Path(f"/proc/{int(server)}/cmdline").read_bytes() == b""  # or is a zombie
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("within", [(), OTHER_PIDS], ids=["", "in another PID namespace"])
 def test_live_processes_keep_their_folders(
     folder: Path, start: Start, within: tuple[str, ...]
@@ -151,6 +152,7 @@ def test_only_own_temporary_folders_are_removed(folder: Path) -> None:
     assert names(folder / "flwr-gossip-store") == {".lock"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fix%2Fa", "100%", "a?b=c", "a#b", "a b", "ä"])
 def test_a_socket_in_a_folder_whose_name_has_a_meaning_in_a_uri(
     name: str, monkeypatch: pytest.MonkeyPatch

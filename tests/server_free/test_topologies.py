@@ -166,6 +166,7 @@ def test_hypercube_neighbors_differ_in_a_bit_lowest_first() -> None:
     assert partners == [[4], [7], [1], [4]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["one-peer-exponential", "one-peer-hypercube"])
 @pytest.mark.parametrize("n", [1, 2, 4, 8, 16, 64])
 @pytest.mark.parametrize("start", [1, 2, 7])
@@ -203,6 +204,7 @@ def test_effective_neighbors_equal_the_published_numbers(spec: str, expected: li
     np.testing.assert_allclose(found, expected, rtol=0, atol=6e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_nodes", [32, 256])
 def test_a_large_ring_has_no_more_effective_neighbors(num_nodes: int) -> None:
     """The docstring of ``theory`` states this number."""

@@ -160,7 +160,6 @@ def test_over_grpc_in_segments(name: str, peers: list[PeerHost]) -> None:
 
 
 @pytest.mark.parametrize("name", ["momentum", "exact diffusion", "gradient tracking", "push-sum"])
-@pytest.mark.slow
 def test_a_single_node(name: str) -> None:
     make, formula = CASES[name]
     result = play(make(), quadratic_app(), 1, ROUNDS, initial("float64"))

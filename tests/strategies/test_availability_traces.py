@@ -139,6 +139,7 @@ def test_a_planned_run_of_the_old_api_waits_too() -> None:
     assert strategy.gossip_result.simulated_seconds == 502
 
 
+@pytest.mark.slow
 def test_teleportation_draws_anew_before_offline_nodes_have_cost_many_turns() -> None:
     # Three nodes leave within the second segment, each when it has no work left.
     trace = [*[ALWAYS] * 7, *[[(0, 15.0)], [(0, 20.0)], [(0, 25.0)]]]

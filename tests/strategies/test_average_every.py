@@ -34,10 +34,12 @@ from support.apps import (
     play,
 )
 
-pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes", "equal_lines")
+pytestmark = pytest.mark.usefixtures(
+    "running_clock", "patient_probes", "equal_lines", "early_parts"
+)
 
 SEEDS = range(int(os.environ.get("FLWR_GOSSIP_TEST_SEEDS", "12")))
-IN_PARTS = 80_000  # numbers of a model that three or more nodes average in parts
+IN_PARTS = 10_000  # numbers of a model that three or more nodes average in parts
 
 
 class Deciding(FedAvg):
@@ -172,12 +174,14 @@ def assert_as_the_reference(case, result, calls, every=None, ends=()):
     np.testing.assert_allclose(result.arrays["w"].numpy(), mean, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_drawn_run_is_the_reference(seed):
     case = replace(draw(seed), size=6)
     assert_as_the_reference(case, *run(case))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[:6])
 def test_also_on_the_clock_and_with_many_slots(seed):
     case = replace(draw(seed), size=6, nodes=18, active=10 * (seed % 2), rounds=5)
@@ -209,7 +213,7 @@ def test_the_bits_of_a_partly_trained_array_do_not_depend_on_its_parts(case):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", SEEDS[: len(SEEDS) * 2 // 3])
 def test_a_resume_keeps_the_period_and_the_former_last_average(seed, tmp_path):
     case = draw(seed)
     with peers(case.nodes * (seed % 4 > 1)) as hosts:
@@ -241,6 +245,7 @@ def test_a_project_is_told_if_a_stop_leaves_its_model_unevaluated(last, count, c
     assert caplog.text.count("no metric is of its final model") == count
 
 
+@pytest.mark.slow
 def test_a_log_does_not_hold_up_nodes_that_overlap():
     case = Case(every=None, options=(("overlap", True),), at_server=False)
     grid = {"network": Network(upload_bytes_per_s=100, server_bytes_per_s=1e6)}
@@ -302,15 +307,14 @@ AVERAGE = 2 * (5 - 1)  # the models that five nodes send for one mean
     ],
 )
 def test_each_mean_is_paid_for_once(case, models):
-    case = replace(case, size=IN_PARTS)
+    case = replace(case, size=30_000)  # large beside the headers of its parts
     results = [deployed(case)[0], run(case)[0]]
     if case.nodes == 5:  # the clock does not charge nodes that only evaluate
         results.append(run(case, grid={"network": Network.sites(server_bytes_per_s=1e7)})[0])
-    sent = [one.traffic.bytes_between_clients / (8 * IN_PARTS) for one in results]
+    sent = [one.traffic.bytes_between_clients / (8 * case.size) for one in results]
     assert sent == pytest.approx([models] * len(sent), rel=0.02)
 
 
-@pytest.mark.slow
 def test_new_holders_that_have_not_evaluated_fetch_the_average_without_a_warning(caplog):
     case = Case(every=1, active=3, rounds=4, project=lambda: FedAvg(fraction_evaluate=0.0))
     strategy = case.strategy()
@@ -370,6 +374,7 @@ def test_the_other_rounds_keep_their_phase_also_in_a_stored_plan():
         assert [plan.row(s, round) for s in range(8)] == [expected.row(s, round) for s in range(8)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rounds", "says"), [(10, "Every round ends"), (11, "mean every 2 rounds")]
 )

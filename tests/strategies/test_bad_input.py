@@ -457,6 +457,7 @@ def test_a_node_that_fails_always_does_not_stop_the_others() -> None:
     assert result.verdict.left_out == (2,)
 
 
+@pytest.mark.slow
 def test_teleportation_goes_on_without_a_failing_node() -> None:
     app = quadratic_app(before_train=failing(3, *range(1, 20)))
     strategy = Teleportation(3, "ring", seed=1, peer_timeout=2.0)
@@ -485,6 +486,7 @@ def test_a_slot_whose_whole_row_is_lost_goes_on_from_its_latest_holder() -> None
     np.testing.assert_allclose(to_vector(result.arrays), final[0], rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["chain", "one-peer-exponential"])
 def test_neighbours_that_return_together_start_from_a_node_further_away(topology: str) -> None:
     def crash(node: int, round: int) -> None:

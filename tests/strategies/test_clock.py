@@ -126,6 +126,7 @@ def test_a_round_takes_the_training_and_the_transfers() -> None:
     assert result.traffic.bytes_through_server == 0
 
 
+@pytest.mark.slow
 def test_the_server_sends_the_first_model_and_gets_the_last() -> None:
     network = Network(server_bytes_per_s=BYTES, download_bytes_per_s=2 * BYTES)
     result = run(Gossip("ring"), network, 4, 3)
@@ -156,6 +157,7 @@ def test_a_message_is_paid_once_per_lease(make: Any, messages: int) -> None:
     assert result.simulated_seconds == pytest.approx(100 + 1 + messages)  # 1 to meet the nodes
 
 
+@pytest.mark.slow
 def test_a_lease_is_paid_when_a_failing_node_changes_the_plan() -> None:
     def fail(node: int, round: int) -> None:
         if node == 1 and round > 1:
@@ -399,6 +401,7 @@ def test_measured_times_are_scaled() -> None:
     assert result.simulated_seconds >= 30
 
 
+@pytest.mark.slow
 def test_bytes_are_those_that_the_clients_publish() -> None:
     app = shifting_app(lambda node, round: 10 * round)
     result = run(Gossip("ring", travelling=["extra"]), Network(), 4, 6, app)
@@ -467,6 +470,7 @@ def test_a_server_optimizer_keeps_its_state_while_all_nodes_are_away() -> None:
     assert {one.kind for one in result.missing_models} == {"offline"}
 
 
+@pytest.mark.slow
 def test_the_verdict_says_that_no_model_has_arrived() -> None:
     assert run(Gossip("ring"), Network(loss_probability=1.0), 3, 2).verdict.no_exchange
     assert not run(Gossip("ring"), Network(loss_probability=0.3), 3, 2).verdict.no_exchange
@@ -515,13 +519,11 @@ def test_the_vectorized_runtime_refuses_the_costs_of_an_app() -> None:
         simulate(Point(w=np.zeros(2)), half_square, data, Gossip(), **options)
 
 
-@pytest.mark.slow
 def test_a_dense_topology_of_many_nodes_is_refused() -> None:
     with pytest.raises(PlanError, match="a node mixes 300 models; with a network, allowed are 256"):
         run(Gossip("complete", max_staleness=1), Network(), 300, 1)
 
 
-@pytest.mark.slow
 def test_an_exact_average_in_parts_has_no_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_clock, "MAX_NEIGHBOURS", 8)
     result = run(Gossip("complete"), Network(server_bytes_per_s=1e6), 17, 2)

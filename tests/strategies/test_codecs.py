@@ -170,6 +170,7 @@ def test_the_codec_follows_the_speed_of_the_network(
     assert f"{says} bf16." in caplog.text
 
 
+@pytest.mark.slow
 def test_compression_is_recommended_once(caplog: pytest.LogCaptureFixture) -> None:
     with peers(2) as hosts, by_flower():
         strategy = Gossip(rounds_per_message=3)
@@ -213,6 +214,7 @@ class _Losing(memory.InProcessPeerClient):
         return iter(answers)
 
 
+@pytest.mark.slow
 def test_after_a_lost_difference_a_model_is_missing_until_a_whole_copy(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -264,6 +266,7 @@ def bytes_between(strategy: Decentralized, model: Mapping[str, Any]) -> int:
     return result.traffic.bytes_between_clients
 
 
+@pytest.mark.slow
 def test_error_feedback_survives_a_segment_also_if_records_travel() -> None:
     """The error of the last round goes to the next segment, whatever travels beside the model."""
     from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
@@ -294,6 +297,7 @@ def test_error_feedback_survives_a_segment_also_if_records_travel() -> None:
     np.testing.assert_array_equal(final(1), final(6))
 
 
+@pytest.mark.slow
 def test_integers_stay_exact() -> None:
     from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
     from flwr.clientapp import ClientApp

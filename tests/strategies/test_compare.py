@@ -74,6 +74,7 @@ def test_each_node_trains_alone_for_as_many_rounds(
     assert together == [pytest.approx(to_vector(result.arrays).sum())] * NODES
 
 
+@pytest.mark.slow
 def test_nodes_evaluate_the_models_of_the_others() -> None:
     strategy = Gossip("ring", compare="cross-site", folder="")
     result = play(strategy, sum_app(failing=4), NODES, ROUNDS, initial("float64"))
@@ -106,6 +107,7 @@ def test_a_run_that_the_user_stops_is_not_compared(tmp_path: Path) -> None:
     assert result.alone is None
 
 
+@pytest.mark.slow
 def test_nodes_that_were_stopped_alone_are_no_baseline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -130,6 +132,7 @@ def test_an_app_that_does_not_evaluate_is_not_compared() -> None:
     assert play(Gossip("ring", compare="alone", folder=""), app, NODES, ROUNDS).alone is None
 
 
+@pytest.mark.slow
 def test_a_comparison_that_fails_does_not_lose_the_model(caplog: pytest.LogCaptureFixture) -> None:
     calls = Calls()
 

@@ -56,7 +56,6 @@ def check(result: GossipResult, plan: Plan, calls: Calls, rounds: int) -> None:
     ("spec", "n", "rounds_per_message"),
     [("ring", 5, 5), ("one-peer-exponential", 6, 2)],
 )
-@pytest.mark.slow
 def test_gossip_in_segments(spec: str, n: int, rounds_per_message: int) -> None:
     calls = Calls()
     strategy = Gossip(spec, rounds_per_message=rounds_per_message, evaluate_every=10)
@@ -71,7 +70,6 @@ def test_gossip_in_segments(spec: str, n: int, rounds_per_message: int) -> None:
     ("spec", "n", "k", "rounds_per_message"),
     [("one-peer-exponential", 5, 1, 100), ("one-peer-exponential", 6, 2, 3), ("ring", 7, 3, 100)],
 )
-@pytest.mark.slow
 def test_teleportation_in_segments(spec: str, n: int, k: int, rounds_per_message: int) -> None:
     calls = Calls()
     strategy = Teleportation(
@@ -83,7 +81,6 @@ def test_teleportation_in_segments(spec: str, n: int, k: int, rounds_per_message
     check(result, Plan(from_spec(spec, num_nodes=k), Teleport(n, k, seed=9), 12), calls, 12)
 
 
-@pytest.mark.slow
 def test_fewer_workers_than_nodes() -> None:
     """A message then asks for one round only, whatever the settings say."""
     calls = Calls()
@@ -233,7 +230,6 @@ def test_a_slow_node_is_waited_for_and_not_missed() -> None:
 # --- missing models ---------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_a_ring_of_eight_misses_only_the_node_that_failed() -> None:
     calls = Calls()
 

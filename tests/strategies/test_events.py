@@ -78,6 +78,7 @@ def test_a_crash_is_an_absence_until_the_node_returns(tmp_path):
     assert before <= start.began <= absence.began <= back.began <= time.time()
 
 
+@pytest.mark.slow
 def test_a_resumed_run_has_the_events_of_a_segment_that_was_never_saved(tmp_path):
     first, second, saved = tmp_path / "first", tmp_path / "second", tmp_path / "checkpoint"
     with pytest.raises(InterruptedError):
@@ -88,6 +89,7 @@ def test_a_resumed_run_has_the_events_of_a_segment_that_was_never_saved(tmp_path
     assert told(second)[2:] == [("resume", 3, ()), ("return", 3, (1,))]
 
 
+@pytest.mark.slow
 def test_the_report_of_a_resumed_run_tells_the_whole_training(tmp_path):
     saved = tmp_path / "checkpoint"
     play(Gossip(checkpoint=saved, evaluate_every=2), crash_in((1, 2)), 3, 6)

@@ -192,7 +192,6 @@ def test_the_others_count_alike_if_neighbours_pause_together() -> None:
     np.testing.assert_allclose(to_vector(result.arrays)[2:5], 1 / 5)
 
 
-@pytest.mark.slow
 def test_a_node_that_has_recovered_trains_again(grid: dict[str, Any]) -> None:
     calls = Calls()
     app = quadratic_app(calls, before_train=raising(lambda n, t: n == 1 and 3 <= t <= 10))
@@ -200,7 +199,6 @@ def test_a_node_that_has_recovered_trains_again(grid: dict[str, Any]) -> None:
     assert [round for node, round in calls.trained if node == 1] == [1, 2, 15, 16]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "grid"),
     [
@@ -296,7 +294,6 @@ def test_no_node_pauses_if_all_have_failed(
     assert set(calls.trained) == {(n, t) for n in range(NODES) for t in (1, 2, 8, 9)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "grid"), [("d-sgd", "sequential"), ("momentum", "threads")], indirect=["grid"]
 )
@@ -312,7 +309,6 @@ def test_rounds_that_fail_everywhere_change_nothing(algorithm: str, grid: dict[s
 
 
 @pytest.mark.parametrize("broken", [("body",), ("head",), ("body", "head")], ids="+".join)
-@pytest.mark.slow
 def test_an_invalid_model_leaves_the_private_layers_as_they_were(broken: tuple[str, ...]) -> None:
     app, heads = ClientApp(mods=[gossip_mod]), []
 
@@ -353,7 +349,6 @@ def test_an_untrained_model_with_a_wrong_state_counts_as_missing(
     assert sum(map(len, result.failures.values())) == 1
 
 
-@pytest.mark.slow
 def test_the_final_model_is_weighted_if_the_last_rounds_fail(grid: dict[str, Any]) -> None:
     app = quadratic_app(before_train=raising(lambda n, t: t > 3 or (n, t) == (1, 3)))
     strategy, x0 = Gossip("ring", weighting="examples", fraction_evaluate=0.0), initial("float64")

@@ -73,6 +73,7 @@ def test_serverless_has_the_numbers_of_fedavg(initial, caplog):
     assert list(result.train_metrics_clientapp) == [1, 2, 3, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "deployed"),
     [(lambda **k: Gossip("ring", **k), False), (lambda **k: Teleportation(2, **k), True)],
@@ -313,6 +314,7 @@ def test_a_client_of_the_old_api_may_begin_without_parameters():
         assert_same(dict(enumerate(found)), dict(enumerate(right)))
 
 
+@pytest.mark.slow
 @RUNTIMES
 def test_a_resumed_run_keeps_the_shapes(tmp_path, deployed):
     def update(given, node, round, state):
@@ -325,6 +327,7 @@ def test_a_resumed_run_keeps_the_shapes(tmp_path, deployed):
     assert_same(from_record(result.arrays), final(FedAvg(**QUIET), update, {}))
 
 
+@pytest.mark.slow
 def test_the_folder_and_the_log_describe_the_trained_model(tmp_path, caplog):
     caplog.set_level("INFO", "flwr")
     store = tmp_path / "checkpoint"
@@ -353,6 +356,7 @@ def test_no_peer_awaits_a_final_model_of_the_discarded_training(tmp_path):
     assert list(tmp_path.rglob("*.awaited")) == []
 
 
+@pytest.mark.slow
 def test_the_simulated_clock_moves_the_trained_model():
     def run(initial):
         network = Network(compute_s=1, upload_bytes_per_s=1e4)
@@ -385,6 +389,7 @@ def test_one_node_cannot_change_the_shapes_for_the_others():
     assert node == 2 and "'w' of shape (5,)" in reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("initial", ["other shapes", "empty"])
 @pytest.mark.parametrize(
     ("make", "named"),

@@ -38,6 +38,7 @@ def assert_is_reference(result):
     np.testing.assert_allclose(to_vector(result.arrays), z.mean(axis=0), atol=1e-10)
 
 
+@pytest.mark.slow
 def test_the_clock_measures_speeds_and_the_stored_plan_gives_the_model():
     result = train(Teleportation.for_devices(), 12, 14, network=UNEVEN)
     plan = result.plan
@@ -48,6 +49,7 @@ def test_the_clock_measures_speeds_and_the_stored_plan_gives_the_model():
     assert_is_reference(result)
 
 
+@pytest.mark.slow
 def test_its_rounds_are_shorter_than_those_of_plain_teleportation():
     plain, ours = (
         train(make(6), 12, 30, network=UNEVEN).simulated_seconds
@@ -56,6 +58,7 @@ def test_its_rounds_are_shorter_than_those_of_plain_teleportation():
     assert ours < 0.85 * plain
 
 
+@pytest.mark.slow
 def test_real_peers_give_the_reference_without_sending_the_momentum():
     with peers(5) as hosts:
         strategy = Teleportation.for_devices(3, peer_timeout=60.0)
@@ -96,6 +99,7 @@ def test_what_would_break_the_rules_is_refused(make):
         make()
 
 
+@pytest.mark.slow
 def test_only_the_first_nodes_get_the_initial_model():
     network = Network.home(server_bytes_per_s=1e6)
     short, long = (
@@ -104,6 +108,7 @@ def test_only_the_first_nodes_get_the_initial_model():
     assert long.traffic.bytes_through_server == short.traffic.bytes_through_server
 
 
+@pytest.mark.slow
 def test_thousands_of_idle_nodes_get_the_same_draws_as_the_server():
     network = Network.mobile(server_bytes_per_s=1e6)
     strategy = Teleportation.for_devices(4, fraction_evaluate=0.0)
@@ -122,6 +127,7 @@ def test_a_projects_strategy_gives_the_slots_and_gets_the_result():
     assert_is_reference(result)
 
 
+@pytest.mark.slow
 def test_slow_and_fast_devices_count_alike():
     """Each training adds 1 to a number of its node. The first half of the nodes is slow."""
 
@@ -135,6 +141,7 @@ def test_slow_and_fast_devices_count_alike():
     assert (to_vector(result.arrays)[:2] - 1) * 6 == pytest.approx(turns, rel=0.08)
 
 
+@pytest.mark.slow
 def test_an_order_does_not_grow_with_the_idle_nodes():
     def bytes_of_an_order(nodes):
         sizes, app = [], quadratic_app()
@@ -146,6 +153,7 @@ def test_an_order_does_not_grow_with_the_idle_nodes():
     assert bytes_of_an_order(3000) < 1.2 * bytes_of_an_order(300)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("factor", "warnings"), [(1.0, 1), (0.98, 0)])
 def test_a_loss_that_does_not_fall_is_warned_of(factor, warnings, caplog):
     def with_loss(message, context, call_next):
@@ -158,6 +166,7 @@ def test_a_loss_that_does_not_fall_is_warned_of(factor, warnings, caplog):
     assert caplog.text.count("lower the learning rate") == warnings
 
 
+@pytest.mark.slow
 def test_long_segments_do_not_switch_the_speeds_off():
     assert train(
         Teleportation.for_devices(rounds_per_message=50), 12, 6, network=UNEVEN
@@ -174,6 +183,7 @@ def test_the_nodes_can_be_compared_with_training_alone():
     assert train(Teleportation.for_devices(compare="alone"), 4, 4).alone
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("timeout", "is_warned"), [(2.0, True), (9.0, False)])
 def test_the_clock_warns_of_uplinks_that_would_miss_the_timeout(timeout, is_warned, caplog):
     train(Teleportation.for_devices(peer_timeout=timeout), 12, 1, network=UNEVEN)

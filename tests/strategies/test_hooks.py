@@ -139,6 +139,7 @@ def test_a_schedule_is_followed_by_real_peers_at_a_stated_cost(
     assert caplog.text.count("arrays is the initial model") == 1
 
 
+@pytest.mark.slow
 def test_an_evaluation_hook_is_called_once_per_round(grid: dict[str, Any]) -> None:
     stop = {"should_stop": lambda round, result: round == 4}
     seen = configs(CountsEvaluations, Gossip, grid, stop, evaluate_every=2)
@@ -146,6 +147,7 @@ def test_an_evaluation_hook_is_called_once_per_round(grid: dict[str, Any]) -> No
     assert calls == {2: 2, 4: 4}
 
 
+@pytest.mark.slow
 def test_a_hook_may_leave_out_evaluations(caplog: pytest.LogCaptureFixture) -> None:
     class Rarely:
         def configure_evaluate(self, server_round, *rest):
@@ -185,6 +187,7 @@ class Decays:
         return initial(seed=1), super().aggregate_train(server_round, replies)[1]
 
 
+@pytest.mark.slow
 def test_arrays_of_aggregate_train_are_not_ignored_in_silence(
     grid: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -196,6 +199,7 @@ def test_arrays_of_aggregate_train_are_not_ignored_in_silence(
     assert caplog.text.count("overrides") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mixin", "count"), [(Decays, 1), (type("Plain", (), {}), 0)])
 def test_a_search_warns_only_of_the_users_aggregate_train(
     mixin: type, count: int, caplog: pytest.LogCaptureFixture
@@ -204,7 +208,6 @@ def test_a_search_warns_only_of_the_users_aggregate_train(
     assert caplog.text.count("overrides") == count
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("evaluate_fn", "grid"),
     [(None, "threads"), (lambda round, arrays: None, "sequential")],
@@ -248,6 +251,7 @@ def without_models(calls: list[list[RecordDict]]) -> list[str]:
     )
 
 
+@pytest.mark.slow
 def test_aggregation_functions_get_the_records_of_the_clients(grid: dict[str, Any]) -> None:
     found = aggregated(Gossip, grid)
     assert without_models(found) == without_models(aggregated(FedAvg, {}))

@@ -109,6 +109,7 @@ def test_after_an_early_stop_only_final_models_count(options: dict[str, Any]) ->
     assert {one.round for one in result.node_evaluations.values()} == {8}
 
 
+@pytest.mark.slow
 def test_private_layers_are_of_the_same_round_as_the_others() -> None:
     calls = Calls()
     play(Teleportation(ACTIVE, evaluate_every=8, private=["w"]), quadratic_app(calls), NODES, 9)

@@ -35,6 +35,7 @@ def named(node):
     return {"peer-name": NAMES[node], "partition-id": node, "num-partitions": 4}
 
 
+@pytest.mark.slow
 def test_sites_are_numbered_as_in_a_simulation_only_if_they_were_invited(record, monkeypatch):
     def final(**grid):
         return to_vector(play(Teleportation(2), quadratic_app(), 4, 5, grid=grid).arrays)
@@ -59,6 +60,7 @@ def test_a_run_waits_for_invited_sites_by_name_but_not_for_revoked_ones(record):
             assemble(grid, None, 60.0)
 
 
+@pytest.mark.slow
 def test_a_site_that_is_revoked_during_a_run_leaves_it(record):
     def revoke(message, context, call_next):
         if message.content["config"]["server-round"] == 2:
@@ -73,6 +75,7 @@ def test_a_site_that_is_revoked_during_a_run_leaves_it(record):
     assert not result.failures
 
 
+@pytest.mark.slow
 def test_a_resume_does_without_a_site_that_was_revoked_meanwhile(record, tmp_path, caplog):
     record()
     app, grid = quadratic_app(), {"node_config": named}

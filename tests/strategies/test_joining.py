@@ -88,6 +88,7 @@ class Joining(InProcessGrid):
         return [1000 + node for node in self.joined]
 
 
+@pytest.mark.slow
 def test_nodes_may_come_late_and_in_any_order() -> None:
     with Joining([3]) as grid:
         timer = threading.Timer(0.3, lambda: grid.joined.extend([1, 0, 2]))
@@ -146,6 +147,7 @@ def test_a_node_whose_request_flower_refused_is_asked_again() -> None:
         assert grid.has_refused
 
 
+@pytest.mark.slow
 def test_by_default_all_partitions_are_waited_for() -> None:
     with (
         Joining([0, 1]) as grid,
@@ -159,6 +161,7 @@ def test_a_minimum_is_enough() -> None:
         assert ids(assemble(grid, 2, 60.0)) == [1000, 1001]
 
 
+@pytest.mark.slow
 def test_no_node_at_all_says_what_to_do() -> None:
     with (
         Joining([]) as grid,
@@ -175,6 +178,7 @@ class Mute(InProcessGrid):
         return [reply for reply in replies if reply.metadata.src_node_id != 1001]
 
 
+@pytest.mark.slow
 def test_a_connected_node_that_is_silent_is_named() -> None:
     with (
         Mute(quadratic_app(), 3) as grid,
@@ -183,6 +187,7 @@ def test_a_connected_node_that_is_silent_is_named() -> None:
         assemble(grid, 3, JOIN_S)
 
 
+@pytest.mark.slow
 def test_after_the_deadline_enough_nodes_go_on_without_the_silent_one() -> None:
     """They need identities without a gap, so the silent one is the last."""
 

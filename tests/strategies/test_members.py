@@ -158,6 +158,7 @@ def test_serverless_admits_as_flower_does():
     np.testing.assert_allclose(to_vector(ours.arrays), to_vector(theirs.arrays), atol=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "admits"),
     [({}, True), ({"admit_new_nodes": False}, False), ({"topology": "alone"}, False)],

@@ -51,6 +51,7 @@ def test_each_round_is_reported_once_with_all_its_metrics(
     assert log.evaluated == EVALUATED
 
 
+@pytest.mark.slow
 def test_a_resumed_run_reports_the_round_whose_metrics_were_missing(tmp_path: Path) -> None:
     class Stopped(Exception): ...
 
@@ -71,6 +72,7 @@ def test_a_resumed_run_reports_the_round_whose_metrics_were_missing(tmp_path: Pa
     assert again.evaluated == EVALUATED
 
 
+@pytest.mark.slow
 def test_a_run_that_goes_on_reports_only_its_new_rounds(tmp_path: Path) -> None:
     log, folder = Log(), tmp_path / "checkpoint"
     for num_rounds, option in ((EVERY, "checkpoint"), (2 * EVERY, "resume")):
@@ -79,6 +81,7 @@ def test_a_run_that_goes_on_reports_only_its_new_rounds(tmp_path: Path) -> None:
     assert log.rounds == list(range(1, 2 * EVERY + 1))
 
 
+@pytest.mark.slow
 def test_a_strategy_can_have_its_own_start() -> None:
     class Logged(Gossip):
         def start(self, grid: Grid, initial_arrays: ArrayRecord, *args: Any, **kw: Any) -> Any:

@@ -143,6 +143,7 @@ def test_the_stored_order_of_many_nodes_is_short():
     assert msgspec.json.decode(stored, type=SavedOrder).order() == order
 
 
+@pytest.mark.slow
 def test_an_order_is_in_the_journal_before_any_node_has_it(tmp_path):
     seen = set()
 
@@ -159,6 +160,7 @@ def test_an_order_is_in_the_journal_before_any_node_has_it(tmp_path):
     assert seen == {(1, 4), (5, 8), (9, 9)}
 
 
+@pytest.mark.slow
 def test_a_resumed_run_names_the_rounds_that_it_repeats(tmp_path, caplog):
     caplog.set_level("INFO", "flwr")
 
@@ -175,6 +177,7 @@ def test_a_resumed_run_names_the_rounds_that_it_repeats(tmp_path, caplog):
     assert "It ended during the segment up to round 6," in caplog.text
 
 
+@pytest.mark.slow
 def test_fetched_models_are_released_before_the_next_segment(monkeypatch):
     fetched, held, read_reply = [], [], messenger.read_reply
 

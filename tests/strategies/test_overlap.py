@@ -95,6 +95,7 @@ def test_it_is_fedavg_if_the_start_does_not_matter(rounds: int, update: Any) -> 
     np.testing.assert_allclose(to_vector(ours.arrays), to_vector(theirs.arrays), **CLOSE)
 
 
+@pytest.mark.slow
 def test_a_node_that_returns_starts_from_the_mixed_model() -> None:
     def crash(node: int, round: int) -> None:
         if (node, round) == (1, 3):
@@ -119,6 +120,7 @@ def test_a_resumed_run_has_the_same_bits(tmp_path: Path) -> None:
     assert to_vector(resumed.arrays).tolist() == to_vector(run(Gossip(**options)).arrays).tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("beta", [0.0, 0.9])
 def test_other_arrays_than_weights_stay_valid(beta: float) -> None:
     rng, seen = np.random.default_rng(0), []
@@ -226,6 +228,7 @@ def test_with_a_choco_codec_the_default_topology_is_stable() -> None:
     assert Gossip(overlap=True, codec="choco:bf16").plan(16, 3).topology.spec == "complete"
 
 
+@pytest.mark.slow
 def test_a_plan_that_becomes_unstable_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     def crash(node: int, round: int) -> None:
         if node == 1 and round > 1:

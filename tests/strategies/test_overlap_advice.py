@@ -129,7 +129,6 @@ def test_it_is_advised_once_and_only_if_it_is_allowed(
     assert advised() == [PAYS] * is_advised
 
 
-@pytest.mark.slow
 def test_further_rounds_cost_further_messages(advised: Advised) -> None:
     run(Gossip(rounds_per_message=1), replace(EVEN, message_s=1.0))  # 30 s against 14 * 2 s
     assert not advised()

@@ -50,6 +50,7 @@ def senders(
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [nx.write_edgelist, nx.write_gml, nx.write_graphml])
 @pytest.mark.parametrize("sites", [SITES, ["oslo", "bern", "rome", "kyiv", "riga"]])
 def test_a_file_meets_the_sites_by_name(write, sites, tmp_path: Path, caplog) -> None:
@@ -88,6 +89,7 @@ def test_names_that_do_not_match_are_announced(nodes, sites, named: str, caplog)
     assert caplog.text.count(f"has no node named {named}") == bool(named)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("was_by_position", [False, True])
 def test_a_resumed_run_meets_the_sites_by_name(was_by_position: bool, tmp_path, caplog) -> None:
     path, saved = tmp_path / "graph", tmp_path / "saved"
@@ -151,6 +153,7 @@ def test_dropped_edge_weights_are_announced(caplog) -> None:
     assert caplog.text.count("weights are ignored") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "warns"),
     [

@@ -57,6 +57,7 @@ def assert_is_reference(strategy, result, calls):
         np.testing.assert_allclose(models[held].mean(axis=0), final)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_in_one_process(seed):
     strategy, nodes = draw(seed)
@@ -79,7 +80,6 @@ def test_a_model_that_is_averaged_in_parts(monkeypatch):
         assert_is_reference(strategy, *train(strategy, nodes, grid=over_grpc(hosts)))
 
 
-@pytest.mark.slow
 def test_more_nodes_than_a_simulation_mixes_one_by_one(monkeypatch):
     monkeypatch.setattr("flwr_gossip.clients.exchange.shared_mean.MOST_READERS", 16)
     kind = at_random(Gossip, 0, changes=0.0)
@@ -88,6 +88,7 @@ def test_more_nodes_than_a_simulation_mixes_one_by_one(monkeypatch):
     assert_is_reference(strategy, result, calls)
 
 
+@pytest.mark.slow
 def test_a_shared_mean_between_changed_rounds(monkeypatch):
     monkeypatch.setattr("flwr_gossip.clients.exchange.shared_mean.MOST_READERS", 3)
     monkeypatch.setattr("flwr_gossip.clients.exchange.shared_mean.MIN_SLOTS", 4)
@@ -97,6 +98,7 @@ def test_a_shared_mean_between_changed_rounds(monkeypatch):
     assert_is_reference(strategy, result, calls)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[:4])
 def test_on_the_clock(seed):
     strategy, nodes = draw(seed)
@@ -107,6 +109,7 @@ def test_on_the_clock(seed):
     assert result.simulated_seconds == pytest.approx(sum(slowest), abs=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[:4])
 def test_around_a_projects_strategy(seed):
     strategy, nodes = draw(seed)
@@ -114,6 +117,7 @@ def test_around_a_projects_strategy(seed):
     assert_is_reference(strategy, *train(kept, nodes))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "is_real"), [(0, False), (1, False), (2, False), (3, True)])
 def test_across_a_resume(seed, is_real, tmp_path):
     first, nodes = draw(seed, checkpoint=tmp_path)
@@ -127,6 +131,7 @@ def test_across_a_resume(seed, is_real, tmp_path):
     assert_is_reference(second, result, replace(later, given=calls.given | later.given))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[:4])
 def test_with_failing_trainings(seed):
     def fail(node, round):
@@ -144,6 +149,7 @@ def test_with_failing_trainings(seed):
     assert calls.given.keys() == in_turn.given.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("topology", "is_real"), [("ring", True), ("complete", False)])
 def test_a_schedule_runs_in_long_segments(topology, is_real, monkeypatch):
     monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_PART_BYTES", 16)

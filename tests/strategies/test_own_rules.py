@@ -64,6 +64,7 @@ def warnings(caplog, text):
 # ----- configure_round
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("base", "argument"), [(Gossip, "ring"), (Teleportation, 2)])
 def test_a_copy_of_the_plan_changes_no_bit(base, argument):
     def copied(round, planned, nodes):
@@ -90,6 +91,7 @@ def test_the_statuses_have_what_the_nodes_have_reported():
     assert (seen[4][3].last_round, seen[4][3].seconds) == (3, 4.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_outages", [False, True])
 def test_the_clock_takes_as_long_for_the_plan_as_for_any_order_in_each_round(
     has_outages, tmp_path, monkeypatch
@@ -130,6 +132,7 @@ WRONG = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("wrong", "says"), WRONG, ids=[says[:20] for _, says in WRONG])
 def test_a_wrong_round_stops_the_run_and_keeps_the_model(wrong, says, tmp_path):
     kind = deciding(lambda round, planned, nodes: wrong(planned) if round == 3 else planned)
@@ -139,6 +142,7 @@ def test_a_wrong_round_stops_the_run_and_keeps_the_model(wrong, says, tmp_path):
     assert (info.round, info.digest) == (2, train(Gossip("ring"), 2).digest)
 
 
+@pytest.mark.slow
 def test_a_run_that_a_mistake_has_ended_resumes(tmp_path):
     def divide(round, planned, nodes):
         return 1 / (3 - round) and planned
@@ -159,6 +163,7 @@ class Counting(Teleportation):
         return Round([oldest[self.calls % 2], oldest[2]], planned.weights)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_kept", [False, True])
 def test_a_resume_restores_the_statuses_and_the_attributes(is_kept, tmp_path):
     def make(**options):
@@ -188,6 +193,7 @@ def test_a_status_has_the_last_failure():
     assert seen == {1: (None, None), 2: (1, None), 3: (1, 2), 4: (3, 2)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("final_average", [True, False])
 def test_a_final_mean_over_groups_that_were_kept_apart_is_announced(final_average, caplog):
     pairs = {slot: {slot: 0.5, slot ^ 1: 0.5} for slot in range(NODES)}
@@ -309,6 +315,7 @@ def test_a_plan_that_drops_an_option_gets_a_warning(options, caplog):
     assert len(warnings(caplog, "Your plan() lacks")) == len(options)
 
 
+@pytest.mark.slow
 def test_a_resume_needs_the_same_schedule(tmp_path):
     train(with_schedule(RandomSchedule(4, 3), checkpoint=tmp_path), 3)
     with pytest.raises(CheckpointError, match="the schedule in round 1 is"):
@@ -317,6 +324,7 @@ def test_a_resume_needs_the_same_schedule(tmp_path):
     assert resumed.digest == train(with_schedule(RandomSchedule(4, 3)), 6).digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("spec", "period"), [("<pairs>", 3), ("ring", None)])
 def test_a_topology_of_a_function(spec, period):
     def row(node, phase):
@@ -398,6 +406,7 @@ class Remembering(Mixer):
         return mixed, {"calls": memory["calls"]}
 
 
+@pytest.mark.slow
 def test_a_mixers_memory_counts_once_for_each_training(tmp_path):
     plain = train(Gossip("ring", mixer=Remembering(), folder=tmp_path / "run"))
     assert plain.mixer_metrics == {t: {n: {"calls": t - 1} for n in range(4)} for t in (2, 3, 4)}
@@ -444,6 +453,7 @@ class Faulty(Mixer):
         return arrays | changed.get(self.fault, {}), {"note": "x"} if self.fault == "text" else {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "says"),
     [
@@ -504,6 +514,7 @@ def test_a_mixer_that_fails_everywhere_later_says_that_the_nodes_train_alone(cap
     assert len(warnings(caplog, "The mixer has failed at all nodes in round 4")) == 1
 
 
+@pytest.mark.slow
 def test_a_node_that_pauses_is_not_blamed_for_a_missing_metric():
     app = quadratic_app(before_train=failing(lambda node, round: node == 0))
     result = play(Gossip("ring", mixer=Bent(0.5)), app, NODES, 10, initial("float64"))

@@ -34,6 +34,7 @@ def first_of(round: int, arrays: ArrayRecord) -> MetricRecord:
     return MetricRecord({"first": float(to_vector(arrays)[0])})
 
 
+@pytest.mark.slow
 def test_a_run_leaves_all_its_numbers_and_the_model(runs: Path) -> None:
     calls = Calls()
     strategy = Teleportation(4, evaluate_every=5, seed=3)
@@ -175,6 +176,7 @@ def test_where_the_default_folder_cannot_be_the_run_goes_on(
     assert play(Gossip("ring"), quadratic_app(), 2, 1).train_metrics_clientapp
 
 
+@pytest.mark.slow
 def test_checkpoints_go_into_the_folder_and_a_resumed_run_has_its_own(runs: Path) -> None:
     play(Gossip("ring", checkpoint=True), quadratic_app(), NODES, 4)
     (first,) = runs.iterdir()
@@ -189,6 +191,7 @@ def test_checkpoints_go_into_the_folder_and_a_resumed_run_has_its_own(runs: Path
         play(Gossip("ring", checkpoint=True, folder=""), quadratic_app(), 2, 1)
 
 
+@pytest.mark.slow
 def test_each_pass_of_a_search_is_a_run_with_the_metrics_of_its_best(tmp_path: Path) -> None:
     strategy = TeleportationSearch(metric="first", folder=tmp_path / "run")
     result = play(strategy, quadratic_app(), NODES, 4)

@@ -70,6 +70,7 @@ def check(result: GossipResult, plan: Plan, calls: Calls, dtype: str, rounds: in
     assert not result.failures
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "n", "dtype"), [("ring", 5, "float32"), *((*case, "float64") for case in GOSSIPS)]
 )
@@ -81,6 +82,7 @@ def test_gossip_gives_the_numbers_of_the_reference(spec: str, n: int, dtype: str
     assert result.served_slots == tuple(range(n))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "n", "k", "dtype"),
     [("ring", 9, 5, "float32"), *((*case, "float64") for case in TELEPORTATIONS)],
@@ -123,6 +125,7 @@ def test_a_topology_given_as_a_matrix_travels_to_the_clients() -> None:
     check(result, Plan(topology, AllActive(3), ROUNDS), calls, "float32")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("evaluate_every", "rounds_per_message"),
     [(1, None), (1, 2), (2, None), (2, 5), (3, 1), (3, 2), (ROUNDS, 5), (100, None), (100, 100)],

@@ -254,7 +254,6 @@ def test_a_peer_that_restarts_registers_again(
     assert_is_reference(deployed(strategy, hosts, None, ROUNDS, before_train=restart))
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("whole_segments")
 def test_a_closed_site_joins_a_run(relay: TappedRelay, start: Start) -> None:
     calls, hosts = Calls(), sites(start, 0, 3)
@@ -446,7 +445,6 @@ def test_a_relay_that_goes_down_before_round_1_is_waited_for(
 
 @pytest.mark.parametrize("wrong", ["port", "secret", "pin"])
 @pytest.mark.usefixtures("impatient_clients")
-@pytest.mark.slow
 def test_a_relay_that_the_sites_cannot_use_is_refused_before_round_1(
     relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch, wrong: str
 ) -> None:

@@ -117,6 +117,7 @@ def test_metrics_of_another_number_of_rounds(column: Any) -> None:
     assert result.train_metrics_clientapp[ROUNDS]["loss"] == pytest.approx(others + ROUNDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "model",
     [{"w": np.zeros(3)}, {"w": np.zeros((2, 3)), "b": np.array([0, 1, 2, math.nan])}],
@@ -171,6 +172,7 @@ def test_metrics_of_earlier_rounds_stay_as_they_are() -> None:
     assert result.train_metrics_clientapp[1]["loss"] == np.mean([0, 1, 2, 3]) + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", ["failure", "evaluation_failure"])
 def test_a_reason_is_cut_to_one_printable_line(field: str) -> None:
     def change(content: Any) -> None:

@@ -134,6 +134,7 @@ def test_an_adaptive_optimizer_keeps_the_initial_order_as_flowers_does():
     assert_same(found, final(FedAdam(**QUIET), reordered, LAYERS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("update", [prefixed, as_list])
 def test_gossip_takes_other_names(update):
     strategy = Gossip("complete", weighting="examples", **QUIET)
@@ -155,6 +156,7 @@ def test_a_node_that_has_not_trained_yet_learns_the_form_from_the_others(size):
     assert all(names == ["body"] for round, names in handed if round > 1)
 
 
+@pytest.mark.slow
 def test_a_resumed_run_goes_on_in_that_form(tmp_path):
     def update(given, node, round, state):
         return {"body.w": given["body.w"] / 2 + len(given)}
@@ -181,6 +183,7 @@ def test_each_site_saves_the_result(tmp_path):
     assert [content_digest(model) for model in saved] == [result.digest] * NODES
 
 
+@pytest.mark.slow
 def test_gossip_hands_out_all_arrays_and_says_so_once(caplog):
     def strategy(**options):
         return Gossip("complete", weighting="examples", **QUIET, **options)
@@ -239,6 +242,7 @@ def test_a_model_with_invalid_names_is_missing(note):
 # ----- integers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "deployed"), [((), False), ((40_000,), False), ((40_000,), True)]
 )
@@ -263,6 +267,7 @@ def test_changed_integers_are_handed_out_as_floats_and_do_not_overflow():
     assert found["counts"] == pytest.approx([80_000, 80_000])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["counts", "labels", "state", "steps"])
 def test_gossip_averages_a_table_of_integers_whatever_its_name(name, caplog):
     def update(given, node, round, state):
@@ -275,6 +280,7 @@ def test_gossip_averages_a_table_of_integers_whatever_its_name(name, caplog):
     assert f"rounded, which loses small changes: {name}." in warning
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "factor", "count"), [("step", 1, 1), ("step", 0, 0), ("num_batches_tracked", 1, 0)]
 )
@@ -311,6 +317,7 @@ def test_a_server_optimizer_steps_all_arrays_and_tells_of_negative_variances(mak
     assert f"negative, as it does with a server: {[*initial][-1]}." in warning
 
 
+@pytest.mark.slow
 def test_a_step_that_is_left_out_to_keep_numbers_positive_is_told(caplog):
     def run(update, **options):
         strategy = Gossip("complete", momentum=0.9, weighting="equal", **QUIET, **options)
@@ -346,6 +353,7 @@ def test_overlap_tells_of_weights_that_only_some_nodes_prune(pruning, count, cap
 # ----- around the arrays
 
 
+@pytest.mark.slow
 @RUNTIMES
 def test_a_client_of_the_old_api_gets_flowers_lists_and_group_ids(deployed):
     def calls(wrap, deployed):
@@ -375,6 +383,7 @@ def test_a_client_of_the_old_api_gets_flowers_lists_and_group_ids(deployed):
     assert calls(serverless, deployed) == calls(lambda strategy: strategy, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrap", [lambda **k: serverless(FedAvg(**QUIET), **k), Gossip])
 def test_evaluate_fn_may_return_more_than_numbers(wrap, tmp_path):
     def evaluate(round, arrays):
@@ -400,6 +409,7 @@ def test_the_start_of_a_subclass_may_have_other_names():
     assert_same(final(serverless(Renamed(**QUIET)), shrinking, LAYERS, 5), right)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("in_model", "in_metrics", "num_warnings"), [(3, 5000, 1), (3, 100, 0), (20_000, 5000, 0)]
 )

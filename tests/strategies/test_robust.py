@@ -26,7 +26,6 @@ NODES, ROUNDS, LIAR = 8, 12, 5
 HONEST = [node for node in range(NODES) if node != LIAR]
 
 
-@pytest.mark.slow
 def test_it_gives_the_numbers_of_the_reference() -> None:
     grid = {"max_workers": NODES}
     strategy = Gossip(robust=1, rounds_per_message=2, evaluate_every=3)
@@ -78,6 +77,7 @@ def test_a_node_that_lies_does_not_ruin_the_others(lie: Any, options: dict[str, 
     assert "differs" not in str(honest)
 
 
+@pytest.mark.slow
 def test_a_node_cannot_accuse_others_of_more_than_it_has_read() -> None:
     class Accusing(InProcessGrid):
         def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
@@ -94,6 +94,7 @@ def test_a_node_cannot_accuse_others_of_more_than_it_has_read() -> None:
     assert "differs" not in str(result)
 
 
+@pytest.mark.slow
 def test_a_resumed_run_remembers_who_was_clipped(tmp_path: Path) -> None:
     app = quadratic_app(
         update=lambda z, node, t: noise(z, t) if node == LIAR else similar(z, node, t)

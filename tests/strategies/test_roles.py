@@ -316,6 +316,7 @@ def counting(model: Arrays, node: int, round: int) -> Arrays:
     return {"0": model["0"] + node, "1": model["1"].astype(np.int64) + 4}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("update", "initial"),
     [

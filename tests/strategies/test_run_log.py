@@ -49,6 +49,7 @@ def returning(metrics: dict[str, float]) -> Callable[[Sequence[Any], str], Metri
     return lambda records, key: MetricRecord(metrics)
 
 
+@pytest.mark.slow
 def test_a_row_for_each_evaluation(log: pytest.LogCaptureFixture) -> None:
     strategy = Gossip(
         "ring", evaluate_every=5, weighting="equal", evaluate_metrics_aggr_fn=returning(METRICS)
@@ -103,6 +104,7 @@ def test_the_last_line_has_the_figure_that_fedavg_would_report(
     assert any("74.8% (81.4% weighted by examples" in line for line in log.messages)
 
 
+@pytest.mark.slow
 def test_the_mean_model_has_a_column(log: pytest.LogCaptureFixture) -> None:
     strategy = Gossip("ring", evaluate_every=5, evaluate_metrics_aggr_fn=returning(METRICS))
     play(strategy, quadratic_app(), 4, ROUNDS, evaluate_fn=lambda *_: MetricRecord({"acc": 0.25}))
@@ -145,6 +147,7 @@ def test_a_search_has_a_row_for_each_candidate(log: pytest.LogCaptureFixture) ->
     assert [row.split()[:2] for row in rows] == [["3/3", "1"], ["3/3", "2"], ["3/3", "4"]]
 
 
+@pytest.mark.slow
 def test_uneven_turns_are_logged(log: pytest.LogCaptureFixture) -> None:
     play(Teleportation(3, fraction_evaluate=0.0), quadratic_app(), 4, 12)
     assert "turns to train" not in log.text
@@ -207,6 +210,7 @@ def test_failed_trainings_do_not_read_like_a_network_fault(error: type[BaseExcep
     assert ("did not arrive" in "".join(result.problems())) == (error is Crash)
 
 
+@pytest.mark.slow
 def test_a_node_that_crashes_is_named_again_after_it_was_back(
     log: pytest.LogCaptureFixture,
 ) -> None:

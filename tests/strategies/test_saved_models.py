@@ -134,7 +134,6 @@ def test_all_sites_save_the_bits_of_a_strategys_mean(tmp_path: Path, fraction_ev
     assert digests == dict.fromkeys(range(3), result.digest)
 
 
-@pytest.mark.slow
 def test_a_dead_node_does_not_keep_it_from_others(tmp_path: Path) -> None:
     def stop(hosts: Sequence[PeerHost], node: int, round: int) -> None:
         if (node, round) == (2, 4):
@@ -292,7 +291,6 @@ def test_a_full_store_is_in_the_serverapps_log_once_and_only_while_it_is_full(
             ]
 
 
-@pytest.mark.slow
 def test_with_default_options_each_site_saves_it_where_the_command_looks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -412,6 +410,7 @@ def test_a_resumed_run_replaces_the_model_of_the_killed_one_and_no_other(
         assert train(78, resume=tmp_path / "checkpoint") == {"50", "78"}
 
 
+@pytest.mark.slow
 def test_the_command_lists_them_beside_those_of_run_folders(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -66,6 +66,7 @@ def test_a_result_alone_is_enough(grid: Grid, runs: Path) -> None:
         np.testing.assert_array_equal(array, result.arrays[name].numpy())
 
 
+@pytest.mark.slow
 def test_a_report_compares_it_and_guesses_nothing(grid: Grid, runs: Path) -> None:
     fedavg = save_result(train(FedAvg(), grid))
     play(Gossip("ring", folder=runs / "gossip"), quadratic_app(), NODES, 3, evaluate_fn=first_of)

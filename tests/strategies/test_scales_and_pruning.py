@@ -44,6 +44,7 @@ def run(strategy, first, train, rounds, over_peers=False):
     return result, from_record(result.arrays)["weight"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("width", "codec", "over_peers"),
     [
@@ -131,6 +132,7 @@ def test_so_they_are_in_parts(options):
         check_pruned(weights)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"codec": "update:int4"}, {"overlap": True}], ids=str)
 def test_a_training_that_only_keeps_the_zeros_it_gets_keeps_the_model_pruned(options):
     def train(z, node, round):
@@ -158,6 +160,7 @@ def test_nodes_may_begin_to_prune_in_different_rounds_and_weights_grow_back(opti
         np.testing.assert_allclose(final, z.mean(axis=0), rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("over_peers", BOTH)
 def test_weights_that_grow_back_are_sent_as_updates_again(over_peers):
     size = 16_384 if over_peers else 1024
@@ -183,6 +186,7 @@ def test_with_corrections_of_drift_pruned_weights_are_zero_up_to_rounding(algori
     check_pruned(final.round(12))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["exact-diffusion", "gradient-tracking"])
 def test_a_zero_that_only_some_nodes_return_is_a_number_like_any_other(algorithm):
     def final(almost_zero):

@@ -115,6 +115,7 @@ def test_every_candidate_trains_as_the_reference_and_the_best_wins(
     assert f"Active nodes: {best}, by loss: k=1: " in repr(result)
 
 
+@pytest.mark.slow
 def test_without_a_final_average_single_slots_are_ranked() -> None:
     result = run(TeleportationSearch(final_average=False))
     known = {k: loss for k, (loss, _) in expected(final_average=False).items()}
@@ -153,6 +154,7 @@ def test_auto_records_its_metrics_at_the_end_too(tmp_path: Path) -> None:
     assert "segment" not in kinds[kinds.index("round") :]
 
 
+@pytest.mark.slow
 def test_train_metrics_are_those_of_the_candidate_alone() -> None:
     result = run(TeleportationSearch(seed=1))
     (one, second) = Search(N, seed=1).passes(ROUNDS)
@@ -191,6 +193,7 @@ def test_learning_rates_are_searched_with_it() -> None:
     assert all(trial.value == trial.evaluate_metrics[6]["loss"] for trial in result.trials)
 
 
+@pytest.mark.slow
 def test_the_server_can_judge_the_mean_models() -> None:
     rounds: list[int] = []
 
@@ -206,6 +209,7 @@ def test_the_server_can_judge_the_mean_models() -> None:
     assert rounds == [ROUNDS] * len(known)
 
 
+@pytest.mark.slow
 def test_a_candidate_that_nobody_can_evaluate_is_not_chosen() -> None:
     seen: list[int] = []
 

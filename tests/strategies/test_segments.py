@@ -191,6 +191,7 @@ def test_short_runs_are_one_or_two_segments(num_rounds: int) -> None:
     assert len(ends(num_rounds, None, None, 3600.0, 0.01)) == 1 + (num_rounds > 2)
 
 
+@pytest.mark.slow
 def test_one_short_segment_follows_the_loss_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     lengths = []
 

@@ -86,6 +86,7 @@ def test_with_random_faults_the_shares_are_those_of_the_marks(name, monkeypatch)
     assert_real(result)
 
 
+@pytest.mark.slow
 def test_a_share_is_the_effect_of_a_sites_updates_on_the_dense_reference(monkeypatch):
     cut_links(monkeypatch, lambda reader, id: id.node == 3 and id.round >= 3)
     result = marked(Gossip("ring", fraction_evaluate=0), 10)
@@ -117,6 +118,7 @@ def assert_shares_of_reference(result, rounds):
     np.testing.assert_allclose(result.verdict.shares, marks / marks.sum(), atol=1e-8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [5, 22])
 def test_a_model_from_further_away_counts_for_those_who_trained_it(nodes, monkeypatch):
     """All but two nodes of a chain lose their models of round 3."""
@@ -166,6 +168,7 @@ def test_on_a_network_whose_nodes_are_often_offline(name, message_s):
     assert_real(result)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -210,6 +213,7 @@ def test_a_large_average_on_a_rough_network_is_computed_and_listed_once(monkeypa
     assert {one.used.endswith(FOR_ALL_NODES) for one in shared.missing_models} == {True, False}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [RuntimeError, Crash])
 @pytest.mark.parametrize("ordered", [False, True])
 def test_a_large_site_that_is_away_for_half_of_a_resumed_run(ordered, error, tmp_path):

@@ -107,6 +107,7 @@ def test_the_server_evaluates_the_final_model() -> None:
     assert result.served_round == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, NODES], ids=["sequential", "concurrent"])
 def test_all_nodes_get_the_mean_if_the_server_has_already_evaluated_it(workers: int) -> None:
     result = play(

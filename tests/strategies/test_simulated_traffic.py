@@ -70,6 +70,7 @@ def test_a_simulation_counts_the_bytes_of_real_peers(strategy, size, reads_mean)
         assert found.bytes_through_server == pytest.approx(real.bytes_through_server, rel=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "nodes", "models"),
     [(Subclass, 4, ROUNDS * 12), (Subclass, 8, ROUNDS * 14), (FedAvg, 8, ROUNDS * 14)],
@@ -83,6 +84,7 @@ def test_many_nodes_count_as_if_they_averaged_in_parts(kind, nodes, models, tmp_
     assert sum(by_node) == reading.bytes_between == traffic.bytes_between_clients
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [None, 1e6])
 @pytest.mark.parametrize("strategy", [Gossip, fedavg])
 @pytest.mark.usefixtures("no_charts")

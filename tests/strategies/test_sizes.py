@@ -21,6 +21,7 @@ lists: st.SearchStrategy[Any] = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(), scalars | lists, max_size=6))
 def test_the_bytes_of_a_config_record(values: dict[str, Any]) -> None:
     record = ConfigRecord(values)

@@ -197,7 +197,6 @@ def test_nodes_that_wait_for_a_slow_one_count_as_a_round_ahead_only_after_a_quic
     assert_is_reference(result, STOP_IN + 1 + is_quick)
 
 
-@pytest.mark.slow
 def test_a_strategy_of_flower_stops_too(stopped: StoppedRun, start: Any) -> None:
     strategy = serverless(FedAvg(), rounds_per_message=ROUNDS, folder=str(stopped.folder / "run"))
     app = quadratic_app(None, before_train=stopped.before_train)
@@ -215,7 +214,6 @@ def test_nodes_that_skip_rounds_end_with_the_same_round(stopped: StoppedRun, sta
     assert (result.missing_models, result.failures) == ([], {})
 
 
-@pytest.mark.slow
 def test_sites_with_issued_certificates_stop_too(
     stopped: StoppedRun, start: Any, tmp_path: Path
 ) -> None:
@@ -243,7 +241,6 @@ def test_the_segment_goes_on_if_a_peer_takes_no_order(
     assert why in caplog.text
 
 
-@pytest.mark.slow
 def test_a_stop_is_repeated_if_a_peer_was_silent_at_first(
     stopped: StoppedRun, start: Any, monkeypatch, caplog
 ) -> None:

@@ -109,6 +109,7 @@ def test_a_rehearsal_names_them_and_the_certificates_that_end(hosts: list[PeerHo
     assert replace(forecast, seconds=max(ends)).expiring == list(range(NODES))
 
 
+@pytest.mark.slow
 def test_it_can_be_refused_before_anything_is_trained(hosts: list[PeerHost]) -> None:
     calls = Calls()
     strategy = Gossip("ring", peer_timeout=5.0, unreachable="refuse")

@@ -111,6 +111,7 @@ def on_peers(*values):
     return *values, True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "deployed"),
     [
@@ -127,6 +128,7 @@ def test_clients_that_need_the_arrays_get_them(case, deployed, caplog):
     assert caplog.text.count(NEEDED) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "rounds", "deployed"), [("planned", 1, False), on_peers("ordered", 2)]
 )
@@ -142,6 +144,7 @@ def test_so_they_do_in_the_last_round_and_after_a_resume(case, rounds, deployed,
     assert caplog.text.count(NEEDED) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "deployed"), [("ordered, unevaluated", False), on_peers("unevaluated")]
 )
@@ -153,6 +156,7 @@ def test_a_resumed_run_may_be_the_one_that_finds_it_out(case, deployed, tmp_path
     assert numbers(found) == pytest.approx(numbers(run(CASES[case](unreturned="keep"), app, {})))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["planned", "ordered, unevaluated"])
 def test_on_a_simulated_network(case):
     where = {"network": Network.lan(compute_s=1.0)}
@@ -193,6 +197,7 @@ ERRORS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "case", "deployed"),
     [
@@ -213,6 +218,7 @@ def test_an_error_leaves_personal_heads_as_with_fedavg(error, case, deployed, ca
     assert caplog.text.count(DROPPED) == 1
 
 
+@pytest.mark.slow
 @RUNTIMES
 def test_a_passing_error_of_one_node_repeats_no_call(deployed):
     calls = Counter()

@@ -107,6 +107,7 @@ def test_only_updates_travel_and_give_the_reference(codec, rounds_per_message):
     assert traffic(result) == (NODES - 1) * updates + final_mean
 
 
+@pytest.mark.slow
 def test_a_node_that_was_idle_fetches_the_base_once():
     result, given = run(Teleportation(3, codec=INT4, **QUIET), nodes=7)
     check(result, given)
@@ -165,7 +166,6 @@ def test_after_a_lost_model_no_other_one_is_missing(monkeypatch, first_base):
     ("note", "kind"),
     [("", "damaged"), (f"1,9,{'0' * 64}", "damaged"), (f"1,1,{'0' * 64}", "no-base")],
 )
-@pytest.mark.slow
 def test_an_update_is_never_added_to_another_base(monkeypatch, note, kind):
     def change(reader, id, answer):
         return with_metadata(answer, base=note) if (reader, id) == (0, ModelId(2, 1, 1)) else answer
@@ -176,6 +176,7 @@ def test_an_update_is_never_added_to_another_base(monkeypatch, note, kind):
     check(result, given)
 
 
+@pytest.mark.slow
 def test_a_node_whose_training_has_failed_fetches_no_base():
     def fail(node, round):
         if (node, round) == (1, 3):
@@ -285,6 +286,7 @@ def test_in_parts_updates_give_the_dense_reference():
     np.testing.assert_allclose(final(result), z.mean(axis=0), rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("over_peers", [False, True])
 def test_a_layer_that_was_frozen_before_the_updates_began_costs_next_to_nothing(
     monkeypatch, over_peers

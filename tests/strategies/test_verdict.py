@@ -242,6 +242,7 @@ def test_a_healthy_run_raises_no_alarm(
     assert result.alone is None or result.alone.problems() == []
 
 
+@pytest.mark.slow
 def test_an_old_checkpoint_accuses_no_node_that_was_never_drawn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -252,6 +253,7 @@ def test_an_old_checkpoint_accuses_no_node_that_was_never_drawn(
     assert not result.verdict.left_out
 
 
+@pytest.mark.slow
 def test_a_resumed_run_remembers_who_has_trained(tmp_path: Path) -> None:
     first = run(Gossip(checkpoint=tmp_path), rounds=2, failing=[1])
     assert first.verdict.left_out == (1,)
@@ -290,6 +292,7 @@ def test_the_verdict_counts_the_rounds_in_which_sites_trained_apart(
         assert str(replace(reading, run=replace(reading.run, end=end)).verdict) == gaps
 
 
+@pytest.mark.slow
 def test_a_few_missing_models_are_counted_but_raise_no_alarm(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -298,6 +301,7 @@ def test_a_few_missing_models_are_counted_but_raise_no_alarm(
     assert (str(verdict), verdict.incomplete_rounds, verdict.missing_nodes) == ("", 3, (1,))
 
 
+@pytest.mark.slow
 def test_missing_rounds_are_counted_across_a_resume(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

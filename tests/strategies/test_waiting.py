@@ -37,6 +37,7 @@ def slow(node: int, caplog: pytest.LogCaptureFixture, text: str) -> Callable[[in
     return before_train
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "text"),
     [
@@ -54,6 +55,7 @@ def test_a_client_that_hangs_is_named(
     assert not result.failures
 
 
+@pytest.mark.slow
 def test_waiting_for_nodes_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     class Empty(InProcessGrid):
         def get_node_ids(self) -> list[int]:

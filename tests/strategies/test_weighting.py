@@ -115,7 +115,6 @@ def test_large_weights_do_not_overflow_and_counters_stay():
 
 
 @pytest.mark.parametrize("runtime", ["sequential", "peers"])
-@pytest.mark.slow
 def test_without_any_examples_the_model_stays(runtime):
     result = run(Gossip(**WEIGHTED), (0, 0, 0), size=LARGE, runtime=runtime)
     assert not result.failures and not final(result).any()
@@ -160,7 +159,6 @@ def test_the_final_model_is_the_mean_of_all_slots_and_reaches_the_server_once():
         (WEIGHTED, SIZES, 0),
     ],
 )
-@pytest.mark.slow
 def test_uneven_sizes_are_warned_of_once(options, sizes, count, caplog):
     with caplog.at_level(logging.WARNING, "flwr"):
         run(Gossip(**options), sizes)

@@ -205,6 +205,7 @@ ONE_SLOW = Network(compute_s=[1.0, 1.0, 1.0, 4.5])
 SMALL_SLOW = (30, 30, 30, 10)  # sizes with which its update is added in full
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "equal"),
     [
@@ -228,6 +229,7 @@ def test_a_slow_nodes_newest_update_stands_in_for_it(strategy, equal):
     assert not {round for node, round in sites.evaluated if node == 3} - {5, 10, 11}
 
 
+@pytest.mark.slow
 def test_if_all_are_on_time_it_is_fedavg():
     network = Network(compute_s=[1.0, 1.0, 1.1, 1.2])
     result = Project(simulated={"network": network}).start(without_server(0.5))
@@ -235,6 +237,7 @@ def test_if_all_are_on_time_it_is_fedavg():
     assert result.late_updates == []
 
 
+@pytest.mark.slow
 def test_the_old_api_waits_as_little():
     def final(strategy):
         return Project(rounds=7, simulated={"network": ONE_SLOW}).serve(strategy)[0]
@@ -285,6 +288,7 @@ def test_any_times_outages_and_losses_give_the_reference(seed):
     assert any(one.trained for one in result.late_updates)
 
 
+@pytest.mark.slow
 def test_with_sampling_late_nodes_are_left_out(caplog):
     random.seed(1)
     sites = Sites(num_nodes=6)
@@ -296,6 +300,7 @@ def test_with_sampling_late_nodes_are_left_out(caplog):
     assert sum("a late training is discarded" in one for one in caplog.messages) == 1
 
 
+@pytest.mark.slow
 def test_the_update_of_a_dropped_reply_is_not_reused():
     class Dropping(FedAvg):
         def aggregate_train(self, server_round, replies):
@@ -316,6 +321,7 @@ def test_a_node_that_misses_the_timeout_fails_and_is_asked_again():
     sites.check(result, 6, gone=lambda node, round: node == 3)
 
 
+@pytest.mark.slow
 def test_the_verdict_counts_the_updates_that_stood_in():
     result = Sites().run(Gossip(wait_for=0.75), 8, network=ONE_SLOW)
     assert "ode 3 has 12.5 % of the training instead of 25.0 %" in str(result.verdict)
@@ -371,6 +377,7 @@ def test_a_warning_names_the_share_of_a_site_that_is_too_slow(rounds, weighting,
     assert lost(caplog) == [(share, "node 3")]
 
 
+@pytest.mark.slow
 def test_an_update_that_was_stored_without_its_model_is_scaled_down(monkeypatch):
     monkeypatch.setattr(stored_updates, "with_metadata", without_the_model_mark)
     strategy = without_server(fraction_evaluate=0)
@@ -383,6 +390,7 @@ def without_the_model_mark(model, **texts):
     return with_metadata(model, **texts)
 
 
+@pytest.mark.slow
 def test_nodes_without_examples_do_not_close_a_round():
     strategy = without_server(0.5, fraction_evaluate=0)
     network, sizes = Network(compute_s=[0.1, 0.1, 1.0, 1.0]), (0, 0, 10, 10)
@@ -390,6 +398,7 @@ def test_nodes_without_examples_do_not_close_a_round():
     assert from_record(result.arrays)["w"].tolist() == [4.0] * 3
 
 
+@pytest.mark.slow
 def test_an_old_update_keeps_a_variance_of_any_name_positive_and_the_log_says_so(caplog):
     seen = []
 
@@ -402,6 +411,7 @@ def test_an_old_update_keeps_a_variance_of_any_name_positive_and_the_log_says_so
     assert sum("no negative number so far: sigma2" in one for one in caplog.messages) == 1
 
 
+@pytest.mark.slow
 def test_an_array_that_only_the_late_node_makes_negative_is_no_variance(caplog):
     def own_head(z, node):
         return {"head": z["head"] - (node == 3)}
@@ -415,6 +425,7 @@ def test_an_array_that_only_the_late_node_makes_negative_is_no_variance(caplog):
     assert "no negative number" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", [None, "statistics"])
 def test_a_run_warns_if_an_array_lacks_late_updates_by_a_guess(role, caplog):
     first = {"w": np.zeros(3), "noise.std": np.ones(3)}
@@ -439,6 +450,7 @@ def test_coarse_statistics_change_although_a_late_node_has_most_of_the_weight():
     assert final["bn.running_mean"].tolist() == [1045] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_charts")
 def test_the_log_and_the_report_say_how_old_the_updates_were(tmp_path, caplog):
     with caplog.at_level(logging.INFO, logger="flwr"):
@@ -525,6 +537,7 @@ def test_a_strategy_with_weights_of_its_own_is_stopped():
         Sites().run(serverless(Equal(), wait_for=0.75), 2, network=ONE_SLOW)
 
 
+@pytest.mark.slow
 def test_a_strategy_that_changes_the_mean_is_stopped_but_one_that_reads_it_is_not():
     class Scaling(FedAvg):
         factor = 1.0
@@ -792,7 +805,6 @@ def test_a_resumed_run_has_the_mean_and_the_updates_of_its_checkpoint(tmp_path):
     assert not result.missing_models
 
 
-@pytest.mark.slow
 def test_the_update_of_an_adopted_round_stands_in_after_all_have_restarted(tmp_path):
     def run(sites, **options):
         with ExitStack() as stack:

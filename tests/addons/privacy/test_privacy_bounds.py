@@ -118,6 +118,7 @@ both_apis = pytest.mark.parametrize("legacy", [False, True], ids=["messages", "N
 # ----- LocalDpMod
 
 
+@pytest.mark.slow
 @both_apis
 def test_a_seed_in_the_train_function_does_not_repeat_the_noise(legacy: bool) -> None:
     def train(model: Arrays, node: int, round: int) -> Arrays:
@@ -164,6 +165,7 @@ def test_arrays_that_take_no_noise_do_not_carry_the_training(
     assert ("to 1, 2, so" if legacy else "to n, seen, so") in warning
 
 
+@pytest.mark.slow
 @counted
 def test_the_mod_of_a_numpy_client_is_counted_like_the_other() -> None:
     options: dict[str, Any] = {"max_epsilon": 2.0, "fraction_evaluate": 0}
@@ -172,6 +174,7 @@ def test_the_mod_of_a_numpy_client_is_counted_like_the_other() -> None:
     assert result.epsilon == run(app_of(mods=[local_dp()]), 9, **options).epsilon
 
 
+@pytest.mark.slow
 @counted
 def test_a_subclass_that_leaves_out_a_round_has_no_finite_epsilon() -> None:
     class WarmUp(LocalDpMod):

@@ -117,6 +117,7 @@ def test_each_round_in_which_a_node_trains_counts(strategy: Decentralized, worke
         assert epsilon < rho + 2 * sqrt(rho * log(1 / DELTA))
 
 
+@pytest.mark.slow
 @flower
 def test_it_is_that_of_flowers_accountant() -> None:
     deviation = 1.0 * sqrt(2 * log(1.25 / DELTA)) / 0.5
@@ -137,6 +138,7 @@ def test_it_is_that_of_flowers_accountant() -> None:
     )
 
 
+@pytest.mark.slow
 @flower
 def test_a_mod_of_the_whole_app_counts_too() -> None:
     app = quadratic_app(mods=[gossip_mod, local_dp()])
@@ -359,6 +361,7 @@ def test_a_maximum_needs_noise() -> None:
         play(Gossip("ring", max_epsilon=3.0), quadratic_app(), NODES, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "mod", "advice"),
     [
@@ -377,6 +380,7 @@ def test_a_missing_accountant_matters_only_with_a_maximum(
         play(Gossip("ring", max_epsilon=3.0), noisy(mod), NODES, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wrong", "said"),
     [

@@ -194,6 +194,7 @@ def test_a_node_that_is_not_asked_again_keeps_its_interrupted_training(attempts)
     assert all(reported[node] >= epsilon for node, epsilon in attempts.epsilon.items())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_initial", [False, True])
 @pytest.mark.parametrize("protection", ["none", "secure", "noise"])
 def test_a_first_model_from_a_site_is_named(protection, has_initial, caplog):
@@ -217,6 +218,7 @@ def test_a_first_model_from_a_site_is_named(protection, has_initial, caplog):
     assert caplog.text.count("has no initial_parameters") == is_due
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("secure", "workers"), [(True, 1), (True, 3), (False, 1)])
 def test_unmasked_models_in_a_checkpoint_are_named(secure, workers, tmp_path, caplog):
     strategy = Gossip("complete", secure=secure, checkpoint=tmp_path / "checkpoint")

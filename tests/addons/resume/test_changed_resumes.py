@@ -110,6 +110,7 @@ def test_what_the_run_has_not_changed_is_the_apps(form: str, tmp_path: Path, cap
     assert "other start values" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "step", "read"),
     [
@@ -136,6 +137,7 @@ def test_a_queue_that_begins_in_another_order_keeps_each_item(tmp_path: Path, ca
     assert "other start values to strategy.value" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_resume_with_the_same_optimizer_does_not_warn(tmp_path: Path, caplog) -> None:
     strategy = FedAdam()
     train(serverless(strategy, checkpoint=tmp_path), 1)
@@ -183,6 +185,7 @@ def test_what_a_dead_run_left_in_the_same_objects_is_no_change(tmp_path: Path, c
     assert "other start values" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_new_config_reaches_the_nodes_without_a_warning(tmp_path: Path, caplog) -> None:
     train(serverless(FedAvg(), checkpoint=tmp_path), 1, train_config=ConfigRecord({"rate": 1.0}))
     config = ConfigRecord({"rate": 0.5})
@@ -206,6 +209,7 @@ def test_format_1_takes_a_new_rate_or_names_it(stored, wanted, tmp_path: Path, c
     assert (f"overrules the app's values of {name}['lr']" in caplog.text) == (stored == wanted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make", [Gossip, lambda **k: Teleportation(2, **k), lambda **k: serverless(FedAvg(), **k)]
 )
@@ -226,6 +230,7 @@ def test_only_a_resume_with_callbacks_warns(make: Any, tmp_path: Path, caplog) -
     assert "state_dict" in new
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [int, str, np.uint64])
 def test_state_by_node_ids_that_are_gone_is_named(key, tmp_path: Path, caplog, monkeypatch) -> None:
     class ByNode(FedAvg):
@@ -273,6 +278,7 @@ def test_a_history_is_written_in_linear_space(form: str, tmp_path: Path, monkeyp
     np.testing.assert_equal(run(tmp_path, make(), step, 40, 40), history)
 
 
+@pytest.mark.slow
 def test_a_death_before_the_journal_leaves_the_round_before(tmp_path: Path) -> None:
     def step(history: Any, round: int) -> None:
         history += [str(row(round) * 4), np.full(1000, round)]
@@ -304,6 +310,7 @@ def test_edits_give_the_new_text() -> None:
         assert "".join(p if isinstance(p, str) else old[slice(*p)] for p in pieces) == new
 
 
+@pytest.mark.slow
 def test_a_run_warns_when_it_stops_saving_a_variable(tmp_path: Path, caplog) -> None:
     run(tmp_path, list(range(10_000)), lambda *_: None, 0, 1)  # data
     assert not warnings(caplog)

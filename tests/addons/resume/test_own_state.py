@@ -108,6 +108,7 @@ def train(strategy: Any, dies: int | None = None, seed: int = 0, **start: Any) -
     return play(strategy, quadratic_app(), NODES, ROUNDS, arrays, on_round=dying(dies), **start)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dies", [3, DIES, None])
 def test_a_strategy_goes_on_as_if_unbroken(tmp_path: Path, dies: int | None, caplog) -> None:
     unbroken, resumed = Remembering(), Remembering(rate=2.0)
@@ -124,6 +125,7 @@ def test_a_strategy_goes_on_as_if_unbroken(tmp_path: Path, dies: int | None, cap
     assert "Not in the checkpoint" not in caplog.text
 
 
+@pytest.mark.slow
 def test_keeping_the_latest_model_does_not_fetch_it(tmp_path: Path, caplog) -> None:
     train(serverless(Remembering()))
     train(serverless(Remembering(), checkpoint=tmp_path))
@@ -150,6 +152,7 @@ def closure() -> tuple[Callable[..., MetricRecord], list[float]]:
     return evaluate_fn, history
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -172,6 +175,7 @@ def test_a_closure_is_restored_or_named(tmp_path: Path, make: Any, caplog) -> No
     assert "Not in the checkpoint: closure.evaluate_fn.rows (has a range_iterator). " in caplog.text
 
 
+@pytest.mark.slow
 def test_a_dataclass_with_a_factory_is_restored_whole(tmp_path: Path, caplog) -> None:
     @dataclasses.dataclass
     class History:
@@ -187,6 +191,7 @@ def test_a_dataclass_with_a_factory_is_restored_whole(tmp_path: Path, caplog) ->
     assert "Not in the checkpoint" not in caplog.text
 
 
+@pytest.mark.slow
 def test_an_object_with_several_names_stays_one(tmp_path: Path, caplog) -> None:
     def run(dies: int | None = None, rate: float = 1.0, **options: Any) -> Any:
         losses, total, patience, config = [], np.zeros(1), Patience(), {"rate": rate}
@@ -324,6 +329,7 @@ class Tracker:
         self.rounds.extend(state["rounds"])
 
 
+@pytest.mark.slow
 def test_a_state_dict_is_loaded_from_copies_into_an_edited_app(tmp_path: Path) -> None:
     def run(dies: int | None = None, **options: Any) -> Any:
         tracker, patience = Tracker(), Patience()
@@ -409,6 +415,7 @@ def test_a_round_whose_state_cannot_be_written_is_not_saved(tmp_path: Path, monk
     assert resumed.facts() == unbroken.facts()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", ['{"values": {"a', "[]", '{"format": 99}'])
 def test_a_damaged_or_newer_state_is_refused(tmp_path: Path, content: str) -> None:
     with pytest.raises(Death):
@@ -418,6 +425,7 @@ def test_a_damaged_or_newer_state_is_refused(tmp_path: Path, content: str) -> No
         train(serverless(Remembering(), resume=tmp_path))
 
 
+@pytest.mark.slow
 def test_large_values_are_written_once_and_checked(tmp_path: Path) -> None:
     class Keeping(FedAvg):
         def aggregate_train(self, server_round, replies):

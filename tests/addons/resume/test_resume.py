@@ -323,6 +323,7 @@ def partitioned(node_of: dict[int, int]) -> Any:
     return quadratic_app(update=lambda z, i, t: local_update(z, node_of[i], t))
 
 
+@pytest.mark.slow
 def test_a_finished_run_gives_its_result_without_any_node(tmp_path: Path) -> None:
     unbroken = run(gossip(checkpoint=tmp_path))
     calls = Calls()
@@ -349,6 +350,7 @@ def interrupted(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changed", "says"),
     [
@@ -380,12 +382,14 @@ def test_a_changed_setting_is_refused_and_named(
     assert (tmp_path / "run.jsonl").read_bytes() == before
 
 
+@pytest.mark.slow
 def test_a_new_run_does_not_write_over_an_earlier_one(tmp_path: Path) -> None:
     run(gossip(checkpoint=tmp_path))
     with pytest.raises(CheckpointError, match=r"has a run up to round 7\. Continue it with"):
         run(gossip(checkpoint=tmp_path))
 
 
+@pytest.mark.slow
 def test_resuming_a_run_folder_names_its_checkpoint(tmp_path: Path) -> None:
     run(gossip(checkpoint=True, folder=tmp_path / "run"))
     with pytest.raises(CheckpointError, match=r"earlier run, .*/run/checkpoints\.$"):

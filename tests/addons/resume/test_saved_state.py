@@ -158,6 +158,7 @@ def test_a_damaged_index_is_named_and_a_newer_one_refused(peer: Any, monkeypatch
         given_back(link_to(peer))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [lambda **options: Teleportation(2, **options), Gossip])
 def test_a_resumed_simulation_has_its_states_and_private_layers(make: Any, tmp_path: Path) -> None:
     options, sites = {"private": ["b"], "evaluate_every": 1}, Sites()
@@ -167,6 +168,7 @@ def test_a_resumed_simulation_has_its_states_and_private_layers(make: Any, tmp_p
     assert_same(sites.start(make(resume=tmp_path, **options), 4), unbroken)
 
 
+@pytest.mark.slow
 def test_an_earlier_release_has_not_saved_the_private_layers(tmp_path: Path, caplog: Any) -> None:
     Sites().start(Gossip(private=["b"], checkpoint=tmp_path), 1)
     journal = Journal(tmp_path / "run.jsonl")
@@ -233,7 +235,6 @@ def test_the_state_of_a_first_query_is_saved_by_peers_with_their_own_keys(tmp_pa
     assert (result.failures, result.missing_models) == ({}, [])
 
 
-@pytest.mark.slow
 def test_a_node_that_has_only_answered_queries_keeps_its_state(tmp_path: Path) -> None:
     class InTurn(Querying):
         def configure_train(self, server_round: int, *arguments: Any) -> Any:
@@ -260,6 +261,7 @@ def test_a_dropped_state_is_named_and_written_again(peer: Any, monkeypatch: Any)
     assert list(given_back(link)[0]) == ["data", "counts"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("culprit", ["a model", "a query"])
 def test_the_server_app_hears_of_a_state_without_room(
     culprit: str, tmp_path: Path, monkeypatch: Any, caplog: Any
@@ -285,7 +287,6 @@ def test_the_server_app_hears_of_a_state_without_room(
     assert re.search(r"node 1: its (peer has dropped|Context.state is not saved)", caplog.text)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("patient_probes")
 def test_a_client_that_crashes_within_a_run_goes_on_from_its_last_round(tmp_path: Path) -> None:
     class Asking(FedAvg):

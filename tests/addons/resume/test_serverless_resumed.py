@@ -71,6 +71,7 @@ def test_the_history_has_the_rounds_before_the_checkpoint(make, tmp_path):
         assert_same_history(Project(2).serve(serverless(make(), resume=tmp_path)), theirs)
 
 
+@pytest.mark.slow
 def test_metrics_that_cannot_be_stored_are_named_once(tmp_path, caplog):
     strategy = old.FedAvg(fit_metrics_aggregation_fn=lambda _: {"model": object()})
     Project(rounds=2).serve(serverless(strategy, checkpoint=tmp_path))

@@ -107,6 +107,7 @@ class LoggingAdam(FedAdam):
         return arrays, metrics
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [gossip, lambda: serverless(LoggingAdam())])
 def test_a_killed_training_goes_on_and_is_cleared_away(lab: Lab, make: Any, caplog) -> None:
     def main(grid: Any) -> Any:
@@ -269,6 +270,7 @@ def test_a_finished_run_needs_no_site_for_its_model(lab: Lab, tmp_path, peers, c
     assert "Some sites may keep their part" in caplog.text
 
 
+@pytest.mark.slow
 def test_the_model_is_written_durably_after_another_write_has_failed(lab: Lab, tmp_path) -> None:
     with (
         patch.object(writer, "write_whole", side_effect=OSError(28, "No space left on device")),
@@ -279,6 +281,7 @@ def test_the_model_is_written_durably_after_another_write_has_failed(lab: Lab, t
     assert write_model.call_args.kwargs == {"durable": True}
 
 
+@pytest.mark.slow
 def test_each_start_has_its_own_checkpoint(lab: Lab) -> None:
     def main(grid: Any) -> Any:
         return [lab.start(gossip(momentum=momentum), grid) for momentum in (0.0, 0.5)]
@@ -289,6 +292,7 @@ def test_each_start_has_its_own_checkpoint(lab: Lab) -> None:
     assert set(lab.trained) <= {3, 4, 5}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["checkpoint", "in the run folder", "resume"])
 def test_the_apps_own_checkpoint_is_continued_and_kept(lab: Lab, tmp_path, option: str) -> None:
     own = tmp_path / "own"
@@ -304,6 +308,7 @@ def test_the_apps_own_checkpoint_is_continued_and_kept(lab: Lab, tmp_path, optio
     assert (own / "run.jsonl").exists()
 
 
+@pytest.mark.slow
 def test_another_trainings_checkpoint_is_not_continued(lab: Lab, tmp_path: Path) -> None:
     def main(grid: Any) -> Any:
         return lab.start(gossip(checkpoint=tmp_path / "own"), grid)
@@ -331,6 +336,7 @@ class Twice(FedAvg):
         return super().configure_train(server_round, arrays, config, grid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "reason"),
     [
@@ -368,6 +374,7 @@ def test_a_start_in_a_thread_and_an_app_without_ours_are_told(lab: Lab, caplog) 
     assert lab.trained == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.slow
 def test_ctrl_c_keeps_the_model_and_starts_no_further_run(lab: Lab, tmp_path: Path) -> None:
     def press(round: int, _: Any) -> None:
         assert lab.state == "training"
@@ -399,6 +406,7 @@ def test_a_whole_run_has_not_ended_early(lab: Lab, tmp_path: Path, make: Any) ->
     assert "ended early" not in page(read_all([tmp_path / "run"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "has_folder", "state"),
     [(Killed, True, "stopped"), (Killed, False, "running"), (ZeroDivisionError, True, "failed")],
@@ -444,6 +452,7 @@ def test_a_stopped_model_that_could_not_be_saved_is_written_later(lab: Lab, tmp_
     assert (lab.trained, lab.state, saved_models(tmp_path)) == ([], "stopped", models[:1])
 
 
+@pytest.mark.slow
 def test_a_stop_is_not_final_while_only_the_app_has_the_model(lab: Lab, tmp_path: Path) -> None:
     stop = lab.folder / "stop"
 
@@ -520,6 +529,7 @@ def test_a_child_that_is_forked_during_the_wait_for_a_lock_does_not_keep_it(tmp_
     subprocess.run([sys.executable, "-c", FORKS_IN_A_WAIT, tmp_path], check=True, timeout=300)
 
 
+@pytest.mark.slow
 def test_two_attempts_never_run_together(lab: Lab, monkeypatch) -> None:
     monkeypatch.setattr(outages, "OUTAGE_S", 0.0)
     with working_on("one"), pytest.raises(RunError, match="an earlier ServerApp of this run"):

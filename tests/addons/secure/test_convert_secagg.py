@@ -121,6 +121,7 @@ def model_in(context):
 # ----- convert
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "body",
     [
@@ -140,6 +141,7 @@ def test_the_workflow_and_the_mod_become_the_option(tmp_path, body):
     assert client == ours.replace("secaggplus_mod", "gossip_mod")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("client", "expected"),
     [
@@ -161,6 +163,7 @@ def test_a_context_without_a_strategy_gets_a_secure_fedavg(tmp_path):
     assert "strategy=serverless(FedAvg(), secure=True)" in server and "SecAgg" not in server
 
 
+@pytest.mark.slow
 def test_a_plain_workflow_is_converted_without_the_option(tmp_path):
     server, _ = converted(make(tmp_path, PLAIN, with_mods("[]")))
     assert "strategy=serverless(strategy))" in server
@@ -226,6 +229,7 @@ def test_a_refusal_names_the_strategy_the_workflow_and_the_mod(tmp_path):
     assert places == [{"server.py:14"}, {"server.py:13"}, {"server.py:14"}, {"client.py:20"}]
 
 
+@pytest.mark.slow
 def test_scripts_do_not_replace_a_secure_app(tmp_path):
     script = "import flwr as fl\nfl.simulation.start_simulation(num_clients=3)"
     make(tmp_path, PLAIN, script=script)
@@ -233,7 +237,6 @@ def test_scripts_do_not_replace_a_secure_app(tmp_path):
     assert "must not get lost" in str(plan_conversion(tmp_path, "script.py").obstacles)
 
 
-@pytest.mark.slow
 def test_scripts_with_the_mod_are_refused(tmp_path):
     script = f"{CLIENT}import flwr as fl\nfl.simulation.start_simulation(num_clients=3)"
     write(tmp_path, {"main.py": script})
@@ -279,7 +282,6 @@ def with_clipping(side):
     return SERVER.replace("    context = ", wrapping)
 
 
-@pytest.mark.slow
 def test_central_privacy_inside_the_workflow_still_clips(tmp_path):
     before = "from flwr.client.mod import fixedclipping_mod\n"
     client = with_mods("[secaggplus_mod, fixedclipping_mod]", before)

@@ -156,7 +156,6 @@ def test_teleportation_trains_batches_and_all_evaluate_the_latest_mean(caplog):
     assert not lines(caplog, "stand out")
 
 
-@pytest.mark.slow
 def test_teleportation_samples_its_evaluators_in_batches():
     calls = Calls()
     strategy = Teleportation(3, secure=True, evaluate_every=1, fraction_evaluate=0.1)
@@ -245,7 +244,6 @@ def test_a_subclass_may_change_the_config_in_planned_rounds():
     assert all(one["rate"] == 0.1 * one["server-round"] for one in calls.configs)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("evaluating", [0.0, 0.3], ids=["planned", "ordered"])
 def test_the_old_api_samples_batches(evaluating):
     project = Project(NODES, rounds=2)
@@ -336,7 +334,6 @@ def test_a_resumed_run_refuses_other_batches(tmp_path):
         play(Teleportation(4, resume=tmp_path / "saved", **options), quadratic_app(), 16, 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", [FedAvg, WithRate], ids=["planned", "ordered"])
 def test_on_a_simulated_network_a_batch_trains_without_its_offline_node(kind):
     online = {node: [] if node == LARGE[0] else [(0.0, 1e6)] for node in range(NODES)}

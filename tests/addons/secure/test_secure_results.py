@@ -65,6 +65,7 @@ def unscaled(z, node):
     return np.geomspace(1e-6, 1e9, z.size) * (1 + node / 7) * (-1) ** np.arange(z.size)
 
 
+@pytest.mark.slow
 @MASKS
 @pytest.mark.parametrize(("size", "roles"), [(40, {}), (9000, {"w": "statistics"})])
 def test_small_numbers_survive_beside_large_ones_and_after_them(size, roles, masks, caplog):
@@ -79,6 +80,7 @@ def one_outlier(z, node):
     return 1e9 * (np.arange(z.size) == 0) if node == 2 else z + 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("update", "masks"), [(unscaled, False), (one_outlier, True)])
 def test_a_large_array_that_loses_numbers_is_named(update, masks, caplog):
     run(secure(), update, np.zeros(9000), masks=masks)
@@ -94,6 +96,7 @@ def test_weights_that_decay_to_zero_cause_no_warning(caplog):
 # ----- cover
 
 
+@pytest.mark.slow
 @MASKS
 def test_unchanged_models_have_their_weight_but_are_no_cover(masks):
     def only(*nodes):
@@ -149,6 +152,7 @@ USES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "step", "use"),
     [
@@ -186,6 +190,7 @@ def test_a_function_gets_flowers_metrics_or_a_warning(kind, step, use, caplog):
             assert getattr(found, field)[1][key] == pytest.approx(value, rel=1e-13)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step", "masks"), [("train", False), ("evaluate", True)])
 @pytest.mark.parametrize(
     "make", [Gossip, lambda secure, **own: serverless(FedAvg(**own), secure=secure)]
@@ -222,6 +227,7 @@ READS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", READS)
 def test_a_subclass_that_could_filter_by_a_metric_gets_a_warning(read, caplog):
     class Own(FedAvg):
@@ -234,6 +240,7 @@ def test_a_subclass_that_could_filter_by_a_metric_gets_a_warning(read, caplog):
     assert ("loss" in named(caplog)) == (read != "nothing")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("filters", [False, True])
 def test_a_filter_by_the_number_of_examples_gets_a_warning(filters, caplog):
     class Own(FedAvg):
@@ -247,6 +254,7 @@ def test_a_filter_by_the_number_of_examples_gets_a_warning(filters, caplog):
     assert named(caplog) == ({"num-examples"} if filters else set())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("filters", [False, True])
 def test_such_a_filter_gets_a_warning_in_the_old_api(filters, caplog):
     class Own(old.FedAvg):
@@ -270,6 +278,7 @@ def test_a_subclass_of_gossip_gets_that_warning_too(method, caplog):
     assert "loss" in named(caplog)
 
 
+@pytest.mark.slow
 def test_the_old_api_is_watched_too(caplog):
     def average(pairs):
         names = [name for name in pairs[0][1] if name not in ("site", "is_good")]
@@ -306,6 +315,7 @@ class Keeping(old.FedAvg):
         return super().aggregate_evaluate(server_round, results, failures)
 
 
+@pytest.mark.slow
 def test_metrics_that_a_strategy_keeps_survive_a_resume(tmp_path):
     first, second = Keeping(), Keeping()
     Project(rounds=1).serve(secure(first, checkpoint=tmp_path))
@@ -313,6 +323,7 @@ def test_metrics_that_a_strategy_keeps_survive_a_resume(tmp_path):
     assert second.kept[:-1] == first.kept
 
 
+@pytest.mark.slow
 @MASKS
 @pytest.mark.parametrize("make", [Gossip, lambda **options: serverless(FedAvg(), **options)])
 def test_equal_weights_leave_the_metrics_as_in_a_plain_run(make, masks, caplog):
@@ -326,6 +337,7 @@ def test_equal_weights_leave_the_metrics_as_in_a_plain_run(make, masks, caplog):
             )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sizes", "warns"), [(SIZES, 1), ([400, 100, 100], 1), ([64, 128, 64, 128], 0), ([1, 2, 1], 0)]
 )

@@ -97,7 +97,6 @@ def test_narrow_updates_save_bytes(hosts):
     assert sent("update:int4") / whole == pytest.approx(1 / 4, abs=0.02)
 
 
-@pytest.mark.slow
 def test_a_failed_training_is_left_out_and_its_node_goes_on():
     def fail(node, round):
         if (node, round) == (1, 2):
@@ -161,7 +160,6 @@ def test_a_node_that_has_missed_a_mean_catches_up(hosts, kind, count, second):
         np.testing.assert_array_equal(calls.given[0, 3], calls.given[1, 2])
 
 
-@pytest.mark.slow
 def test_nobody_waits_for_an_evaluator_that_has_crashed(hosts, caplog):
     fetch, has_crashed = evaluation._fetch, Event()
     detach = TrainingState.detach

@@ -147,6 +147,7 @@ def test_arrays_that_grow_are_refused():
         play(secure(), quadratic_app(), 3, 1, arrays)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "minimum", "text"),
     [
@@ -231,6 +232,7 @@ def test_the_report_has_the_failures_of_a_run_without_sums(kind, tmp_path):
     assert reported("in turn", secure=True) == expected
 
 
+@pytest.mark.slow
 def test_each_withheld_metric_is_named_once(caplog):
     def with_odd_metrics(message, context, call_next):
         reply = call_next(message, context)
@@ -352,7 +354,6 @@ def test_a_run_gives_up_after_a_streak_and_keeps_its_model(hosts, kind, tmp_path
     assert list((tmp_path / "run").glob("*.safetensors"))
 
 
-@pytest.mark.slow
 def test_a_run_ends_if_the_sites_refuse_all_further_rounds(monkeypatch):
     calls, members = Calls(), Ledger.members
 
@@ -448,7 +449,6 @@ def test_it_is_stopped_under_a_plan_too(offence):
         run(secure(Own(**hooks, fraction_evaluate=0), weighting="equal"), SIMULATED)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("offence", ["configs", "twice", "models"])
 def test_a_subclass_of_gossip_is_stopped_too(offence):
     hooks, text = OFFENCES[offence]

@@ -106,6 +106,7 @@ def test_clients_in_turn_get_the_bits_of_masked_sums(hosts, case):
     assert numbers(found) == numbers(expected)
 
 
+@pytest.mark.slow
 def test_only_clients_in_turn_do_without_masks(caplog):
     def run(workers):
         caplog.clear()
@@ -155,7 +156,6 @@ def test_the_clock_and_the_rehearsal_know_the_traffic_of_peers(hosts, case):
     assert not [one for one in forecast.savings if one.startswith(("topo", "over", "wait"))]
 
 
-@pytest.mark.slow
 def test_a_rehearsal_in_turn_forecasts_the_traffic_of_that_simulation():
     def run(**options):
         strategy = Teleportation(3, secure=True, evaluate_every=2, **options)

@@ -485,6 +485,7 @@ def test_an_array_of_several_blocks():
     np.testing.assert_allclose(mean["w"], by_numpy(trained, WEIGHTS, "w"), rtol=0, atol=1e-7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dtype", "start", "ends", "expected"),
     [
@@ -597,6 +598,7 @@ def test_variances_keep_their_digits_and_do_not_become_negative(update_bits):
     np.testing.assert_allclose(mean["scale"], -1, atol=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("update_bits", "size", "bits"),
     [(4, 3, 8), (4, 16, 8), (4, 17, 16), (8, 256, 16), (8, 257, 32), (0, 3, 32), (0, 100, 32)],

@@ -150,7 +150,6 @@ def test_no_rounded_update_is_longer_than_the_clipping_norm(scale):
     assert norm == 0 if scale == 1e308 else 0.299 < norm <= 0.3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mu", [0.01, 0.3, 2.0, 15.0, 60.0])
 def test_epsilon_is_that_of_googles_accountant(mu):
     exact = pytest.importorskip("dp_accounting").get_epsilon_gaussian(1 / mu, 1e-5)
@@ -219,6 +218,7 @@ def test_the_old_api_gets_flowers_result(monkeypatch, side):
 # ----- the noise and its count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("grid", "ordered"), [(MASKED, False), (None, True)])
 def test_the_noise_has_its_variance_also_if_a_training_fails(grid, ordered):
     def train(model, node, round):
@@ -262,7 +262,6 @@ def test_a_site_that_is_gone_for_good_is_charged_for_all_that_it_was_asked(tmp_p
     assert result.privacy[3].epsilon == epsilons(2)
 
 
-@pytest.mark.slow
 def test_a_sum_that_nobody_could_read_costs_nothing():
     def train(model, node, round):
         if node < 2 and round == 2:
@@ -317,6 +316,7 @@ def test_a_rehearsal_has_the_noise_too():
     assert sites.given[2, 0]["w"].std() == pytest.approx(deviation(4), rel=0.03)
 
 
+@pytest.mark.slow
 @EVERYWHERE
 def test_arrays_that_cannot_take_noise_stay_and_variances_stay_positive(grid):
     model = {
@@ -339,6 +339,7 @@ def test_arrays_that_cannot_take_noise_stay_and_variances_stay_positive(grid):
     assert found["bn.running_mean"].min() < 0 < found["bn.running_var"].min()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "array", "roles", "warns"),
     [
@@ -360,6 +361,7 @@ class Reading(FedAvg):
         return super().aggregate_train(server_round, replies)
 
 
+@pytest.mark.slow
 @EVERYWHERE
 def test_train_metrics_leave_the_sites_only_on_request(grid, caplog):
     def read(site_metrics=False, **arguments):

@@ -176,7 +176,6 @@ LIES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("objection", LIES)
 def test_a_site_that_insists_checks_each_order_itself(hosts, objection):
     setup, calls = MessageCarrier._setup, Calls()
@@ -322,6 +321,7 @@ def test_a_site_that_insists_repeats_a_sum_only_on_the_same_conditions(tmp_path)
         assert train({"batch": 8, "current_round": 2}).digest == first.digest
 
 
+@pytest.mark.slow
 def test_an_entry_of_format_1_binds_its_members_and_then_the_next_conditions(tmp_path):
     key, first, second = (bytes([number]) * 32 for number in range(3))
     data = np.frombuffer(msgspec.msgpack.encode([[[0, 1, 2]], [[key[:12], 0]]]), np.uint8)
@@ -340,6 +340,7 @@ def test_an_entry_of_format_1_binds_its_members_and_then_the_next_conditions(tmp
         assert OTHER_CONDITIONS in ledger().bound_to(key, second)
 
 
+@pytest.mark.slow
 def test_the_ledger_outlasts_the_client_the_run_and_the_peer(tmp_path):
     def ledger_at(host, run_no):
         key, addresses = bytes([run_no]) * 32, (host.address,)

@@ -26,6 +26,7 @@ def cases():
     yield from (("simulation", seed) for seed in (44, 63))  # they reach code that no other does
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("carrier", "seed"), list(cases()))
 def test_a_generated_strategy_runs_as_with_flower(carrier, seed):
     recipe = draw(seed)
@@ -40,6 +41,7 @@ def test_the_seeds_have_every_feature():
         assert drawn == {feature.default, *feature.metadata["others"]}, feature.name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", ["message", "old"])
 def test_another_weight_of_a_reply_is_noticed(api):
     plain = observe(Recipe(api=api), "flower")
@@ -49,6 +51,7 @@ def test_another_weight_of_a_reply_is_noticed(api):
         assert difference(other[part], plain[part], TOLERANCE["float32"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", ["message", "old"])
 def test_the_nodes_keep_their_dtype_if_a_strategy_widens_the_mean(api):
     """Flower's FedAdam sends float64 from round 2 on, since numpy computes its step size."""

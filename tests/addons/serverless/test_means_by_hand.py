@@ -185,6 +185,7 @@ def test_a_weighted_mean_is_that_of_a_server(rule):
     assert_close(project.serve(serverless(old_api(rule)))[0], project.serve(old_api(rule))[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [with_sum, with_average, with_mean, with_numpy_sum, stacked])
 def test_a_mean_of_counters_is_that_of_a_server(rule):
     class Counting(Project):
@@ -240,6 +241,7 @@ def past_a_view(models, sizes, start):
     return [total, first_row[:2]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rule", [through_another_name_of_real_zeros, through_views, with_a_guard, past_a_view]
 )
@@ -260,6 +262,7 @@ def test_complete_means_are_real_arrays():
     assert_close(project.serve(serverless(old_api(rule)))[0], project.serve(old_api(rule))[0])
 
 
+@pytest.mark.slow
 def test_a_mean_that_the_nodes_have_is_not_sent_to_them_again(caplog):
     caplog.set_level("INFO", logger="flwr")
     Project(rounds=3).start(serverless(message_api(with_sum)))
@@ -282,6 +285,7 @@ def some_through_another_name(models):
     return [np.nan_to_num(total), np.zeros(2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "look",
     [
@@ -327,6 +331,7 @@ def with_replies(use):
     return Using()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "use",
     [
@@ -353,6 +358,7 @@ def test_the_bytes_of_a_reply_are_refused(use):
         Project(rounds=1).serve(serverless(strategy))
 
 
+@pytest.mark.slow
 def test_a_mean_that_is_read_only_later_is_still_there():
     def keeping(kept):
         def rule(models, sizes, start):

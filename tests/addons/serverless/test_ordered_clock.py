@@ -78,6 +78,7 @@ def test_the_same_nodes_train_and_fail_as_with_a_server(loss):
     assert len(reasons) == (2 if loss else 0)
 
 
+@pytest.mark.slow
 def test_a_round_costs_the_order_the_training_the_report_and_the_parts():
     network = Network(compute_s=2.0, latency_s=0.1, upload_bytes_per_s=BYTES, message_s=5.0)
     result, _ = run(serverless(Own()), network, rounds=3, initial=LARGE)
@@ -89,6 +90,7 @@ def test_a_round_costs_the_order_the_training_the_report_and_the_parts():
     assert result.traffic.bytes_through_server == pytest.approx(5 * BYTES, rel=0.01)
 
 
+@pytest.mark.slow
 def test_many_nodes_average_in_levels():
     # The times are those of test_tree_average.py: the last nodes have the mean after 11 s.
     network = Network(upload_bytes_per_s=8000)
@@ -126,6 +128,7 @@ def test_the_traffic_in_levels_is_that_of_real_peers():
     assert simulated == pytest.approx(traffic(over_peers=True), rel=0.05)
 
 
+@pytest.mark.slow
 def test_a_mean_that_code_reads_costs_its_way_to_the_server():
     network = Network(latency_s=0.1, upload_bytes_per_s=BYTES)
     plain, reading = (
@@ -159,6 +162,7 @@ def test_each_lease_costs_a_message(options, compute_s, messages):
     assert result.simulated_seconds == 5 * compute_s + messages
 
 
+@pytest.mark.slow
 def test_a_seed_draws_among_the_nodes_that_are_online():
     trace = OnlineTrace({node: ALWAYS if node % 2 else [] for node in range(8)})
     strategy = serverless(Own(fraction_train=0.5), seed=1)
@@ -166,6 +170,7 @@ def test_a_seed_draws_among_the_nodes_that_are_online():
     assert {node for nodes in project.asked("train").values() for node in nodes} <= {1, 3, 5, 7}
 
 
+@pytest.mark.slow
 def test_offline_nodes_are_not_offered():
     trace = OnlineTrace({0: ALWAYS, 1: ALWAYS, 2: [(0, 1.5)], 3: [(100, np.inf)]})
     result, strategy = both(Own, Network(availability=trace))
@@ -174,6 +179,7 @@ def test_offline_nodes_are_not_offered():
     assert result.simulated_seconds == pytest.approx(1 + 10.5 + 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"peer_timeout": 2.0}])
 def test_a_node_that_leaves_after_its_report_is_missing_in_the_mean(options):
     trace = OnlineTrace({0: ALWAYS, 1: [(0, 2)]})
@@ -186,6 +192,7 @@ def test_a_node_that_leaves_after_its_report_is_missing_in_the_mean(options):
     assert result.simulated_seconds == 3 + options.get("peer_timeout", 10)
 
 
+@pytest.mark.slow
 def test_the_timeout_counts_simulated_seconds():
     network = Network(compute_s=[1, 1, 1, 8])
     result, strategy = both(Own, network, start={"timeout": 3}, rounds=2)
@@ -201,6 +208,7 @@ class Choosy(Own):
 LATE = Network(availability=OnlineTrace({0: ALWAYS, 1: ALWAYS, 2: ALWAYS, 3: [(500, np.inf)]}))
 
 
+@pytest.mark.slow
 def test_a_strategy_waits_for_nodes_on_the_clock(caplog):
     result, _ = both(Choosy, LATE, rounds=2)
     assert result.simulated_seconds == 502
@@ -210,6 +218,7 @@ def test_a_strategy_waits_for_nodes_on_the_clock(caplog):
         run(serverless(Choosy()), never)
 
 
+@pytest.mark.slow
 def test_the_old_api_waits_too_and_has_the_numbers_of_a_server():
     def make():
         initial = common.ndarrays_to_parameters(INITIAL)
@@ -238,6 +247,7 @@ def test_max_seconds_ends_with_the_last_round_that_fits():
         run(serverless(Own()), network, 3, initial=LARGE)
 
 
+@pytest.mark.slow
 def test_a_run_waits_for_the_end_of_a_night_if_that_fits():
     network = Network(availability=OnlineTrace({n: [(0, 2.5), (200, np.inf)] for n in range(4)}))
     assert both(Own, network)[0].simulated_seconds == 202
@@ -263,6 +273,7 @@ def test_the_folder_has_the_times_and_the_traffic_on_a_rough_network(seed, tmp_p
     assert min(max(stored.devices.shares[state]) for state in ("training", "transfer")) > 0
 
 
+@pytest.mark.slow
 def test_with_a_sparse_topology_the_log_says_that_a_seed_draws_the_nodes(caplog):
     caplog.set_level("INFO", logger="flwr")
     strategy = serverless(FedAvg(fraction_train=0.5), topology="ring", weighting="equal")

@@ -130,6 +130,7 @@ def test_large_models_follow_every_decision(fractions, over_peers):
     assert Plan.from_json(ours.plan.to_json()) == ours.plan
 
 
+@pytest.mark.slow
 @EVERYWHERE
 def test_a_node_trains_as_often_as_it_is_asked(over_peers):
     class Repeating(FedAvg):
@@ -144,6 +145,7 @@ def test_a_node_trains_as_often_as_it_is_asked(over_peers):
     both(Repeating, over_peers, num_nodes=3, rounds=3, initial=LARGE)
 
 
+@pytest.mark.slow
 def test_groups_of_nodes_may_have_models_of_their_own():
     class Clusters(FedAvg):
         def __init__(self):
@@ -166,6 +168,7 @@ def test_groups_of_nodes_may_have_models_of_their_own():
     both(Clusters, initial=LARGE)
 
 
+@pytest.mark.slow
 def test_a_wrapper_runs_as_written_and_its_queries_reach_the_nodes():
     class Largest(Strategy):
         def __init__(self):
@@ -198,6 +201,7 @@ def test_a_strategy_of_this_package_is_not_wrapped():
         serverless(Gossip())
 
 
+@pytest.mark.slow
 def test_a_proxy_runs_the_strategy_inside_it():
     class Proxy:
         def __init__(self, inner):
@@ -229,10 +233,12 @@ class Decaying(FedAdam):
         return found
 
 
+@pytest.mark.slow
 def test_a_subclass_of_an_optimizer_has_its_state():
     both(lambda: Decaying(fraction_train=0.5))
 
 
+@pytest.mark.slow
 def test_with_a_checkpoint_the_nodes_have_that_state(tmp_path):
     class Looking(FedAdam):
         def aggregate_train(self, server_round, replies):
@@ -242,6 +248,7 @@ def test_with_a_checkpoint_the_nodes_have_that_state(tmp_path):
         Project().start(serverless(Looking(), checkpoint=tmp_path))
 
 
+@pytest.mark.slow
 def test_with_a_checkpoint_every_mean_must_be_the_optimizers(tmp_path):
     class WarmingUp(FedAdam):
         def aggregate_train(self, server_round, replies):
@@ -302,6 +309,7 @@ def test_a_strategy_may_train_again_within_a_round(where, caplog):
     assert caplog.text.count("TrainingTwice trains more than once in a round") == 1
 
 
+@pytest.mark.slow
 def test_a_second_training_is_refused_if_rounds_are_counted_or_mixed(tmp_path):
     with pytest.raises(PlanError, match=r"train a second time in round 1\. With checkpoint, send"):
         Project().start(serverless(TrainingTwice("after"), checkpoint=tmp_path))
@@ -311,6 +319,7 @@ def test_a_second_training_is_refused_if_rounds_are_counted_or_mixed(tmp_path):
         Project().start(serverless(TrainingTwice("after", pools=True)))
 
 
+@pytest.mark.slow
 def test_the_log_says_when_the_server_gets_the_model_of_one_node(caplog):
     class First(FedAvg):
         def aggregate_train(self, server_round, replies):
@@ -344,6 +353,7 @@ def test_a_start_of_the_project_may_run_flowers_loop_twice(first):
         Project(rounds=3).start(serverless(TwoPhases(), topology="ring"), evaluate_fn=read)
 
 
+@pytest.mark.slow
 def test_with_a_checkpoint_a_step_of_the_optimizer_cannot_be_discarded(tmp_path):
     class Discarding(FedAdam):
         def aggregate_train(self, server_round, replies):
@@ -355,6 +365,7 @@ def test_with_a_checkpoint_a_step_of_the_optimizer_cannot_be_discarded(tmp_path)
         Project().start(serverless(Discarding(), checkpoint=tmp_path))
 
 
+@pytest.mark.slow
 def test_the_own_evaluations_of_a_strategy_are_always_answered(tmp_path):
     class Probing(FedAvg):
         def configure_train(self, server_round, arrays, config, grid):
@@ -387,7 +398,6 @@ def test_a_property_of_a_subclass_is_read_in_each_round():
     assert len({call[3]["proximal-mu"] for call in project.calls if call[0] == "train"}) == 5
 
 
-@pytest.mark.slow
 def test_dropped_replies_never_replace_those_that_are_lost(monkeypatch):
     class OnlyOne(FedAvg):
         def aggregate_train(self, server_round, replies):
@@ -434,6 +444,7 @@ def test_a_peer_that_dies_with_a_model_of_the_strategy_costs_only_its_node(chang
     assert list(ours.failures) == dead
 
 
+@pytest.mark.slow
 def test_an_earlier_mean_that_is_lost_is_not_replaced_by_another_model(monkeypatch):
     class Discarding(FedAvg):
         def aggregate_train(self, server_round, replies):
@@ -526,6 +537,7 @@ def test_the_sites_save_the_model_that_the_strategy_returns(tmp_path):
         assert_close([load_file(path)[name] for name in ("0", "1")], ours.arrays)
 
 
+@pytest.mark.slow
 def test_should_stop_sees_the_metrics_and_the_model_of_the_strategy(caplog):
     def worst(records, key):
         return MetricRecord({"worst": max(one["metrics"]["loss"] for one in records)})
@@ -586,6 +598,7 @@ def test_options_work_with_every_decision(options, over_peers):
     assert not ours.missing_models
 
 
+@pytest.mark.slow
 def test_on_a_sparse_topology_flower_draws_the_nodes_too():
     def trained(wrap, **options):
         random.seed(2)

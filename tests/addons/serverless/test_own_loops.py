@@ -79,6 +79,7 @@ def assert_same(ours, theirs):
         assert {t: dict(one) for t, one in getattr(ours, name).items()} == wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("function", "call"), CALLS.values(), ids=CALLS)
 def test_the_loop_may_call_evaluate_fn_in_any_way(function, call):
     theirs = Project(rounds=2).start(Looping(call), evaluate_fn=function)
@@ -95,6 +96,7 @@ def test_a_rehearsal_leaves_out_an_evaluate_fn_that_it_cannot_call(caplog):
     assert caplog.text.count("The rehearsal leaves out evaluate_fn") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"weighting": "equal"}], ids=str)
 def test_evaluate_fn_may_get_other_arrays_before_the_model(options):
     def call(function, round, arrays):
@@ -108,6 +110,7 @@ def test_evaluate_fn_may_get_other_arrays_before_the_model(options):
     assert dict(result.evaluate_metrics_serverapp[2]) == wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("idle", [(1,), (2,), (3,), (1, 2, 3)], ids=str)
 def test_the_loop_may_have_rounds_in_which_nobody_trains(idle):
     function, call = CALLS["a later round"]
@@ -143,6 +146,7 @@ class Asking(FedAvg):
         return [one for one in messages if one.metadata.dst_node_id in large]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("exchange", "over_peers"), [(send, False), (push_and_pull, True)])
 def test_a_train_action_without_a_model_is_a_question(exchange, over_peers):
     theirs = Project(rounds=2).start(Asking("train.size", exchange))

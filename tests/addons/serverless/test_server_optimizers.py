@@ -144,6 +144,7 @@ def test_a_node_that_crashes_returns_to_the_current_moments(project, fraction):
     assert_like_flower(project, result, "FedYogi")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "turns", [[3, 3, 1, 0, 2, 1], [3, 3, 0, 0, 2, 1], [3, 3, 0, 0]], ids=["new", "holder", "last"]
 )
@@ -157,6 +158,7 @@ def test_the_state_outlives_the_only_node_of_a_round(project, turns):
     assert_like_flower(project, result)
 
 
+@pytest.mark.slow
 def test_nodes_without_examples(project, monkeypatch):
     monkeypatch.setattr(flower_projects, "SIZES", [0, 30, 0, 7, 5, 0])
     project.failures = frozenset({(1, 3), (3, 3), (4, 3)})
@@ -173,6 +175,7 @@ class Choosing(new.FedAdam):
         return ordered[server_round % 2 :: 2]
 
 
+@pytest.mark.slow
 def test_nodes_that_the_strategy_leaves_out(project):
     result = project.start(serverless(Choosing(fraction_evaluate=0.0, **SETTINGS["FedAdam"])))
     assert len(project.given) == 20
@@ -206,6 +209,7 @@ def test_only_nodes_that_lack_the_state_fetch_it(project, fraction, monkeypatch)
     assert_like_flower(project, result, "FedAvgM")
 
 
+@pytest.mark.slow
 def test_nodes_agree_again_after_a_model_was_lost_on_one_link(project, monkeypatch):
     accept = Fetcher.accept
 
@@ -220,12 +224,14 @@ def test_nodes_agree_again_after_a_model_was_lost_on_one_link(project, monkeypat
     assert [len(one) for one in starts] == [1, 1, 1, 2, 1, 1, 1, 1]
 
 
+@pytest.mark.slow
 def test_a_state_that_nobody_delivers_is_reported(monkeypatch):
     monkeypatch.setattr(Fetcher, "kept_by", lambda *_: {})
     result = Project(rounds=3).start(serverless(make()))
     assert {one.used for one in result.missing_models} == {"no step, and moments of zero"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "tolerance"), [("float32", 1e-5), ("float16", 3e-2)])
 def test_arrays_keep_their_dtype(dtype, tolerance, monkeypatch):
     wanted = Project().start(make()).arrays.to_numpy_ndarrays()
@@ -236,6 +242,7 @@ def test_arrays_keep_their_dtype(dtype, tolerance, monkeypatch):
         np.testing.assert_allclose(ours, theirs, atol=tolerance)
 
 
+@pytest.mark.slow
 def test_statistics_are_only_averaged_and_constants_stay(monkeypatch):
     class Partly(Project):
         def train(self, arrays, *others):
@@ -249,6 +256,7 @@ def test_statistics_are_only_averaged_and_constants_stay(monkeypatch):
     assert found[2].tobytes() == constant.tobytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -271,6 +279,7 @@ def test_inexact_averages_are_refused(options):
     assert project.calls == []
 
 
+@pytest.mark.slow
 def test_fedavgm_that_only_averages_works_on_any_topology():
     wanted = Project().start(serverless(new.FedAvg(), topology="ring")).arrays
     assert_close(Project().start(serverless(new.FedAvgM(), topology="ring")).arrays, wanted)
@@ -283,6 +292,7 @@ def test_moments_of_an_earlier_run_are_refused():
         serverless(strategy)
 
 
+@pytest.mark.slow
 def test_the_option_algorithm_gives_the_same_or_is_refused():
     found = Project().start(Gossip(algorithm=STEP, weighting="examples", compare="alone"))
     assert_close(found.arrays, Project().start(make("FedAvgM")).arrays)

@@ -97,6 +97,7 @@ def test_a_plain_strategy_needs_few_messages_and_no_model(fraction_evaluate, cap
     assert_same(ours, Project(2, rounds=15).start(FedAvg(fraction_evaluate=fraction_evaluate)))
 
 
+@pytest.mark.slow
 def test_a_subclass_gets_the_mean_in_the_rounds_in_which_it_keeps_it(caplog):
     caplog.set_level(logging.INFO, logger="flwr")
     plain, adapted = Saving({2, 5}), Saving({2, 5})
@@ -109,6 +110,7 @@ def test_a_subclass_gets_the_mean_in_the_rounds_in_which_it_keeps_it(caplog):
     assert "after 1 round before the last" in fetched(caplog)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop_after", [0, 2])
 def test_a_loop_of_the_project_keeps_working(stop_after):
     plain, adapted = OwnLoop(), OwnLoop()
@@ -119,6 +121,7 @@ def test_a_loop_of_the_project_keeps_working(stop_after):
         assert_close(found, wanted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [FedAvg, lambda **options: Saving((), **options)])
 def test_a_fraction_is_fedavg_over_the_sampled_nodes(make):
     project = Project(num_nodes=6)
@@ -140,6 +143,7 @@ def test_a_fraction_is_fedavg_over_the_sampled_nodes(make):
     assert found == pytest.approx(losses)
 
 
+@pytest.mark.slow
 def test_nodes_that_the_project_selects_are_the_ones_that_train():
     class Selecting(FedAvg):
         def _construct_messages(self, record, node_ids, message_type):
@@ -208,6 +212,7 @@ def test_a_metric_function_may_change_a_config_of_its_module(halve):
     assert_same(run(serverless, over_peers=True), run(lambda strategy: strategy))
 
 
+@pytest.mark.slow
 def test_a_callback_may_turn_the_evaluation_on():
     def run(wrap):
         strategy = FedAvg(fraction_evaluate=0.0)
@@ -322,6 +327,7 @@ def test_the_nodes_follow_another_aggregation(deed):
     assert not ours.problems()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deed", [look, look_quietly])
 def test_reading_a_single_model_stops_the_run_and_names_the_line(deed):
     seen, line = [], look.__code__.co_firstlineno + 1
@@ -345,6 +351,7 @@ def test_a_sparse_topology_cannot_follow_another_aggregation(deed, text):
         Project().start(serverless(doing(deed), topology="ring"))
 
 
+@pytest.mark.slow
 def test_with_a_sparse_topology_a_change_in_place_stops_the_run():
     def shrink(round, arrays):
         if round == 2:
@@ -354,6 +361,7 @@ def test_with_a_sparse_topology_a_change_in_place_stops_the_run():
         Project().start(serverless(FedAvg(), topology="ring"), evaluate_fn=shrink)
 
 
+@pytest.mark.slow
 def test_with_a_sparse_topology_a_discarded_round_counts_after_a_warning(caplog):
     ours = Project().start(serverless(doing(discard, (2, 3)), topology="ring"))
     assert_close(ours.arrays, Project().start(serverless(FedAvg(), topology="ring")).arrays)
@@ -375,6 +383,7 @@ def test_mistakes_are_reported_at_once(make, text):
         make()
 
 
+@pytest.mark.slow
 def test_a_subclass_may_let_flower_sort_out_the_errors():
     class Checking(FedAvg):
         def aggregate_train(self, server_round, replies):
@@ -393,6 +402,7 @@ def test_attributes_are_those_of_the_strategy():
     assert list(strategy.saved) == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fraction", [1.0, 0.5])
 def test_a_resumed_run_calls_the_code_only_for_its_own_rounds(fraction, tmp_path):
     def make():
@@ -422,6 +432,7 @@ class Forgetful(FedAvg):
         return None if server_round == 1 else super().aggregate_evaluate(server_round, replies)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "evaluate_fn"), [(FedAvg, None), (FedAvg, total), (Forgetful, None)]
 )
@@ -433,6 +444,7 @@ def test_a_resumed_run_has_the_strategys_metrics_of_earlier_rounds(kind, evaluat
         assert_same(ours, theirs)
 
 
+@pytest.mark.slow
 def test_the_options_work_as_usual():
     rounds = []
     strategy = serverless(FedAvg(), topology="ring", evaluate_every=2, compare="alone")
@@ -449,6 +461,7 @@ def test_the_options_work_as_usual():
     assert result.alone.evaluate_metrics_clientapp
 
 
+@pytest.mark.slow
 def test_the_advice_for_a_median_works():
     result = Project(rounds=2).start(serverless(FedAvg(), robust=1))
     assert result.plan.robust == 1
@@ -475,10 +488,12 @@ def test_the_report_calls_losses_that_differ_by_rounding_the_same(tmp_path):
     assert "is the same" in page_of(tmp_path / "one", tmp_path / "other").words()
 
 
+@pytest.mark.slow
 def test_a_rehearsal_gives_a_forecast():
     assert Project().start(serverless(FedAvg(), rehearsal=True)).forecast
 
 
+@pytest.mark.slow
 def test_with_many_nodes_the_log_names_a_sparser_topology(caplog):
     caplog.set_level(logging.INFO, logger="flwr")
     Project(num_nodes=40, rounds=1).start(serverless(FedAvg(fraction_evaluate=0.0)))

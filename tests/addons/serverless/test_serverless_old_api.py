@@ -128,6 +128,7 @@ def test_a_metric_function_may_change_the_strategy():
     assert_same(Project(2, over_peers=True).serve(serverless(make())), Project(2).serve(make()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fraction_evaluate", [0.0, 0.5])
 def test_a_fraction_is_fedavg_over_the_sampled_nodes(fraction_evaluate):
     project = Project(num_nodes=6)
@@ -146,6 +147,7 @@ def test_a_fraction_is_fedavg_over_the_sampled_nodes(fraction_evaluate):
     assert len(history.losses_distributed) == (5 if fraction_evaluate else 0)
 
 
+@pytest.mark.slow
 def test_an_own_server_and_client_manager_keep_working():
     class Keeping(Server):
         def fit_round(self, server_round, timeout):
@@ -179,6 +181,7 @@ def test_a_server_of_the_project_sees_the_class_of_its_strategy():
         assert copy.gossip_result.digest == strategy.gossip_result.digest
 
 
+@pytest.mark.slow
 def test_a_server_of_the_project_may_have_its_own_loop():
     class Short(Server):
         def fit(self, num_rounds, timeout):
@@ -198,6 +201,7 @@ def test_a_server_of_the_project_may_have_its_own_loop():
         Project(rounds=1).serve(serverless(FedAvg(), topology="ring"), Short)
 
 
+@pytest.mark.slow
 @EVERYWHERE
 def test_an_error_of_an_own_server_ends_the_run_when_the_grid_is_closed(over_peers, tmp_path):
     class Failing(Server):
@@ -232,6 +236,7 @@ def test_rounds_without_clients_leave_the_model_as_it_is(skipped):
     assert_same(Project().serve(serverless(Skipping())), Project().serve(Skipping()))
 
 
+@pytest.mark.slow
 def test_a_subclass_may_turn_the_evaluation_on():
     class Rarely(FedAvg):
         def aggregate_fit(self, server_round, results, failures):
@@ -263,6 +268,7 @@ def test_the_server_gets_the_final_model_of_a_complete_checkpoint(tmp_path):
     assert_close(Project().serve(serverless(FedAvg(), resume=tmp_path))[0], trained)
 
 
+@pytest.mark.slow
 def test_an_evaluation_may_replace_the_parameters():
     class Halving(FedAvg):
         def evaluate(self, server_round, parameters):
@@ -281,6 +287,7 @@ def test_flower_discards_a_round_with_failures(failing):
     assert_same(ours, Project(failures=failures).serve(FedAvg(accept_failures=False, **CALLBACKS)))
 
 
+@pytest.mark.slow
 def test_reading_a_single_model_stops_the_run():
     class Comparing(FedAvg):
         def aggregate_fit(self, server_round, results, failures):
@@ -290,6 +297,7 @@ def test_reading_a_single_model_stops_the_run():
         Project().serve(serverless(Comparing()))
 
 
+@pytest.mark.slow
 def test_a_wrapper_need_not_be_a_strategy():
     class Wrapper:
         def __init__(self):
@@ -333,6 +341,7 @@ def test_other_strategies_and_other_servers_are_refused():
         server.fit(1, None)
 
 
+@pytest.mark.slow
 def test_results_come_in_the_order_of_the_nodes_whatever_the_draw():
     orders = []
 

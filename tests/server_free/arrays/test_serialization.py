@@ -37,6 +37,7 @@ def same(left: Model, right: Model) -> bool:
     )
 
 
+@pytest.mark.slow
 @given(model=models, chunk_bytes=st.one_of(st.none(), st.integers(1, 100)))
 def test_every_model_survives_serialization_bit_for_bit(
     model: Model, chunk_bytes: int | None
@@ -82,6 +83,7 @@ def test_decoded_arrays_are_read_only(chunk_bytes: int | None) -> None:
             array[0] = 1
 
 
+@pytest.mark.slow
 @given(model=models, chunk_bytes=st.integers(1, 40))
 def test_all_chunks_but_the_last_are_full(model: Model, chunk_bytes: int) -> None:
     sizes = [len(chunk.data) for chunk in encode(model, chunk_bytes).chunks]

@@ -28,6 +28,7 @@ def test_a_transfer_takes_no_longer_than_the_training(
     assert choose_codec(used, SIZES, training_s=1.0, transfer_s=transfer_s) == chosen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transfer_s", np.geomspace(0.01, 100.0, 50))
 def test_a_slightly_faster_transfer_does_not_undo_the_choice(transfer_s: float) -> None:
     chosen = choose_codec(NONE, SIZES, 1.0, transfer_s)

@@ -35,6 +35,7 @@ def on_the_wire(message: Model) -> Model:
     return codecs.decode(codecs.encode(message, 64))
 
 
+@pytest.mark.slow
 @given(model=models, name=st.sampled_from(NAMES), at_random=st.booleans())
 def test_names_shapes_and_dtypes_survive_compression(
     model: Model, name: str, at_random: bool

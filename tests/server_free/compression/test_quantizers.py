@@ -106,6 +106,7 @@ def test_large_numbers_in_a_block_do_not_affect_other_blocks() -> None:
     assert moved[256:].max() <= 1 / 254 * 1.001
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 255, 256, 257, 40_000, 32_768 + 300])
 @pytest.mark.parametrize("name", NAMES)
 def test_long_vectors_are_coded_like_their_blocks(name: str, count: int) -> None:

@@ -63,6 +63,7 @@ def test_errors_are_within_the_stated_bounds(quantizer, own, steps, values, roun
     assert not errors[values == 0].any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("quantizer", "gap"), [(INT4, 1), (INT8, 1 / 16)])
 def test_rounding_is_unbiased_for_numbers_of_all_sizes(quantizer, gap):
     values = normal(300) * decades(300)
@@ -70,6 +71,7 @@ def test_rounding_is_unbiased_for_numbers_of_all_sizes(quantizer, gap):
     np.testing.assert_allclose(mean, values, rtol=gap / 10)
 
 
+@pytest.mark.slow
 def test_the_rounding_errors_of_four_bits_are_uncorrelated():
     """Numbers share random bits, but their errors add up as if each had its own."""
     values = np.full((8, 256), 1.3, np.float32)
@@ -96,6 +98,7 @@ SCALES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [SHAPE, (-1,), (96, 16, 5, 5)])
 @pytest.mark.parametrize("scales", SCALES.values(), ids=SCALES)
 @pytest.mark.parametrize("order", [np.asarray, np.transpose])
@@ -148,6 +151,7 @@ def test_fp16_gives_way_to_bf16_outside_its_range(factor, error):
     assert bits == 16
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["update:int4", "update:int8", "choco:fp16", "choco:bf16"])
 @pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
 @pytest.mark.parametrize("count", [9, 1001, 40_001])
@@ -195,6 +199,7 @@ def test_invalid_pieces_are_refused(coded, says):
         INT4.decode(np.frombuffer(coded, np.uint8), 256, np.dtype("f4"))
 
 
+@pytest.mark.slow
 @given(changes=st.lists(st.tuples(st.integers(0, 600), st.integers(0, 255)), max_size=4))
 def test_damaged_bytes_raise_wire_errors_only(changes):
     coded = INT8.encode(normal(700), None)

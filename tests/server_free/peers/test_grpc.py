@@ -253,7 +253,6 @@ def test_a_connection_that_stalls_once_is_used_again(
 
 
 @pytest.mark.parametrize("cuts", [1, 2])
-@pytest.mark.slow
 def test_a_broken_transfer_is_retried_once(
     cuts: int,
     host: PeerHost,
@@ -276,6 +275,7 @@ def test_a_broken_transfer_is_retried_once(
         assert link.traffic.bytes_fetched == 0
 
 
+@pytest.mark.slow
 def test_a_transfer_may_take_longer_than_a_silence(
     host: PeerHost,
     own: PeerHost,
@@ -305,6 +305,7 @@ def test_a_slow_line_is_no_silence(host, own, publish, open_link, count, numbers
     assert [one for one in answers if isinstance(one, Missing)] == []
 
 
+@pytest.mark.slow
 def test_a_transfer_goes_on_if_its_node_is_reported_missing(
     own: PeerHost,
     open_link: Callable[..., PeerClient],
@@ -631,7 +632,6 @@ def test_a_peer_that_breaks_off_and_then_wants_more_tokens_is_given_up(
         {"requester": 2},
     ],
 )
-@pytest.mark.slow
 def test_a_token_is_bound_to_the_request(
     changes: dict[str, Any], host: PeerHost, stub: Asking, publish: Callable[..., None]
 ) -> None:
@@ -879,6 +879,7 @@ def test_nothing_is_left_behind() -> None:
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 def test_a_host_can_stop_while_fetches_wait(in_background: Callable[..., Any]) -> None:
     host = PeerHost().start()
     link = connect(host.local_address, member(1, host.address))

@@ -38,6 +38,7 @@ def link_to(host, node, segment="s", first=1, last=99, holder=None):
     return connect(host.local_address, RunContext("t", KEY, node, segment, addresses, first, last))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [{"IDLE_S": 0.002}, {"MAX_IDLE": 1}, {"MAX_KEPT": 0}])
 def test_no_model_is_lost_when_streams_end_between_and_during_requests(monkeypatch, limit):
     for name, value in limit.items():
@@ -110,6 +111,7 @@ with keep_connections():
 """
 
 
+@pytest.mark.slow
 def test_a_crash_in_a_later_order_of_a_stream_is_noticed():
     with PeerHost() as host:
         subprocess.run(

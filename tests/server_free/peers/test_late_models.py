@@ -105,6 +105,7 @@ def test_it_asks_until_another_node_can_be_reached(
     assert "saved the final model of run 77 for node 2, without its private layers" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_lying_node_cannot_plant_another_model(
     run: Run, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -77,6 +77,7 @@ def is_closed(connection: socket.socket) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_a_reader_that_accepts_no_data_is_cut_off(
     start: Callable[[], PeerHost], monkeypatch: pytest.MonkeyPatch, running_clock: RunningClock
 ) -> None:
@@ -110,6 +111,7 @@ def test_a_connection_without_a_handshake_is_closed(
         assert is_closed(connection)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["Fetch", "Ask", "Probe"])
 def test_a_request_that_sends_no_message_is_ended(
     method: str, start: Callable[[], PeerHost], monkeypatch: pytest.MonkeyPatch
@@ -172,6 +174,7 @@ def test_the_number_of_connections_is_limited(
         assert not isinstance(link.fetch([FIRST], FetchTimeouts(WAIT_S, 5, 5))[0], type(None))
 
 
+@pytest.mark.slow
 def test_connections_leave_file_descriptors_for_the_peer_itself() -> None:
     code = (
         "import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))\n"

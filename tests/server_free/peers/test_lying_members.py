@@ -44,6 +44,7 @@ def fetch(reader: PeerClient, round: int, node: int, timeouts: FetchTimeouts) ->
     return answer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", ["says that all other nodes are missing"], indirect=True)
 def test_a_node_that_starts_late_is_waited_for_whatever_others_say(
     start: Start, in_background: Callable[..., Any]

@@ -89,6 +89,7 @@ def test_a_hundred_nodes_cost_a_peer_two_rounds_of_models_and_buffers(start_peer
     assert grown < 3.5 * limit
 
 
+@pytest.mark.slow
 def test_a_thousand_nodes_in_this_process_too() -> None:
     nodes, size = 1000, 100
     with ExitStack() as stack:

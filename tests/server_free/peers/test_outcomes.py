@@ -158,6 +158,7 @@ def played(kind: str, mode: str, place: Place) -> str:
         restarted.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "mode"), STATED)
 def test_the_outcome_matches_the_docs(kind: str, mode: str, place: Place) -> None:
     assert played(kind, mode, place) == STATED[kind, mode]

@@ -96,6 +96,7 @@ def test_a_run_may_have_more_members_than_a_handshake_can_name(start: Start) -> 
     assert read(reader, run, 1, FetchTimeouts(silence_s=10, start_s=10)) == "served"
 
 
+@pytest.mark.slow
 def test_a_channel_accepts_only_the_pinned_peer(start: Start) -> None:
     holder, reader, other = start(), start(), start()
     run = run_of(holder, reader, other)

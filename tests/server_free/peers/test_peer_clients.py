@@ -90,6 +90,7 @@ def test_every_shape_and_dtype_comes_as_it_was(make_ring: Callable[..., Any]) ->
         np.testing.assert_array_equal(got[name], array)
 
 
+@pytest.mark.slow
 def test_a_model_of_many_chunks(make_ring: Callable[..., Any]) -> None:
     rng = np.random.default_rng(0)
     sent = {"a": rng.random(6_000_000), "b": rng.integers(0, 9, 2_000_001, np.uint8)}
@@ -123,6 +124,7 @@ def test_answers_come_in_the_order_of_the_wants(make_ring: Callable[..., Any]) -
     assert [answer["w"][0] for answer in answers] == [2, 3, 1, 2]
 
 
+@pytest.mark.slow
 def test_own_and_initial_models_come_from_the_own_peer(make_ring: Callable[..., Any]) -> None:
     ring = make_ring(2)
     link = ring.link(0)
@@ -141,6 +143,7 @@ def test_initial_arrays_may_come_from_every_client(make_ring: Callable[..., Any]
     assert one(ring.link(1), INITIAL)["w"][0] == 9
 
 
+@pytest.mark.slow
 def test_traffic_counts_models_of_other_nodes(make_ring: Callable[..., Any]) -> None:
     ring = make_ring(2)
     ring.link(0).publish(at(1, 0), model(1), readers=[1])
@@ -186,6 +189,7 @@ def test_a_fetch_may_come_before_the_holder_has_started(
     assert result()["w"][0] == 5
 
 
+@pytest.mark.slow
 def test_a_holder_that_works_may_take_longer_than_silence_and_start(
     make_ring: Callable[..., Any],
     in_background: Callable[..., Any],
@@ -201,6 +205,7 @@ def test_a_holder_that_works_may_take_longer_than_silence_and_start(
     assert result()["w"][0] == 5
 
 
+@pytest.mark.slow
 def test_a_holder_that_never_starts(make_ring: Callable[..., Any]) -> None:
     ring = make_ring(2)
     answer = missing(ring.link(1), at(1, 0))
@@ -210,6 +215,7 @@ def test_a_holder_that_never_starts(make_ring: Callable[..., Any]) -> None:
     assert "0.6 s" in answer.reason
 
 
+@pytest.mark.slow
 def test_a_holder_that_trains_past_the_ceiling_is_late(make_ring: Callable[..., Any]) -> None:
     ring = make_ring(2)
     holder = ring.link(0)
@@ -231,6 +237,7 @@ def test_one_missing_model_does_not_cost_the_others(make_ring: Callable[..., Any
     assert here["w"][0] == 1
 
 
+@pytest.mark.slow
 def test_many_fetches_wait_at_once(
     make_ring: Callable[..., Any], in_background: Callable[..., Any]
 ) -> None:
@@ -244,6 +251,7 @@ def test_many_fetches_wait_at_once(
     assert [answer["w"][0] for answer in result()] == list(range(100))
 
 
+@pytest.mark.slow
 def test_the_time_in_which_a_holder_waits_for_others_is_not_counted_against_it(
     make_ring: Callable[..., Any], in_background: Callable[..., Any], running_clock: RunningClock
 ) -> None:
@@ -295,6 +303,7 @@ def test_a_client_that_comes_back_is_waited_for_again(
     assert result()["w"][0] == 2
 
 
+@pytest.mark.slow
 def test_a_clean_end_is_not_a_failure(make_ring: Callable[..., Any]) -> None:
     ring = make_ring(2)
     with ring.link(0):
@@ -302,6 +311,7 @@ def test_a_clean_end_is_not_a_failure(make_ring: Callable[..., Any]) -> None:
     assert missing(ring.link(1), at(1, 0)).kind == "not-started"
 
 
+@pytest.mark.slow
 def test_a_second_close_does_not_change_the_reason(make_ring: Callable[..., Any]) -> None:
     ring = make_ring(2)
     holder = ring.link(0)
@@ -319,6 +329,7 @@ def test_a_closed_link_says_so(make_ring: Callable[..., Any]) -> None:
         link.publish(at(1, 0), model(1), readers=[])
 
 
+@pytest.mark.slow
 def test_a_link_without_a_segment_does_not_attach(make_ring: Callable[..., Any]) -> None:
     ring = make_ring(2)
     ring.link(0, segment="").close("this must not be told")
@@ -354,6 +365,7 @@ def test_a_model_with_keep_stays_for_one_more_segment(make_ring: Callable[..., A
         assert missing(ring.link(1), at(1, 0)).kind == "dropped"
 
 
+@pytest.mark.slow
 def test_a_restarted_peer_does_not_promise_rounds_before_the_segment(
     make_ring: Callable[..., Any],
 ) -> None:
@@ -376,6 +388,7 @@ def test_a_full_mailbox_refuses(make_ring: Callable[..., Any]) -> None:
         link.publish(at(3, 0), model(3), readers=[1])
 
 
+@pytest.mark.slow
 def test_a_peer_serves_one_training_after_another(make_ring: Callable[..., Any]) -> None:
     """Trainings that have ended are dropped at once, running ones are not."""
     ring = make_ring(1, max_bytes=1000)
@@ -413,6 +426,7 @@ def test_publishing_is_idempotent_and_never_replaces(make_ring: Callable[..., An
 # ----- who is missing
 
 
+@pytest.mark.slow
 def test_answers_pass_reports_of_missing_nodes_on(make_ring: Callable[..., Any]) -> None:
     ring = make_ring(4)
     ring.link(0).report_missing({3: "node 3 was silent for 10 s"})
@@ -428,6 +442,7 @@ def test_answers_pass_reports_of_missing_nodes_on(make_ring: Callable[..., Any])
     assert ring.link(2).known_missing == {3: "node 3 was silent for 10 s"}
 
 
+@pytest.mark.slow
 def test_a_waiting_reader_learns_that_a_holder_is_missing(
     make_ring: Callable[..., Any], in_background: Callable[..., Any], running_clock: RunningClock
 ) -> None:
@@ -487,6 +502,7 @@ def test_a_holder_whose_model_arrives_is_no_longer_missing(make_ring: Callable[.
     assert reader.known_missing == {}
 
 
+@pytest.mark.slow
 def test_a_holder_that_was_late_once_is_not_waited_for_until_it_publishes(
     make_ring: Callable[..., Any],
 ) -> None:
@@ -601,6 +617,7 @@ def test_a_link_knows_from_the_start_whom_the_server_has_lost(
 # ----- addresses, keys, values
 
 
+@pytest.mark.slow
 def test_a_stopped_host_is_unreachable_and_the_link_can_be_closed(
     make_ring: Callable[..., Any],
 ) -> None:
@@ -616,6 +633,7 @@ def test_a_stopped_host_is_unreachable_and_the_link_can_be_closed(
     own.close("the peer has stopped")
 
 
+@pytest.mark.slow
 def test_another_key_gets_no_model(make_ring: Callable[..., Any]) -> None:
     ring = make_ring(2)
     ring.link(0).publish(at(1, 0), model(1), readers=[1])
@@ -647,6 +665,7 @@ def test_a_resumed_run_waits_for_the_new_key_and_then_reads_on(
     assert result()["w"][0] == 1
 
 
+@pytest.mark.slow
 def test_a_client_of_an_older_run_writes_nothing_into_a_peer_that_a_newer_run_shares(
     make_ring: Callable[..., Any],
 ) -> None:

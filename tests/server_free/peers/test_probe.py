@@ -89,6 +89,7 @@ def test_a_line_that_breaks_once_is_tried_again(stack: ExitStack) -> None:
     assert not limits and proxy.connections > 1
 
 
+@pytest.mark.slow
 def test_all_that_can_be_wrong_with_an_address(
     stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -47,7 +47,6 @@ def test_a_training_must_be_opened_first() -> None:
         host.put_initial("t", MODEL)
 
 
-@pytest.mark.slow
 def test_its_memory_is_limited_and_the_error_names_the_option() -> None:
     with PeerProcess(max_bytes=100) as host:
         host.open("t", KEY)

@@ -117,6 +117,7 @@ def test_a_buffer_that_a_finalizer_saves_is_not_reused(buffers: ReceiveBuffers) 
     assert saved[0].tolist() == [1] * 10
 
 
+@pytest.mark.slow
 @on_linux
 def test_at_most_one_is_kept(buffers: ReceiveBuffers) -> None:
     before = resident()

@@ -97,6 +97,7 @@ def test_of_many_sources_three_are_held_at_most_and_the_mix_is_that_of_all(
     assert most_held() <= MOST_HELD
 
 
+@pytest.mark.slow
 def test_a_source_that_never_comes_keeps_the_others_from_nothing(
     links: list[PeerClient], most_held: Callable[[], int]
 ) -> None:

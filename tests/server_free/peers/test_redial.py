@@ -188,6 +188,7 @@ def test_a_tunnel_is_forgotten_in_the_middle_of_a_model(
     assert nats[READER].forwarded > model["w"].nbytes + 400_000
 
 
+@pytest.mark.slow
 def test_a_holder_that_has_gone_on_still_has_the_swallowed_model(
     sites: Any, in_background: Any
 ) -> None:
@@ -204,6 +205,7 @@ def test_a_holder_that_has_gone_on_still_has_the_swallowed_model(
     np.testing.assert_equal(fetched(), [model])
 
 
+@pytest.mark.slow
 def test_a_short_deadline_after_a_long_one_is_met(
     sites: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -221,6 +223,7 @@ def test_the_child_process_of_overlap_redials(sites: Any) -> None:
     assert run.nats[HOLDER].connections > 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_relayed", [False, True])
 def test_a_death_costs_one_deadline(sites: Any, is_relayed: bool) -> None:
     run = sites(is_relayed)
@@ -231,6 +234,7 @@ def test_a_death_costs_one_deadline(sites: Any, is_relayed: bool) -> None:
     assert DEAF.silence_s <= time.monotonic() - began < 1.9 * DEAF.silence_s
 
 
+@pytest.mark.slow
 def test_a_node_that_counts_as_missing_is_found_again(sites: Any) -> None:
     run = sites()
     nat, brief = run.nats[HOLDER], FetchTimeouts(silence_s=0.3)
@@ -271,6 +275,7 @@ def test_a_long_outage_does_not_make_the_attempts_rare(
     np.testing.assert_equal(fetched(), SMALL)
 
 
+@pytest.mark.slow
 def test_a_slow_transfer_is_not_begun_anew(sites: Any) -> None:
     run, model = sites(), {"w": np.arange(65_536.0)}
     nat = run.nats[HOLDER]
@@ -292,6 +297,7 @@ def test_a_request_that_was_moved_still_hears_the_transfer_it_waits_for(has_begu
     assert timer.reschedule.called != has_begun
 
 
+@pytest.mark.slow
 def test_heartbeats_keep_the_connection(sites: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(redial, "REDIAL_S", 60.0)
     run, waiting = sites(), FetchTimeouts(silence_s=9.0, ceiling_s=4.5)

@@ -84,6 +84,7 @@ def test_a_reader_waits_for_a_relay_and_a_holder_that_start_later(
     np.testing.assert_array_equal(fetched()[0]["w"], MODEL["w"])
 
 
+@pytest.mark.slow
 def test_a_dead_holder_is_missing_and_the_relay_says_why(three: Three) -> None:
     reader, _ = three.link(A), three.link(B)
     three.hosts[C].stop()
@@ -93,6 +94,7 @@ def test_a_dead_holder_is_missing_and_the_relay_says_why(three: Three) -> None:
     assert f"node {B}, which forwards, got from {three.addresses[C]}" in missing.reason
 
 
+@pytest.mark.slow
 def test_a_relayed_node_is_not_reported_missing_to_others(three: Three) -> None:
     reader, other = three.link(A), three.link(B)
     reader.report_missing({C: "A's relay is gone"})
@@ -101,6 +103,7 @@ def test_a_relayed_node_is_not_reported_missing_to_others(three: Three) -> None:
     assert other.known_missing == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("knows", ["relay", "holder"])
 def test_nobody_relays_or_is_relayed_unless_the_run_says_so(three: Three, knows: str) -> None:
     reader = three.link(A)
@@ -165,6 +168,7 @@ def test_a_relay_forwards_the_holders_refusal_of_a_replay(three: Three) -> None:
     assert "was used before" in again.value.details()
 
 
+@pytest.mark.slow
 def test_a_relay_has_a_limit(three: Three, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "MAX_RELAYED", 0)
     reader, _ = three.link(A), three.link(B)

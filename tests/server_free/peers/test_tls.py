@@ -139,6 +139,7 @@ def test_the_local_client_is_told_the_files(office: Office, start: Callable[...,
     assert info.tls_files == files
 
 
+@pytest.mark.slow
 def test_the_network_side_speaks_tls_and_nothing_else(
     office: Office, start: Callable[..., PeerHost], link: Callable[..., PeerClient]
 ) -> None:
@@ -157,6 +158,7 @@ def test_the_network_side_speaks_tls_and_nothing_else(
     assert answer.kind in ("unreachable", "silent")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["file", "folder"])
 def test_without_a_ca_the_systems_cas_are_asked(
     place: str,
@@ -175,6 +177,7 @@ def test_without_a_ca_the_systems_cas_are_asked(
     np.testing.assert_array_equal(fetch(hosts, link)["w"], MODEL["w"])
 
 
+@pytest.mark.slow
 def test_a_certificate_of_another_ca_is_shut_out(
     office: Office, tmp_path: Path, start: Callable[..., PeerHost], link: Callable[..., PeerClient]
 ) -> None:
@@ -185,6 +188,7 @@ def test_a_certificate_of_another_ca_is_shut_out(
     assert answer.kind in ("unreachable", "silent")
 
 
+@pytest.mark.slow
 def test_a_peer_with_the_certificate_of_another_host_is_not_trusted(
     office: Office, start: Callable[..., PeerHost], link: Callable[..., PeerClient]
 ) -> None:

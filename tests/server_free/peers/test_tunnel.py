@@ -243,6 +243,7 @@ async def test_readers_leave_the_dialling_of_a_silent_relay_to_the_registration(
             assert await readers == [None, 0]
 
 
+@pytest.mark.slow
 @in_loop
 async def test_readers_do_not_dial_a_silent_relay_beside_one_that_works(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

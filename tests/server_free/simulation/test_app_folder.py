@@ -82,6 +82,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
     sys.path[:] = before
 
 
+@pytest.mark.slow
 def test_an_unchanged_app_runs_with_the_config_given(folder: Path) -> None:
     file = folder / "out.json"
     run_flower_app(folder, 5, [f'rate=0.25 file="{file}"', "deep.er=2"])

@@ -35,6 +35,7 @@ def history(churn: OnOff, node: int, end_s: float, seed: int = 0) -> list[tuple[
 # --- exponential on and off times -------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("time_s", [0.0, 1.0, 40.0, 1e6])
 def test_the_stated_share_is_online_at_any_time(time_s: float) -> None:
     online, _ = CHURN.online(np.arange(20_000), time_s, 0)
@@ -55,6 +56,7 @@ def test_times_on_and_off_are_exponential_with_the_stated_means() -> None:
         assert stats.kstest(lengths[online], stats.expon(scale=mean).cdf).pvalue > RARE
 
 
+@pytest.mark.slow
 def test_nodes_come_and_go_independently() -> None:
     at = np.array([CHURN.online(np.array([0, 1]), time, 0)[0] for time in range(0, 40_000, 80)])
     table = stats.contingency.crosstab(at[:, 0], at[:, 1]).count

@@ -116,12 +116,14 @@ def cases(draw: st.DrawFn) -> Slow:
     return Slow(draw(rates), draw(rates), draw(transfers))
 
 
+@pytest.mark.slow
 @given(case=cases())
 def test_every_transfer_ends_when_the_model_says(case: Slow) -> None:
     nodes = [Node(i, u, d) for i, (u, d) in enumerate(zip(case.up, case.down, strict=True))]
     assert ends(nodes, case.transfers) == pytest.approx(case.ends(), rel=1e-9)
 
 
+@pytest.mark.slow
 @given(case=cases(), faster=st.integers(0, 4), factor=st.sampled_from([1.5, 10.0, inf]))
 def test_more_bandwidth_at_one_node_makes_no_transfer_later(
     case: Slow, faster: int, factor: float

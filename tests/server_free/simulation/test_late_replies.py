@@ -112,6 +112,7 @@ def test_a_late_reply_is_dropped_and_the_folder_says_so(api, runs):
     assert [row.missing for row in run.segments] == [{1: "it was too late"}] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("api", "expected"),
     [

@@ -78,6 +78,7 @@ def first_of(round, arrays, config):
     return arrays[0][0], {"half": np.float32(0.5), "text": "left out", "matrix": np.eye(2)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 def test_no_more_clients_run_at_once_than_there_are_workers(workers):
     busy, counts = [], []
@@ -96,6 +97,7 @@ def test_no_more_clients_run_at_once_than_there_are_workers(workers):
     assert max(counts) <= workers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", [serve, work])
 def test_a_run_leaves_its_rounds_metrics_and_model(runs, loop):
     class Saving(FedAvg):
@@ -133,6 +135,7 @@ def test_a_strategy_that_raises_leaves_a_failed_run(runs):
     assert (run.config.status, len(run.rounds)) == ("failed", 2)
 
 
+@pytest.mark.slow
 def test_a_serverless_run_has_one_folder_with_the_same_numbers(runs):
     simulated(FedAvg(evaluate_fn=first_of))
     simulated(serverless(FedAvg(evaluate_fn=first_of)))

@@ -63,7 +63,6 @@ def test_several_seeds_with_the_interval_of_their_mean(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("band", "most"), [("nodes", 0.66), ("seeds", 1.87062), ("none", None)])
-@pytest.mark.slow
 def test_the_band_can_be_chosen(band: Any, most: float | None) -> None:
     (axes,) = plot_histories({"A": [history(0.5), history(0.7)]}, band=band).axes
     assert [one.ymax for one in bands(axes)] == ([] if most is None else pytest.approx([most]))

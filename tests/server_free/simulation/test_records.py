@@ -74,6 +74,7 @@ except PlanError as error:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="limits a file's size as Unix does")
 def test_a_disk_without_room_leaves_the_old_file(tmp_path: Path) -> None:
     path = tmp_path / "run.jsonl"

@@ -31,6 +31,7 @@ def play(network, nodes, flows=None):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [None, 1e6, 3e7, 1e8])
 @pytest.mark.parametrize(
     "more",
@@ -47,6 +48,7 @@ def test_the_times_are_those_of_plain_flows(rate, more):
         assert fast[key] == (pytest.approx(seconds, rel=1e-9), failure, pytest.approx(sent, abs=2))
 
 
+@pytest.mark.slow
 def test_the_work_is_linear_in_the_nodes():
     network = Network.home(server_bytes_per_s=125e6)
     with patch.object(Flows, "_update_left", autospec=True, side_effect=Flows._update_left) as spy:

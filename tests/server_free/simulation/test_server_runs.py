@@ -136,6 +136,7 @@ def with_own_loss(msg: Message, ctxt: Context, call_next: Any) -> Message:
     return reply
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", ["none", "serverless", "gossip"])
 def test_the_report_has_the_mean_of_flowers_result(runs: Path, other: str) -> None:
     app = quadratic_app(mods=[gossip_mod, with_own_loss])

@@ -124,6 +124,7 @@ def test_training_time_per_example_and_measured():
     assert 0 < seconds < 10 * (time.perf_counter() - began)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [FedAvg, FedProx, FedAdam])
 def test_a_network_changes_no_model(kind):
     results = []
@@ -163,6 +164,7 @@ def test_max_seconds_ends_a_workflow():
     assert losses == [(1, 1), (2, 2)]
 
 
+@pytest.mark.slow
 def test_a_node_that_leaves_is_given_up_and_not_sampled_again():
     network = Network(availability=trace(ALWAYS, ALWAYS, ALWAYS, [(0, 0.5)]))
     result = fedavg(network)
@@ -178,6 +180,7 @@ def test_lost_transfers_are_failures_after_the_timeout():
     assert old_fedavg(network)[1] == [(0, 4)] * 3
 
 
+@pytest.mark.slow
 def test_the_timeout_counts_simulated_seconds(caplog):
     network = Network(compute_s=[1, 1, 1, 100])
     assert fedavg(network, timeout=5).simulated_seconds == 15
@@ -186,6 +189,7 @@ def test_the_timeout_counts_simulated_seconds(caplog):
     assert (history.simulated_seconds, counts) == (15, [(3, 1)] * 3)
 
 
+@pytest.mark.slow
 def test_waiting_for_nodes_takes_no_real_time(caplog):
     network = Network(availability=trace(ALWAYS, [(5e4, inf)], [(9e4, inf)]))
     assert fedavg(network, 3, strategy=FedAvg(min_available_nodes=3)).simulated_seconds == 9e4 + 3
@@ -259,6 +263,7 @@ def test_threads_do_not_change_the_times():
     assert first[1] == second[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True])
 def test_the_folder_has_the_rounds_that_fit(is_old, tmp_path, monkeypatch):
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))

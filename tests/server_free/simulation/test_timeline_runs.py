@@ -188,6 +188,7 @@ def test_the_plain_version_gives_the_same_times_and_losses(
 # --- what holds for every run -------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(run=runs())
 def test_every_byte_sent_is_received_or_lost(run: tuple[Plan, Network, int]) -> None:
@@ -207,6 +208,7 @@ def test_every_byte_sent_is_received_or_lost(run: tuple[Plan, Network, int]) -> 
         assert set(step.missing.values()) <= {"lost"}
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(run=runs())
 def test_a_node_starts_when_its_sources_have_arrived(
@@ -222,6 +224,7 @@ def test_a_node_starts_when_its_sources_have_arrived(
     assert [step.seconds for step in steps] == sorted(step.seconds for step in steps)
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(run=runs())
 def test_the_same_run_twice_is_the_same(run: tuple[Plan, Network, int]) -> None:
@@ -231,6 +234,7 @@ def test_the_same_run_twice_is_the_same(run: tuple[Plan, Network, int]) -> None:
     assert [step.arrivals for step in first] == [step.arrivals for step in second]
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(run=runs(), faster=st.integers(0, 5))
 def test_more_bandwidth_never_delays_the_first_exchange(
@@ -249,6 +253,7 @@ def test_more_bandwidth_never_delays_the_first_exchange(
     assert (finished[1] <= finished[0] + 1e-9).all()
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(run=runs())
 def test_no_limit_of_bandwidth_is_never_slower(run: tuple[Plan, Network, int]) -> None:

@@ -116,6 +116,7 @@ def test_another_file_is_refused(path: Path, content: bytes, named: str) -> None
         read_availability(path)
 
 
+@pytest.mark.slow
 def test_reading_a_trace_is_linear_in_the_intervals_of_a_node(path: Path) -> None:
     def calls(intervals: int) -> int:
         lines = (f"0,{2 * i}.125,{2 * i + 1}.5\n" for i in reversed(range(intervals)))

@@ -141,7 +141,6 @@ def test_the_models_of_a_cell_without_next_holders_count() -> None:
 
 
 @pytest.mark.parametrize("part_bytes", [MIN_STREAMED_BYTES, parts.MIN_PART_BYTES])
-@pytest.mark.slow
 def test_a_slow_node_owns_nothing_once_it_was_timed(part_bytes: int) -> None:
     size = 16 * part_bytes
     network = Network(upload_bytes_per_s=[1e5] + [1e6] * 15)

@@ -69,6 +69,7 @@ def test_progress_and_the_users_own_warnings_in_a_run_are_all_logged(caplog):
     assert all(f" {round}/6 " in caplog.text for round in range(1, 7))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_deployed", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_run_with_a_node_that_fails_in_each_round(is_deployed, caplog):
     def fail(node, round):

@@ -65,6 +65,7 @@ def test_the_rounds_are_those_of_the_reference_table(
         assert rounds * 0.97 - 1 <= fewest(found, strategy, spec) <= rounds
 
 
+@pytest.mark.slow
 def test_effective_neighbors_are_those_of_the_reference_table() -> None:
     specs = ["star", "ring", "one-peer-exponential", "two-cliques", "hypercube", "complete"]
     found = recommend(32, gamma=0.951, candidates=specs, num_active=[])
@@ -103,6 +104,7 @@ def test_a_lower_target_takes_more_rounds() -> None:
             assert fewest(few, spec, "ring") < fewest(many, spec, "ring")
 
 
+@pytest.mark.slow
 def test_traffic_is_counted_in_models_and_bytes() -> None:
     found = recommend(25, candidates=SMALL, num_active=[4], model_bytes=1000)
     counted = {
@@ -199,7 +201,6 @@ def test_many_neighbours_come_first_where_few_do_not_get_there() -> None:
     assert not any("come last" in note for note in found.notes)
 
 
-@pytest.mark.slow
 def test_no_candidate_is_there_twice() -> None:
     # On two nodes every graph with an edge is the same W; on 32 several one-peer graphs are.
     two = [c.code for c in recommend(2).candidates if c.strategy == "Gossip"]
@@ -316,6 +317,7 @@ def test_the_reason_names_the_best_and_its_rival() -> None:
     assert "The nodes' data differ" in found.why
 
 
+@pytest.mark.slow
 def test_traffic_is_the_reason_where_the_rival_is_as_fast() -> None:
     found = recommend(16)
     rival = next(c for c in found.candidates if c.strategy != found.best.strategy)

@@ -85,6 +85,7 @@ def test_a_rising_measure_such_as_accuracy_can_be_fitted() -> None:
     assert found.gamma == pytest.approx(0.951, abs=0.003)
 
 
+@pytest.mark.slow
 def test_a_curve_that_rises_and_falls_is_warned_of() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")

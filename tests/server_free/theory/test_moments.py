@@ -67,6 +67,7 @@ def agrees(samples: Vector, expected: float) -> bool:
     return bool(abs(samples.mean() - expected) < 4 * error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "n"),
     [
@@ -140,6 +141,7 @@ def dense_errors(topology: Topology, n: int | None, rate: float, num_rounds: int
 specs = st.sampled_from([*CLOSED, *SPECTRA, *PRODUCTS])
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(
     spec=specs,
@@ -279,6 +281,7 @@ def test_a_bad_value_is_named_with_what_is_allowed(change: dict[str, float], nam
         teleportation_errors(from_spec("ring", 4), **values)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_slowly_mixing_topologies_have_a_limit_of_rounds() -> None:
     def row(node: int, phase: int) -> dict[int, float]:
         return {node: 0.5, node ^ 1: 0.5} if phase == 0 else {node: 1.0}  # pairs, for ever

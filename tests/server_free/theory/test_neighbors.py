@@ -166,6 +166,7 @@ def test_large_graphs_without_a_formula_are_probed_to_a_stated_error() -> None:
     assert abs(found.value / exact - 1) < 4 * found.relative_error
 
 
+@pytest.mark.slow
 def test_probes_cut_short_count_what_they_left_off() -> None:
     topology = from_spec("chain", num_nodes=200)
     exact = noise_variance(topology)(0.99).value
@@ -272,6 +273,7 @@ def test_finite_graphs_converge_to_the_infinite_one(kind: str, specs: list[str])
     assert errors[1] < 1e-9 < 1e-4 < errors[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gamma", [0.0, 1e-7, 2e-6, 0.3, 0.999])
 def test_the_infinite_graphs_at_any_gamma(gamma: float) -> None:
     ring, torus = from_spec("ring", 4_001), from_spec("torus:401x401", 401**2)
@@ -283,6 +285,7 @@ def test_the_infinite_graphs_at_any_gamma(gamma: float) -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_closed_form_takes_a_hundred_thousand_nodes() -> None:
     for spec, n in (("one-peer-exponential", 100_000), ("hypercube", 131_072)):
         found = effective_neighbors_estimate(from_spec(spec, n), 0.95)
@@ -299,6 +302,7 @@ def test_a_topology_that_is_too_large_for_the_worst_node_suggests_the_mean() -> 
         effective_neighbors(fresh, 0.9, "worst")
 
 
+@pytest.mark.slow
 def test_a_dense_graph_that_is_too_large_is_refused_before_it_fills_the_memory() -> None:
     for n in (6_500, 100_000):
         cliques = from_spec("two-cliques", num_nodes=n)

@@ -97,6 +97,7 @@ def test_the_edges_around_a_torus_are_those_that_would_cross_it() -> None:
     assert drawn(figure, LineCollection, "each round") == (40 - 9) + 2 * 9
 
 
+@pytest.mark.slow
 def test_edges_that_go_one_way_are_arrows() -> None:
     figure = draw_topology(topologies.directed_ring(7))
     assert drawn(figure, PolyCollection, "each round, sender to receiver") == 7
@@ -141,6 +142,7 @@ def test_the_matrix_in_the_picture_is_w() -> None:
     assert np.array_equal(shown, topology.matrix(1))
 
 
+@pytest.mark.slow
 def test_the_curves_are_effective_neighbors() -> None:
     found = curves(draw_topology(topologies.star(16), gamma=0.9))
     for label, spec in (("star", "star"), ("ring", "ring")):

@@ -75,6 +75,7 @@ def test_the_fixed_point_solves_the_equation_of_the_paper(spec: str, z: float, l
     assert factor == pytest.approx((1 - lr) ** 2 + (z - 1) * lr**2 / neighbors, rel=1e-7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lr", [0.05, 0.3, 1.0, 1.2])
 @pytest.mark.parametrize("spec", ALIKE)
 def test_where_nodes_look_alike_the_fixed_point_is_exact(spec: str, lr: float) -> None:
@@ -84,6 +85,7 @@ def test_where_nodes_look_alike_the_fixed_point_is_exact(spec: str, lr: float) -
     assert quadratic_rate(without_formula(topology), 7.0, lr) == pytest.approx(exact, abs=1e-9)
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(spec=st.sampled_from(UNLIKE), n=st.integers(3, 40), z=st.floats(1.1, 50), lr=rates)
 def test_the_worst_and_the_mean_worker_enclose_the_exact_rate(

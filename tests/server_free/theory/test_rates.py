@@ -95,6 +95,7 @@ def test_the_balancing_number_is_the_best_of_all(spec: str, rounds: int) -> None
     assert balancing_num_active(spec, 40, rounds) == best_of_all(spec, 40, rounds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [10**3, 10**6, 10**9])
 def test_for_many_nodes_the_search_finds_the_best_of_all_rings(rounds: int) -> None:
     assert balancing_num_active("ring", 500, rounds) == best_of_all("ring", 500, rounds)

@@ -134,6 +134,7 @@ def test_slowly_mixing_products_serve_as_long_as_the_target_comes_soon() -> None
         rounds_to_reach(1e-6, line)
 
 
+@pytest.mark.slow
 def test_the_number_of_active_nodes_is_chosen_among_the_candidates() -> None:
     among = best_num_active(TARGET, "ring", 25, candidates=[2, 4, 8])
     assert (among.num_active, among.rounds) == (8, 80)

@@ -80,6 +80,7 @@ class Saving(old.FedAvg):
 # --- the numbers ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @BOTH
 def test_the_class_by_itself_runs_under_the_old_server(make):
     project, strategy = Project(6), make()
@@ -89,6 +90,7 @@ def test_the_class_by_itself_runs_under_the_old_server(make):
     assert [round for round, _ in history.losses_distributed] == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "over_peers"),
     [(Gossip, False), (lambda **more: Teleportation(3, seed=5, **more), True)],
@@ -121,6 +123,7 @@ def test_an_old_project_keeps_its_code(make, over_peers):
     assert history.metrics_distributed["sites"] == [(t, 6) for t in active]
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize("kind", [new.FedAvg, type("Subclass", (new.FedAvg,), {})])
 def test_a_strategy_with_start_gives_the_model_of_the_class_by_itself(make, kind):
@@ -131,6 +134,7 @@ def test_a_strategy_with_start_gives_the_model_of_the_class_by_itself(make, kind
     assert list(result.evaluate_metrics_clientapp) == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize("has_strategy", [False, True])
 def test_a_workflow_runs_it(make, has_strategy):
@@ -143,6 +147,7 @@ def test_a_workflow_runs_it(make, has_strategy):
     assert_close(strategy.gossip_result.arrays, reference(make(), project))
 
 
+@pytest.mark.slow
 @BOTH
 def test_weights_by_examples_are_kept_or_named(make, caplog):
     project = Project(6)
@@ -156,6 +161,7 @@ def test_weights_by_examples_are_kept_or_named(make, caplog):
     assert sum("count alike" in line for line in warnings_of(caplog)) == 1
 
 
+@pytest.mark.slow
 def test_a_mean_by_hand_with_equal_weights_is_what_the_nodes_compute():
     class Equal(old.FedAvg):
         def aggregate_fit(self, server_round, results, failures):
@@ -167,6 +173,7 @@ def test_a_mean_by_hand_with_equal_weights_is_what_the_nodes_compute():
     assert_close(project.serve(Gossip(strategy=Equal()))[0], reference(Gossip(), project))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [Gossip, lambda **more: Teleportation(3, **more)])
 def test_secure_sums_give_the_model_of_the_class_by_itself(make):
     project = Project(6)
@@ -176,6 +183,7 @@ def test_secure_sums_give_the_model_of_the_class_by_itself(make):
         np.testing.assert_allclose(ours, theirs, atol=1e-6)
 
 
+@pytest.mark.slow
 @BOTH
 def test_a_failed_training_is_a_failure_for_the_strategy(make):
     failed = []
@@ -190,6 +198,7 @@ def test_a_failed_training_is_a_failure_for_the_strategy(make):
     assert failed == [0, 1, 0, 0, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [Gossip, Teleportation, lambda strategy, **more: Teleportation(3, **more)],
@@ -205,6 +214,7 @@ def test_a_resumed_run_has_the_model_of_a_whole_one(make, tmp_path):
     assert [round for round, _ in history.losses_distributed] == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.slow
 def test_the_run_folder_has_the_name_of_the_class(tmp_path):
     Project().serve(Teleportation(2, strategy=Saving(), folder=tmp_path / "run"))
     about = read_run(tmp_path / "run").config.strategy
@@ -215,6 +225,7 @@ def test_the_run_folder_has_the_name_of_the_class(tmp_path):
 # --- who is active ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_nodes", [1, 3, 7, 8, 9])
 def test_the_default_fits_the_number_of_nodes(num_nodes, caplog):
     project = Project(num_nodes, rounds=2)
@@ -230,6 +241,7 @@ def test_a_number_that_the_user_has_given_is_not_lowered(given):
         Project(4).start(Teleportation(**given))
 
 
+@pytest.mark.slow
 def test_teleportation_activates_as_many_nodes_as_the_project_samples(caplog):
     first, second = Project(12), Project(12)
     arrays, _ = first.serve(Teleportation(strategy=Saving(fraction_fit=0.25)))
@@ -239,6 +251,7 @@ def test_teleportation_activates_as_many_nodes_as_the_project_samples(caplog):
     assert not any("samples" in line for line in warnings_of(caplog))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("make", "active"), [(Gossip, 6), (lambda **o: Teleportation(2, **o), 2)])
 def test_another_sample_of_the_project_is_named(make, active, caplog):
     first, second = Project(6), Project(6)
@@ -249,6 +262,7 @@ def test_another_sample_of_the_project_is_named(make, active, caplog):
     assert [line.endswith(f"activates {active}.") for line in said] == [True, True]
 
 
+@pytest.mark.slow
 def test_a_sample_that_shrinks_later_is_named(caplog):
     sizes = iter([6, 6, 2, 2, 2])
     Project(6).serve(Gossip(strategy=choosing(lambda manager: manager.sample(next(sizes)))))
@@ -287,6 +301,7 @@ def writing(choose):
     return Writing()
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     "choose", [lambda manager: manager.sample(2, 2), lambda manager: manager.all().values()]
@@ -299,6 +314,7 @@ def test_an_own_configure_fit_writes_to_the_active_nodes(make, choose):
     assert len(addressees) == len(dict(addressees)) == len({cid for _, cid in addressees})
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     "choose", [lambda grid: sample_nodes(grid, 2, 2)[0], lambda grid: grid.get_node_ids()]
@@ -309,6 +325,7 @@ def test_an_own_configure_train_writes_to_the_active_nodes(make, choose):
     assert_close(result.arrays, reference(make(), project, rate_of))
 
 
+@pytest.mark.slow
 @BOTH
 def test_a_site_that_a_criterion_holds_out_never_trains(make):
     class AllButFirst(Criterion):
@@ -392,6 +409,7 @@ def test_no_epsilon_leaves_out_the_trainings_of_the_search():
     assert epsilon(TeleportationSearch(metric="first", strategy=new.FedAvg())) == math.inf
 
 
+@pytest.mark.slow
 def test_the_search_of_a_strategy_with_start_can_go_by_evaluate_fn(caplog):
     def evaluate(round, arrays):
         return MetricRecord({"loss": float(arrays.to_numpy_ndarrays()[1].sum() ** 2)})
@@ -494,12 +512,14 @@ def test_the_default_is_a_plain_integer():
     assert type(Teleportation().num_active) is int
 
 
+@pytest.mark.slow
 def test_a_facade_from_a_pickle_without_a_planner_trains():
     strategy = serverless(new.FedAvg())
     del vars(strategy)["_planner"]
     assert_close(Project().start(strategy).arrays, Project().start(new.FedAvg()).arrays)
 
 
+@pytest.mark.slow
 def test_a_copy_has_the_same_plan():
     project = Project(6)
     arrays, _ = project.serve(

@@ -29,6 +29,7 @@ def warnings_in(caplog):
     return [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments", [{}, {"fraction_train": 0.8}, {"fraction_train": 0.1, "min_train_nodes": 5}]
 )
@@ -38,6 +39,7 @@ def test_as_many_nodes_train_as_with_flower(arguments, caplog):
     assert count == len(trainings(FedAvg(**arguments)))
 
 
+@pytest.mark.slow
 def test_each_run_draws_a_seed_that_repeats_it(caplog):
     caplog.set_level(logging.INFO, "flwr")
     strategy = sampled()
@@ -50,10 +52,12 @@ def test_each_run_draws_a_seed_that_repeats_it(caplog):
     assert trainings(strategy) == first
 
 
+@pytest.mark.slow
 def test_a_seed_of_zero_counts_as_given():
     assert trainings(sampled(seed=0)) == trainings(Teleportation(3, folder=""))
 
 
+@pytest.mark.slow
 def test_a_resume_takes_the_seed_of_its_checkpoint(tmp_path):
     random.seed(2)
     whole = trainings(sampled())

@@ -31,7 +31,6 @@ from support.reference import for_devices
 from support.superlink import wait_until
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("patient_probes", "running_clock")
 def test_a_site_enters_again_only_once_its_client_runs(monkeypatch):
     hold, entering, crashed = Control.hold, [], []

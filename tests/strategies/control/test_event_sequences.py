@@ -73,6 +73,7 @@ def histories():
     return list(played(any_failures, range(60)))
 
 
+@pytest.mark.slow
 def test_at_most_one_side_has_a_part_in_a_round():
     num_chosen = 0
     for seed, deployment in played(one_split, range(60)):
@@ -83,6 +84,7 @@ def test_at_most_one_side_has_a_part_in_a_round():
     assert num_chosen > 15
 
 
+@pytest.mark.slow
 def test_each_message_runs_at_most_once_and_ends_once(histories):
     for seed, deployment in histories:
         assert max(deployment.ran.values(), default=1) == 1, seed

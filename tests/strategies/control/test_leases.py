@@ -125,6 +125,7 @@ def order_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return sizes
 
 
+@pytest.mark.slow
 def test_one_message_carries_a_whole_run_and_the_grid_is_restored(caplog) -> None:
     with deployment(quadratic_app()) as grid:
         before = dict(vars(grid))
@@ -188,6 +189,7 @@ def test_a_node_that_stays_idle_gets_no_initial_arrays(is_chosen: bool, monkeypa
     assert (sum(attached), in_orders) == ((0, 1) if is_chosen else (1, 0))
 
 
+@pytest.mark.slow
 def test_messages_of_the_project_reach_its_functions_with_their_mods_and_context() -> None:
     app, seen, lifespans = quadratic_app(), [], Counter[str]()
 
@@ -240,6 +242,7 @@ def test_messages_of_the_project_reach_its_functions_with_their_mods_and_context
     assert grid.carried[1] == {JOIN: 1, LEASE: 1, "query.count": 1}
 
 
+@pytest.mark.slow
 def test_a_message_expires_while_the_superlink_hangs() -> None:
     app, is_over, hangs = quadratic_app(), threading.Event(), threading.Event()
 
@@ -268,6 +271,7 @@ def test_a_message_expires_while_the_superlink_hangs() -> None:
         assert_exact(train(grid, meanwhile=ask))
 
 
+@pytest.mark.slow
 def test_a_reply_can_be_pulled_after_the_run() -> None:
     app, may_reply, ids = quadratic_app(), threading.Event(), []
 
@@ -292,6 +296,7 @@ def test_a_reply_can_be_pulled_after_the_run() -> None:
     assert numbers == {ids[0]: 0, ids[1]: 1}
 
 
+@pytest.mark.slow
 def test_interim_replies_come_before_the_reply_and_only_over_a_lease() -> None:
     app, is_heard = quadratic_app(), threading.Event()
 
@@ -387,6 +392,7 @@ def test_leases_end_together_between_two_rounds(options, lease_s, num_leases, mo
     assert_exact(result, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [KeyboardInterrupt, ZeroDivisionError])
 def test_leases_end_when_start_raises(error: type[BaseException]) -> None:
     def fail() -> None:
@@ -548,7 +554,6 @@ def test_a_node_that_crashes_outside_a_training_gets_its_private_layers_again(ca
     assert caplog.text.count("The ClientApp of node 0 (partition-id 0) has died. Flower saves") == 1
 
 
-@pytest.mark.slow
 def test_messages_to_a_supernode_that_goes_offline_get_an_error() -> None:
     app = quadratic_app()
 
@@ -625,7 +630,6 @@ def test_new_leases_do_not_wait_for_a_machine_that_has_died(monkeypatch, caplog)
     assert "released" not in caplog.text
 
 
-@pytest.mark.slow
 def test_a_grid_with_fewer_workers_than_nodes_has_no_leases() -> None:
     with peers(3) as hosts:
         options = over_grpc(hosts) | {"max_workers": 2}
@@ -707,6 +711,7 @@ def test_a_second_run_gets_its_turn_between_the_leases_of_the_first() -> None:
     assert_exact(second[0].result())
 
 
+@pytest.mark.slow
 def test_the_wait_for_a_lease_counts_toward_no_timeout(monkeypatch) -> None:
     pushed, push = [], PendingMessages.push
     monkeypatch.setattr(PendingMessages, "push", lambda *a: pushed.extend(a[1]) or push(*a))
@@ -768,6 +773,7 @@ def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [one.getMessage() for one in caplog.records if one.levelname == "WARNING"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("supernodes")
 @pytest.mark.parametrize(
     "strategy", [lambda: Teleportation(1, seed=3), lambda: serverless(FedAvg(fraction_evaluate=0))]
@@ -785,6 +791,7 @@ def test_known_nodes_join_over_their_leases(strategy, caplog) -> None:
     assert not warnings_in(caplog)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("supernodes")
 def test_a_node_with_a_new_peer_joins_through_flower(caplog) -> None:
     with peers(3) as hosts:
@@ -812,6 +819,7 @@ def test_a_peer_that_cannot_be_called_is_forgotten(caplog) -> None:
                 assert warning.startswith("The ServerApp cannot call the peer of node 1 (")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", [b"", b"\xff", b"[]", b'{"1": {"peer": 3}}', None])
 def test_a_file_of_peers_that_cannot_be_used_costs_only_a_message(content, supernodes) -> None:
     supernodes.parent.mkdir()
@@ -824,6 +832,7 @@ def test_a_file_of_peers_that_cannot_be_used_costs_only_a_message(content, super
     assert grid.carried == [{JOIN: 1, LEASE: 1}] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("supernodes")
 @pytest.mark.parametrize("reason", ["a large model", "a short join_timeout"])
 def test_known_nodes_join_through_flower_if_time_could_run_out(reason: str, monkeypatch) -> None:

@@ -219,7 +219,6 @@ def test_an_invalid_interim_report_changes_no_metric(report: Any, monkeypatch: A
     assert losses == [round + 1 for round in (1, 2, 3)]
 
 
-@pytest.mark.slow
 def test_a_crashed_node_keeps_its_metrics_and_returns_at_once(
     tmp_path: Path, shortened: Event
 ) -> None:
@@ -347,7 +346,6 @@ def test_a_site_that_may_not_join_ends_no_segment(tmp_path: Path, monkeypatch: A
         assert_exact(strategy.start(grid, X0, ROUNDS))
 
 
-@pytest.mark.slow
 def test_a_removed_site_leaves_within_two_rounds(tmp_path: Path, shortened: Event) -> None:
     calls = Calls()
 
@@ -375,7 +373,6 @@ def test_a_segment_ends_when_the_leases_are_due(
     assert segments(tmp_path) == [(1, 4), (5, ROUNDS)]
 
 
-@pytest.mark.slow
 def test_an_error_in_on_round_ends_the_training(shortened: Event) -> None:
     calls = Calls()
 

@@ -189,7 +189,6 @@ def test_a_peer_with_metrics(start: Start) -> None:
         (["--listen", "127.0.0.1:{taken}", "--insecure"], "Address already in use"),
     ],
 )
-@pytest.mark.slow
 def test_mistakes_are_one_line_and_code_2(
     options: list[str], says: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -55,6 +55,7 @@ def test_the_page_waits_for_a_run_and_shows_it(port: int, tmp_path: Path) -> Non
     assert "rounds 4 to 6 are in progress: about round 4" in get(port, "/report")[1]
 
 
+@pytest.mark.slow
 def test_other_paths_and_other_names_of_the_host_are_refused(port: int) -> None:
     assert get(port, "/etc/passwd")[0] == 404
     assert get(port, "/report", host="example.org")[0] == 404

@@ -47,6 +47,7 @@ def test_a_report_compares_the_two_runs(tmp_path: Path) -> None:
     assert "The accuracy is the same" in (tmp_path / "report.html").read_text("utf-8")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["class", "random", "numpy", "flwr-gossip"])
 def test_the_package_hides_no_other_module(name: str) -> None:
     run_command(["new", name])

@@ -175,7 +175,6 @@ def test_without_a_folder_an_active_run_is_watched(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("no_charts")
-@pytest.mark.slow
 def test_a_report_without_a_folder_is_about_the_newest_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -120,6 +120,7 @@ def sides(with_server, without):
     return lambda trial: (with_server if trial.entrant.has_server else without)[trial.seed]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("without", "verdict"),
     [
@@ -157,6 +158,7 @@ def by_chance(seed):
     return round_s
 
 
+@pytest.mark.slow
 def test_a_report_of_the_same_runs_gives_the_same_answer(tmp_path):
     verdicts = set()
     for seed in range(12):
@@ -178,12 +180,14 @@ def test_a_report_of_the_same_runs_gives_the_same_answer(tmp_path):
     assert verdicts == {"keep-server", "drop-server", "no-clear-difference"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slower", [9.0, 10.0, 11.0])
 def test_a_side_that_the_limit_has_cut_off_has_lost(slower, tmp_path):
     found = answer(tmp_path, MadeUp(sides((1, 1, 1), (slower,) * 3)))
     assert found.verdict == "keep-server"
 
 
+@pytest.mark.slow
 def test_the_traffic_of_a_row_is_that_of_its_rounds(tmp_path):
     found = answer(tmp_path, MadeUp(sides((1, 1, 1), (2, 2, 2))), "0.3")
     own = next(row for row in found.rows if row.settings == OWN)
@@ -200,6 +204,7 @@ def test_the_server_is_as_fast_as_its_best_settings(tmp_path):
     assert any("timeout=" in line for line in found.code)
 
 
+@pytest.mark.slow
 def test_a_lucky_draw_of_a_dropped_entrant_does_not_turn_the_answer(tmp_path):
     found = answer(tmp_path, MadeUp(sides((0.6, 2.0, 2.0), (0.5, 1.0, 1.0))))
 
@@ -207,6 +212,7 @@ def test_a_lucky_draw_of_a_dropped_entrant_does_not_turn_the_answer(tmp_path):
     assert "would hardly turn the answer" in found.turning
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("without", "is_warned"), [(1.4, True), (0.5, False)])
 def test_a_server_that_wins_by_free_messages_gets_a_warning(tmp_path, without, is_warned):
     found = answer(tmp_path, MadeUp(sides([1.0] * 3, [without] * 3)))
@@ -217,6 +223,7 @@ def test_a_server_that_wins_by_free_messages_gets_a_warning(tmp_path, without, i
     assert any(text in one for one in found.warnings) == is_warned
 
 
+@pytest.mark.slow
 def test_a_minimum_that_is_never_reached_is_lowered_for_all_with_a_warning(tmp_path):
     runner = MadeUp(lambda trial: 1.0 if trial.setup.least else "too few")
 
@@ -279,6 +286,7 @@ def entrants(network=HOME, work=WORK, **facts):
     return first_entrants(Predictor(network, NODES, strategy, work, rounds=10))
 
 
+@pytest.mark.slow
 def test_the_clock_chooses_a_codec_only_for_a_large_model():
     large = msgspec.structs.replace(WORK, model_bytes=8 * 10**6, num_numbers=2 * 10**6)
 
@@ -300,6 +308,7 @@ def test_noisy_updates_make_the_theory_ask_for_more_neighbours():
     assert 1 < penalty(5) < penalty(15)
 
 
+@pytest.mark.slow
 def test_both_sides_get_momentum_and_lower_minimums():
     found = entrants(Network.mobile(), minimums={"min_available_nodes": NODES})
 
@@ -309,6 +318,7 @@ def test_both_sides_get_momentum_and_lower_minimums():
     assert len({name_of(one, FEDAVG, NODES) for one in found}) == len(found) == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rounds", "period"), [(25, '"auto"'), (12, "3")])
 def test_the_lines_of_convert_are_tried_and_printed_with_their_period(rounds, period):
     facts = {"num_active": 4, "num_rounds": 30}
@@ -328,6 +338,7 @@ def test_an_average_in_every_round_is_predicted_like_the_complete_graph():
     assert forecast.seconds(averaged) == pytest.approx(forecast.seconds(Entrant(mixing=Mixing())))
 
 
+@pytest.mark.slow
 def test_for_devices_is_tried_on_uneven_lines():
     (entrant,) = (one for one in entrants() if one.mixing and one.mixing.for_devices)
 
@@ -335,6 +346,7 @@ def test_for_devices_is_tried_on_uneven_lines():
     assert not any(one.mixing and one.mixing.for_devices for one in entrants(Network.lan()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("facts", [{"has_optimizer": True}, {"kept": {"secure": True}}])
 def test_no_candidate_gives_up_what_needs_an_exact_mean(facts):
     mixings = [one.mixing for one in entrants(**facts) if one.mixing]
@@ -343,6 +355,7 @@ def test_no_candidate_gives_up_what_needs_an_exact_mean(facts):
     assert all(one.topology == "complete" and not one.momentum for one in mixings)
 
 
+@pytest.mark.slow
 def test_a_strategy_that_chooses_its_nodes_is_not_sampled():
     assert all(one.active is None for one in entrants(can_sample=False))
 
@@ -368,6 +381,7 @@ def test_the_code_keeps_the_options_that_protect_the_project():
     assert "evaluate_every=5, secure=True" in "".join(code_of(entrant, strategy, NODES, 5))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("without", "is_given_up"), [(1.05, False), (1.5, True)])
 def test_protection_is_given_up_only_for_a_clear_gain_and_with_a_word(
     tmp_path, without, is_given_up

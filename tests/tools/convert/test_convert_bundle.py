@@ -108,6 +108,7 @@ def add_pattern(folder, pattern):
     file.write_text(file.read_text().replace("fab-include = [", f"fab-include = [{pattern}, "))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inner", ["", "fl/", "a [1]/fl/"])
 def test_scripts_send_only_code(tmp_path, convert, inner):
     said = convert(below(inner, SCRIPTS | PRIVATE | {"unused/plugin.py": ""}))
@@ -122,6 +123,7 @@ def test_scripts_send_only_code(tmp_path, convert, inner):
     assert "Nothing is left to do" in convert({})
 
 
+@pytest.mark.slow
 def test_a_named_file_is_sent_listed_and_kept(tmp_path, convert):
     convert(below("fl/", SCRIPTS | PRIVATE))
     add_pattern(tmp_path, '"/fl/**/*.yaml"')
@@ -146,6 +148,7 @@ def test_the_line_for_hydra_sends_its_files_and_no_others(tmp_path, convert, arg
     assert "Hydra's configuration" not in convert({})
 
 
+@pytest.mark.slow
 def test_a_file_that_is_read_beside_the_code_stays_at_home(convert):
     client = f"{CLIENT}open(os.path.dirname(__file__) + '/db.yaml')"
     said = convert(SCRIPTS | PRIVATE | {"client.py": client})
@@ -160,6 +163,7 @@ def test_only_the_printed_command_has_the_folder(tmp_path, convert):
     assert str(tmp_path) not in (tmp_path / "pyproject.toml").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("included", "directory", "left"),
     [
@@ -202,6 +206,7 @@ def test_an_earlier_conversion_warns_when_it_runs(tmp_path, convert, caplog):
     assert warning_of(tmp_path) == warning_of(installed()) == ""
 
 
+@pytest.mark.slow
 def test_an_app_keeps_its_files_but_sends_no_results(tmp_path, convert):
     chosen = {"out/.lock": "", "out/config.json": "", "out/metrics.jsonl": ""}
     own = {"model/config.json": "", "runs/best/config.json": "", "LICENSE": ""}
@@ -236,12 +241,14 @@ def test_the_examples_send_only_code():
     assert {tuple(app["fab-include"]) for app in apps} == {("**/*.py",)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rules", ["*\n!*.py\n", "*.toml\nsetup.py\nserverless_*", "vendor*/"])
 def test_git_does_not_hide_the_new_files(tmp_path, convert, rules):
     assert ".gitignore hides the new" in convert(SCRIPTS | {".gitignore": rules})
     assert sent(tmp_path) == {*SCRIPTS, "serverless_app.py", "vendored-flwr-gossip/setup.py"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "more", "remedy"),
     [
@@ -297,6 +304,7 @@ def test_without_flowers_builder_it_says_that_it_could_not_check(tmp_path, conve
     assert sent_besides_code(tmp_path) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("files", [SCRIPTS, APP])
 def test_code_in_hidden_folders_is_not_sent(tmp_path, files):
     write(tmp_path, files | {".history/old.py": "", "tools/.backup/a/old.py": "", "tools/a.py": ""})

@@ -124,6 +124,7 @@ def files_of(folder: Path) -> dict[str, str]:
     return {str(file.relative_to(folder)): file.read_text() for file in folder.rglob("*.*")}
 
 
+@pytest.mark.slow
 def test_a_converted_app_trains_without_a_server(tmp_path: Path) -> None:
     make_app(tmp_path)
     done = convert(tmp_path, "--apply")
@@ -134,6 +135,7 @@ def test_a_converted_app_trains_without_a_server(tmp_path: Path) -> None:
     assert "final model [5. 5.]" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["serverless(FedAvg())", "Gossip()", "Teleportation(2)"])
 @pytest.mark.parametrize(
     ("line", "prefix"),
@@ -157,6 +159,7 @@ def test_names_from_the_top_of_the_package_count_as_converted(
     assert {path.name for path in planned.changes} == {"pyproject.toml", "setup.py"}
 
 
+@pytest.mark.slow
 def test_files_change_only_with_apply_and_only_once(tmp_path: Path) -> None:
     before = files_of(make_app(tmp_path))
     shown, checked = convert(tmp_path), convert(tmp_path, "--check")
@@ -210,6 +213,7 @@ app = fl.server.ServerApp(server=Mine(manager, fl.server.strategy.FedAvg()))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "code",
     [
@@ -271,6 +275,7 @@ def test_a_converted_server_fn_trains_without_a_server(
     assert (run.config.status, run.config.num_nodes) == ("finished", 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "code",
     [
@@ -287,6 +292,7 @@ def test_a_choice_that_needs_a_server_gets_a_note(code: str, tmp_path: Path) -> 
     assert "will refuse this choice of strategy. Krum" in done.output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("base", ["type(chosen)", "chosen.__class__"])
 @pytest.mark.parametrize(("read", "has_note"), [("num_examples", False), ("parameters", True)])
 def test_a_subclass_is_judged_with_each_base_that_it_may_have(
@@ -305,6 +311,7 @@ app = fl.server.ServerApp(strategy=Counting())
     assert (SINGLE_MODELS in done.output) == has_note
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "noted"),
     [
@@ -346,6 +353,7 @@ def test_a_server_that_handles_single_models_gets_only_a_note(tmp_path: Path) ->
     assert f"Note: sums/server_app.py:8\nThis code {SINGLE_MODELS}" in done.output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "has_note"),
     [
@@ -374,6 +382,7 @@ def test_an_app_of_an_earlier_version_is_done(tmp_path: Path) -> None:
     assert "Nothing is left to do" in convert(tmp_path, "--apply").output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new"),
     [
@@ -404,6 +413,7 @@ def test_an_import_alone_is_no_use_of_the_mod(tmp_path: Path) -> None:
     assert changed == line + CLIENT.replace("ClientApp()", "ClientApp(mods=[gossip_mod])")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mods", "of_train", "new", "left"),
     [
@@ -453,6 +463,7 @@ def test_all_files_change_or_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert not (tmp_path / dependency.VENDORED).exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("own", "exit_code"), [(LOGGING, 0), (MEDIAN, 0), ("class Mine(flower.Krum): ...", 1)]
 )
@@ -508,6 +519,7 @@ def test_line_ends_of_windows_are_kept(tmp_path: Path) -> None:
     assert changed.count(b"\n") == changed.count(b"\r\n") == SERVER.count("\n") + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("side", ["Server", "Client"])
 def test_central_dp_with_fixed_clipping_is_converted(side: str, tmp_path: Path) -> None:
     line = f"s = flower.DifferentialPrivacy{side}SideFixedClipping(flower.FedAvg(), 1)\ns.start(g)"
@@ -519,6 +531,7 @@ def test_central_dp_with_fixed_clipping_is_converted(side: str, tmp_path: Path) 
     assert "serverless(s).start(g)" in (tmp_path / "sums" / "server_app.py").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "says"),
     [

@@ -111,6 +111,7 @@ def test_the_number_of_nodes_of_an_app(tmp_path, arguments, config, nodes, says)
     assert says in conversion.count_source
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "argument", "flag", "nodes"),
     [
@@ -263,6 +264,7 @@ class Own(flwr.server.strategy.FedAvg):
     assert ["own.py:4"] in conversion.notes.values()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "says"),
     [
@@ -313,6 +315,7 @@ def test_names_that_flower_has_only_moved_are_updated(tmp_path, old, new):
     exec(f"import flwr as fl\n{new}", {})
 
 
+@pytest.mark.slow
 def test_a_strategy_of_flower_0_runs_after_the_conversion(tmp_path):
     script = """
 import flwr as fl, numpy as np
@@ -470,6 +473,7 @@ class Announcing(FedAvg):
 strategy = Announcing(fraction_evaluate=0)"""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "says"),
     [

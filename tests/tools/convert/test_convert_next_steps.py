@@ -47,6 +47,7 @@ def commands_in(folder):
     return config["server-command"], config["client-command"]
 
 
+@pytest.mark.slow
 def test_the_offered_flags_and_commands_lead_to_the_chosen_scripts(tmp_path):
     client = f"{CLIENT}p.add_argument('--data', choices=['a', 'b'])\n"
     for folder in ("with jax", "with torch"):

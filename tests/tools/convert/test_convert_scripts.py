@@ -37,6 +37,7 @@ def test_the_converted_project_runs_and_keeps_its_result(tmp_path, capsys, files
     assert not again.obstacles
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "command"),
     [
@@ -80,6 +81,7 @@ def test_the_selector_is_inferred(tmp_path, code, command):
     assert config_of(write(tmp_path, files))["client-command"] == command
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "command"),
     [
@@ -129,6 +131,7 @@ def test_clients_in_folders_of_their_own_read_their_own_files(tmp_path):
     np.testing.assert_allclose(np.loadtxt(tmp_path / "result.txt"), by_hand(), rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_a_refused_server_names_the_other_servers(tmp_path):
     krum = SERVER.replace("()", "(strategy=fl.server.strategy.Krum())")
     write(tmp_path, {"server.py": krum, "server_mean.py": SERVER, "client.py": CLIENT})
@@ -136,6 +139,7 @@ def test_a_refused_server_names_the_other_servers(tmp_path):
     assert config_of(tmp_path, "server_mean.py")["server-command"] == "server_mean.py"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "is_refused"), [("FedProx", False), ("Krum", True)])
 def test_a_strategy_among_unpacked_arguments_is_judged(tmp_path, name, is_refused):
     script = f"""{HEAD}arguments = {{"num_clients": 2, "strategy": fl.server.strategy.{name}()}}
@@ -143,6 +147,7 @@ fl.simulation.start_simulation(**arguments)"""
     assert bool(plan_conversion(write(tmp_path, {"main.py": script})).obstacles) == is_refused
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["archive/v1", "Old", "_legacy"])
 def test_a_retired_copy_is_not_the_main_server(tmp_path, folder):
     files = {f"{folder}/run.sh": "python server.py &\n" + "python client.py &\n" * 2}
@@ -160,6 +165,7 @@ def at_port(text, port):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [("cats.py", []), (None, ["north.py"])])
 @pytest.mark.parametrize("link", ["port", "shell script"])
 def test_one_flag_is_enough_if_the_project_settles_the_other(tmp_path, flags, link):
@@ -177,6 +183,7 @@ def test_one_flag_is_enough_if_the_project_settles_the_other(tmp_path, flags, li
     assert ("runs `north.py`" if flags[0] else "--server chooses another: birds.py") in notes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [("server.py --method b", []), (None, ["b_client.py"])])
 def test_one_flag_chooses_among_the_shell_scripts_of_one_server(tmp_path, flags):
     option = "import argparse\nargparse.ArgumentParser().add_argument('--method', required=True)\n"

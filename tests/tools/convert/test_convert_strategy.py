@@ -140,6 +140,7 @@ def test_a_wrap_that_returns_nothing_does_not_train_with_a_server():
         _wrapped(FedAvg(), lambda strategy: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", STYLES)
 def test_a_switch_gives_the_code_of_a_new_conversion(tmp_path, style):
     wanted = {}
@@ -214,6 +215,7 @@ def test_options_are_kept_or_named(tmp_path, old, new, removed):
     assert named == [removed] * bool(removed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "given", "written"),
     [
@@ -237,6 +239,7 @@ def test_only_the_flag_adds_the_missing_options(tmp_path, name, given, written):
     assert f"{name}(strategy=strategy, {written}).start" in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "given",
     [
@@ -259,6 +262,7 @@ def test_each_call_in_a_file_gets_the_options(tmp_path):
     assert text.count(LINES["Teleportation"]) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["Message API", "server_fn"])
 @pytest.mark.parametrize("name", LINES)
 def test_fifteen_short_lines_follow_the_diff(tmp_path, monkeypatch, style, name):

@@ -87,6 +87,7 @@ def test_a_source_of_the_app_is_kept_and_a_bare_name_is_not() -> None:
     assert changed(text) == (tomllib.loads(text), False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new"),
     [

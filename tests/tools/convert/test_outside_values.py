@@ -67,6 +67,7 @@ def test_the_printed_command_gives_the_nodes_their_config(tmp_path, monkeypatch,
     assert f"mean {mean}" in CliRunner().invoke(app, shlex.split(command)).output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("read", "flags", "says"),
     [

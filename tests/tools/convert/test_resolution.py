@@ -79,12 +79,14 @@ def test_the_verdict(tmp_path, capsys, requirements, verdict, detail):
     assert not {"uv.lock", ".venv"} & set(os.listdir(tmp_path))
 
 
+@pytest.mark.slow
 def test_a_pin_for_an_older_python_has_resolved_before():
     text = PROJECT + "requires-python = '{}'\ndependencies = ['ancient']"
     assert resolve(text.format(">=3.9,<3.10"), with_us=False).is_solved is True
     assert resolve(text.format(">=3.11")).is_solved is False
 
 
+@pytest.mark.slow
 def test_offline_a_failure_proves_nothing(monkeypatch):
     """uv knows only the versions in its cache then, as it does here with the folder."""
     monkeypatch.setenv("UV_OFFLINE", "1")

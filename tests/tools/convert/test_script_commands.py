@@ -95,6 +95,7 @@ def test_a_server_command_that_the_script_rejects_is_not_dropped_in_silence(tmp_
     assert "does not seem to take the arguments in run.sh:1" in str(conversion.notes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "prefix"),
     [("TOTAL = 2", ""), ("expandvars('data/${TOTAL}')", "TOTAL=2 "), ("env('TOTAL')", "TOTAL=2 ")],
@@ -477,6 +478,7 @@ def test_a_shell_script_that_cannot_be_followed_says_nothing(tmp_path, text):
     assert config_of(conversion)["client-command"] == "client.py"
 
 
+@pytest.mark.slow
 def test_each_node_trains_on_the_data_that_the_shell_script_gives_it(tmp_path):
     client = """
 import argparse, flwr as fl, numpy as np

@@ -270,6 +270,7 @@ def failures(invitation):
     return []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("behind_s", "expected"), [(0, []), (-200, []), (100, ["ahead of"]), (-1000, ["behind"])]
 )
@@ -351,6 +352,7 @@ def test_a_site_waits_while_flower_counts_it_as_online_and_restarts_later(invita
     assert restarts.startswith("The SuperNode has ended with code 0")
 
 
+@pytest.mark.slow
 def test_a_site_gives_up_once_that_must_have_expired(invitation, monkeypatch):
     monkeypatch.setattr(site, "ONLINE_S", -1.0)
     with pytest.raises(RunError, match="is active on another machine"):

@@ -93,6 +93,7 @@ def test_the_times_are_those_of_the_dense_matrices(spec: str) -> None:
     assert (earliest_s, sum(rounds_s)) == pytest.approx((finish.min(), finish.max()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [None, 7, 100])
 @pytest.mark.parametrize("strategy", [Gossip("ring"), Teleportation(4)])
 def test_rounds_that_are_not_played_take_as_long_as_those_of_their_kind(

@@ -140,6 +140,7 @@ def test_long_rounds_are_played_only_once(monkeypatch: pytest.MonkeyPatch) -> No
     assert sum(site.bytes_sent for site in forecast.sites) == total
 
 
+@pytest.mark.slow
 def test_a_short_run_is_rehearsed_with_as_many_rounds() -> None:
     calls = Calls()
     forecast_of(
@@ -208,6 +209,7 @@ class Own(FedAvg):
     """Counts as code of the project, so that each step is an order."""
 
 
+@pytest.mark.slow
 def test_a_callback_of_serverless_adds_no_traffic_between_the_nodes() -> None:
     plain, reading = (
         forecast_of(serverless(Own(), rehearsal=True), quadratic_app(), 3, 4, **start)
@@ -279,6 +281,7 @@ def test_each_renewal_of_the_leases_counts_as_long_as_their_start(
     assert 5000 < forecast.seconds < 6000
 
 
+@pytest.mark.slow
 def test_a_node_that_fails_is_named() -> None:
     def fail(node: int, round: int) -> None:
         if node == 2:
@@ -343,7 +346,6 @@ def test_the_memory_is_measured_at_the_sites(monkeypatch: pytest.MonkeyPatch) ->
     assert re.search(r"peak memory: client +peer +name\n.* 1\.0\d GB  partition-id 0", str(earlier))
 
 
-@pytest.mark.slow
 def test_the_process_that_fetches_during_a_training_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reports, "process_bytes", lambda peak: 1)
     with peers(2) as hosts:

@@ -111,6 +111,7 @@ def test_an_older_folder_lacks_the_way_of_the_last_mean(tmp_path: Path) -> None:
     assert read_all([path.parent])[0].evaluations[-1].seconds == pytest.approx(whole_s)
 
 
+@pytest.mark.slow
 def test_the_race_says_whose_models_were_evaluated(tmp_path: Path) -> None:
     _, reading = run(ring, tmp_path / "run", 2)
     early, late = race_of([reading], "0.5"), race_of([reading], "0.75")
@@ -120,12 +121,14 @@ def test_the_race_says_whose_models_were_evaluated(tmp_path: Path) -> None:
     assert late.remarks == early.remarks[:2]
 
 
+@pytest.mark.slow
 def test_a_mean_that_was_collected_for_free_gets_a_warning(tmp_path: Path) -> None:
     _, reading = run(ring, tmp_path / "run", 1, True, Network(upload_bytes_per_s=1e5))
     found = race_of([reading])
     assert found and "server_bytes_per_s" in found.warnings[0]
 
 
+@pytest.mark.slow
 def test_a_device_that_trains_alone_is_named(tmp_path: Path) -> None:
     trace = OnlineTrace({node: [(600.0 * bool(node), np.inf)] for node in range(6)})
     network = Network(server_bytes_per_s=1e8, availability=trace)
@@ -135,6 +138,7 @@ def test_a_device_that_trains_alone_is_named(tmp_path: Path) -> None:
     assert found and found.warnings[0] == "In Gossip, a device trained alone."
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("online", "text"), [(2, "Only 2 of the nodes have trained the final model."), (3, "")]
 )

@@ -23,7 +23,6 @@ def call(*arguments: object) -> tuple[int, str]:
 
 
 @pytest.mark.usefixtures("no_charts")
-@pytest.mark.slow
 def test_the_report_of_a_run_lies_in_its_folder(tmp_path: Path) -> None:
     run = write_sample(tmp_path / "run")
     code, said = call(run)
@@ -43,7 +42,6 @@ def test_several_runs_make_one_page(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.usefixtures("no_charts")
-@pytest.mark.slow
 def test_runs_that_ended_before_their_first_round_are_skipped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -82,7 +80,6 @@ def test_what_is_no_run_is_an_error_of_one_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("no_charts")
-@pytest.mark.slow
 def test_a_page_that_cannot_be_written_is_an_error_of_one_line(tmp_path: Path) -> None:
     run = write_sample(tmp_path / "run")
     code, output = call(run, "--out", tmp_path / "no" / "page.html")

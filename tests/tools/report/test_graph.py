@@ -166,6 +166,7 @@ def test_an_exact_average_in_parts_has_figures_if_all_nodes_add_up(tmp_path):
     assert JUMP not in page(read_all([tmp_path]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plan", "rows"),
     [
@@ -245,7 +246,6 @@ def test_names_of_sites_are_text(tmp_path):
 
 
 @pytest.mark.usefixtures("no_charts")
-@pytest.mark.slow
 def test_of_many_runs_two_are_open_and_those_with_a_server_have_no_graph(tmp_path):
     runs = [write(tmp_path / str(size), gossip("ring", size)) for size in range(4, 8)]
     tree = page_of(*runs, write_fedavg(tmp_path / "fedavg", 0.8))

@@ -102,7 +102,6 @@ def test_fedavg_has_no_topology(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("no_charts")
-@pytest.mark.slow
 def test_settings_that_differ_come_first(samples: dict[str, Path]) -> None:
     tables = page_of(samples["teleportation"], samples["gossip"]).all("table")
     settings = next(rows_of(table) for table in tables if "strategy" in table.words())

@@ -41,6 +41,7 @@ def race(root: Path, gossip: dict[str, Any], target: str | None = None, **fedavg
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("gossip", "target", "answer"),
     [
@@ -60,6 +61,7 @@ def test_the_answer(
     assert race(tmp_path, gossip, target).answer.startswith(answer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("metric", "warns"), [("regret", True), ("val_wer", False)])
 def test_a_metric_that_falls_against_its_name_gets_a_warning(
     tmp_path: Path, metric: str, warns: bool
@@ -83,6 +85,7 @@ def test_a_run_gets_further_only_in_the_time_that_the_winner_had(tmp_path: Path)
     assert stopped.headline == "Faster without a server" and "further" not in stopped.answer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "third",
     [
@@ -114,6 +117,7 @@ def draws(root: Path, name: str, times: dict[int, float]) -> list[Path]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("gossip", "headline"),
     [
@@ -150,6 +154,7 @@ def test_the_seed_of_a_network_without_randomness_does_not_matter(tmp_path: Path
     assert (found.headline, found.warnings, found.remarks) == ("Faster without a server", [], [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
@@ -229,6 +234,7 @@ def test_losses_fall_to_a_default_target_that_the_server_reaches(tmp_path: Path)
     assert costs == [("FedAvg", 20, 2000), ("Gossip", 30, 3000)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["90", "high", "", "nan", "f1=0.5"])
 def test_a_target_that_makes_no_sense_is_refused(tmp_path: Path, target: str) -> None:
     with pytest.raises(RunError, match="--target"):

@@ -108,7 +108,6 @@ def test_each_run_is_compared_with_its_own_baseline(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("no_charts")
-@pytest.mark.slow
 def test_the_page_shows_a_row_for_each_site(tmp_path: Path) -> None:
     own: list[Metrics] = [
         {"accuracy": 0.5, "num-examples": 300},

@@ -34,6 +34,7 @@ def reading_of(folder, rows, nodes=4):
     return read_all([write_sample(folder, sample_config(nodes, 6, None), rows)])[0]
 
 
+@pytest.mark.slow
 def test_the_first_screen_mentions_the_events_and_the_list_has_their_times(eventful):
     tree = parsed(page([eventful]))
     (verdict,) = (one for one in tree.all("div") if "verdict" in one.attributes.get("class", ""))
@@ -192,6 +193,7 @@ def test_a_run_without_a_story_or_without_real_times_has_no_timeline(tmp_path):
     assert [story_of(reading) for reading in read_all([quiet, *others])] == [None] * 3
 
 
+@pytest.mark.slow
 def test_thousands_of_nodes_and_events_make_a_short_page(tmp_path):
     events = [Event(kind="start", round=1, began=0.0)]
     for number in range(3000):

@@ -93,7 +93,6 @@ def test_a_run_is_judged_by_its_result(
 
 
 @pytest.mark.usefixtures("no_charts")
-@pytest.mark.slow
 def test_the_distance_is_that_before_the_nodes_get_the_mean_model(tmp_path: Path) -> None:
     alike = (0.95,) * 4
     html = page([read(write_run(tmp_path / "mean", alike, final_average=True, distance=40.0))])
@@ -102,6 +101,7 @@ def test_the_distance_is_that_before_the_nodes_get_the_mean_model(tmp_path: Path
     assert "all the same" in html and "before averaging" not in html
 
 
+@pytest.mark.slow
 def test_equally_good_nodes_are_rarely_called_odd() -> None:
     """The limit is one run in 100; here are 400 runs of 16 nodes with small test sets."""
     random, alarms = np.random.default_rng(0), 0

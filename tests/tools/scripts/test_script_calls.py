@@ -113,6 +113,7 @@ def plain(strategy):
     return strategy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_pair", "options"),
     [
@@ -135,6 +136,7 @@ def test_a_client_runs_in_the_thread_of_its_script(tmp_path, is_pair, options):
     assert set(map(tuple, notes)) == {(place, True, "kept") for place in places}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrap", [serverless, plain])
 @pytest.mark.parametrize(
     ("arguments", "wanted"),
@@ -162,6 +164,7 @@ def test_nodes_of_a_superlink_are_asked_for_their_partitions(tmp_path):
             run(tmp_path, start, node_config=lambda _, p=partition: {"partition-id": p}, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [InProcessGrid, Elsewhere])
 def test_start_client_gives_a_bare_context_with_a_state(tmp_path, kind):
     client = """
@@ -175,6 +178,7 @@ start_client(server_address="", client_fn=client_fn)
     assert (notes[0], notes[-1]) == ([0, -1, {}, {}, []], [0, -1, {}, {}, ["mine"]])
 
 
+@pytest.mark.slow
 def test_calls_of_flower_zero_work(tmp_path, caplog):
     client = """
 class Old(Client):
@@ -191,6 +195,7 @@ start_numpy_client("localhost:8080", Old(), 1000, b"certificate")
     assert caplog.text.count("root_certificates of start_numpy_client is not used") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [InProcessGrid, Elsewhere])
 def test_the_arguments_of_a_simulation_are_applied_or_named(tmp_path, caplog, kind):
     caplog.set_level("INFO", "flwr")
@@ -203,6 +208,7 @@ def test_the_arguments_of_a_simulation_are_applied_or_named(tmp_path, caplog, ki
     assert "arguments of start_simulation: client_resources" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_forced_last_evaluation_is_accepted_if_all_clients_evaluate(tmp_path, caplog):
     caplog.set_level("INFO", "flwr")
     client = """
@@ -256,6 +262,7 @@ def test_a_script_that_exits_after_an_error_keeps_its_place(tmp_path):
     assert with_place(caught.value).endswith(f"(server.py, line {HEAD.count(chr(10)) + 2})")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrap", [plain, serverless])
 def test_a_script_may_begin_with_an_unfitted_model(tmp_path, wrap):
     client = """

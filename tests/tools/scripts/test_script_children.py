@@ -86,6 +86,7 @@ def test_each_node_runs_one_child_of_the_same_split(tmp_path, layout, child):
     np.testing.assert_allclose(np.loadtxt(tmp_path / "result.txt"), np.full(30, 1 / 3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_node_without_a_child_names_the_number_of_clients(tmp_path, layout):
     plan(tmp_path, LAYOUTS[layout]).apply()
@@ -94,6 +95,7 @@ def test_a_node_without_a_child_names_the_number_of_clients(tmp_path, layout):
         restarted(tmp_path, context)
 
 
+@pytest.mark.slow
 def test_nodes_in_processes_of_their_own_split_the_data_alike(tmp_path):
     plan(tmp_path, LAYOUTS["two scripts"]).apply()
     rows = np.zeros(30)
@@ -120,6 +122,7 @@ def test_clients_that_no_node_has_run_get_a_warning(tmp_path, caplog):
     assert "The script starts 3 clients, but only 2 nodes ran one" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_librarys_function_of_the_same_name_still_runs(tmp_path):
     other = """
 import queue

@@ -73,6 +73,7 @@ def test_files_are_found_in_project_dir(tmp_path, path):
     assert read(app, tmp_path / "project", site) == "site"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["1.0.0", "0.1.0.dev0", "1.0rc1"])
 def test_the_path_of_an_earlier_conversion_counts_only_in_a_bundle(tmp_path, version):
     project = tmp_path / "project"
@@ -88,6 +89,7 @@ def test_a_file_that_only_the_bundle_has_is_still_found(tmp_path, caplog):
     assert "the bundle has b.yaml" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["", ".", "/absent"])
 def test_a_missing_file_names_the_remedy(tmp_path, folder, caplog):
     with pytest.raises(PlanError, match=r"a.csv' \(client.py, line 12\).*--run-config.*--node-c"):

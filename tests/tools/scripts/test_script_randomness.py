@@ -47,6 +47,7 @@ def with_torch(*values):
     return pytest.param(*values, marks=pytest.mark.slow)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("top", "split", "noise"),
     [
@@ -76,6 +77,7 @@ def test_a_site_keeps_its_secret_split_and_draws_fresh_noise(tmp_path, top, spli
     assert len({one["noise"] for one in (*found, at_server)}) == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("top", "draw"),
     [
@@ -97,6 +99,7 @@ def test_a_scripts_own_seed_goes_on_after_a_restart(tmp_path, top, draw):
     assert [restarted(tmp_path, site).metrics["noise"] for _ in range(3)] == wanted
 
 
+@pytest.mark.slow
 def test_simulated_nodes_split_alike_but_draw_their_own_noise(tmp_path):
     script(tmp_path, split=NUMPY, noise=NUMPY, start=SIMULATION)
     found = [restarted(tmp_path, node("server-command", i)).metrics for i in (0, 1, 1)]
@@ -110,6 +113,7 @@ def run(folder, config, wrap=serverless, kind=InProcessGrid):
         scripts.server_app(wrap)(grid, Context(1, 1, {}, RecordDict(), config))
 
 
+@pytest.mark.slow
 def test_a_generator_that_all_simulated_nodes_share_gets_a_warning(tmp_path, caplog):
     top = "rng = np.random.default_rng(np.random.randint(2**31))"
     script(tmp_path, top, noise="rng.normal()", start=SIMULATION)
@@ -117,6 +121,7 @@ def test_a_generator_that_all_simulated_nodes_share_gets_a_warning(tmp_path, cap
     assert "the server knows them" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_seed_of_a_simulated_client_does_not_reach_the_server(tmp_path):
     after = "; print(random.random(), file=open('drawn', 'a'))"
     script(tmp_path, noise="random.seed(0) or 0", start=SIMULATION + after)
@@ -125,6 +130,7 @@ def test_a_seed_of_a_simulated_client_does_not_reach_the_server(tmp_path):
     assert len(set((tmp_path / "drawn").read_text().split())) == 2
 
 
+@pytest.mark.slow
 def test_a_seeded_simulation_repeats_itself_only_in_a_new_run(tmp_path):
     noise = f"print({NUMPY}, file=open('drawn', 'a')) or 0"
     script(tmp_path, "np.random.seed(0)", noise=noise, start=f"{SIMULATION}; {SIMULATION}")

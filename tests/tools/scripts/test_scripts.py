@@ -32,6 +32,7 @@ def run(folder, config, wrap=serverless, nodes=3, kind=InProcessGrid, **options)
     return np.loadtxt(folder / "result.txt")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("wrap", [serverless, lambda strategy: strategy])
 def test_each_client_of_a_pair_keeps_its_own_state(tmp_path, wrap, workers):
@@ -42,6 +43,7 @@ def test_each_client_of_a_pair_keeps_its_own_state(tmp_path, wrap, workers):
     assert (os.getcwd(), sys.argv, sys.modules["__main__"]) == before
 
 
+@pytest.mark.slow
 def test_scripts_run_on_a_simulated_network(tmp_path, caplog):
     caplog.set_level("INFO", "flwr")
     network = Network(availability=OnlineTrace({node: [(100 * node, 999)] for node in range(3)}))
@@ -50,6 +52,7 @@ def test_scripts_run_on_a_simulated_network(tmp_path, caplog):
     assert "Simulated time: 3 min 23 s" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("site", "command"),
     [
@@ -65,12 +68,14 @@ def test_other_ways_to_select_the_data(tmp_path, site, command):
     np.testing.assert_allclose(found, by_hand(), rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 3])
 def test_simulated_clients_get_copies_of_the_variables(tmp_path, workers):
     found = run(write(tmp_path, {"main.py": SIMULATION}), ALONE, max_workers=workers)
     np.testing.assert_allclose(found, SIMULATED, atol=1e-9)
 
 
+@pytest.mark.slow
 def test_nodes_in_other_processes_draw_the_same_split_as_the_server(tmp_path):
     script = SIMULATION.replace("losses = []", "print(np.random.rand(), file=open('drawn', 'a'))")
     elsewhere = type("ShardedGrid", (InProcessGrid,), {})

@@ -148,6 +148,7 @@ def test_the_copy_has_what_the_bundle_has(link: Link, tmp_path: Path) -> None:
     assert b"supervised('tiny.apps:server', training='abc')" in files["flwr_gossip_run.py"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "death",
     [

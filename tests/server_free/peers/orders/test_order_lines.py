@@ -119,6 +119,7 @@ def exchange(lines: Lines, desk: Desk, data: bytes, between: Callable[[], Any] =
     assert lines.receive(LONGEST_S) == DeskReport(NODE, number, data[::-1], True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", ["none", "self-made", "issued"])
 def test_orders_and_reports_travel(stack: ExitStack, tmp_path: Path, keys: str) -> None:
     office = Office(tmp_path)
@@ -209,6 +210,7 @@ def test_a_site_without_an_open_port_is_reached_through_a_relay_that_fails(
     assert relay.nat.forwarded > 4 * len(LARGE) and relay.nat.connections > 4
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("hasty")
 def test_a_nat_that_forgets_in_the_middle_of_a_report_loses_nothing(stack: ExitStack) -> None:
     host = stack.enter_context(PeerHost())
@@ -221,7 +223,6 @@ def test_a_nat_that_forgets_in_the_middle_of_a_report_loses_nothing(stack: ExitS
 
 
 @pytest.mark.usefixtures("hasty")
-@pytest.mark.slow
 def test_a_line_returns_without_waiting_for_an_attempt_from_the_outage(
     stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -265,7 +266,6 @@ def test_a_large_order_takes_several_connections_and_keeps_its_place(
 
 
 @pytest.mark.usefixtures("far")
-@pytest.mark.slow
 def test_stripes_arrive_if_the_first_must_wait_for_the_connections_of_the_others(
     stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -456,7 +456,6 @@ sys.stdin.read()
 """
 
 
-@pytest.mark.slow
 def test_a_fork_is_no_crash_but_a_crash_is_noticed(stack: ExitStack) -> None:
     host = stack.enter_context(PeerHost(own_key=True))
     lines = stack.enter_context(Lines(make_key(), silence_s=LONGEST_S))

@@ -15,6 +15,7 @@ def of_fedavg():
     return calls("FedAvg", ACTIVE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "most"), [("Gossip", 2.42), ("Teleportation", 2.38), ("serverless", 3.02)]
 )
