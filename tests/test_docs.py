@@ -221,6 +221,7 @@ def test_the_reference_has_all_public_names(site: Path) -> None:
     assert "--max-memory" in (site / "reference" / "command-line.html").read_text()
 
 
+@pytest.mark.slow
 def test_pages_load_nothing_from_elsewhere(site: Path) -> None:
     for page in site.rglob("*.html"):
         assert not re.search(r'<(script|link|img)[^>]* (src|href)="http', page.read_text())

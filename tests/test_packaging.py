@@ -73,6 +73,7 @@ def test_the_sdist_has_only_the_package(wheel: zipfile.ZipFile) -> None:
 
 
 @needs_git
+@pytest.mark.slow
 def test_the_wheel_says_what_it_is(wheel: zipfile.ZipFile) -> None:
     info = {Path(name).name: name for name in wheel.namelist() if ".dist-info/" in name}
     metadata = wheel.read(info["METADATA"]).decode()

@@ -18,11 +18,13 @@ def today() -> set[str]:
     return surface.surface()
 
 
+@pytest.mark.slow
 def test_all_that_was_public_still_is(today: set[str]) -> None:
     lost = surface.broken(surface.read(), today)
     assert not lost, surface.advice(lost)
 
 
+@pytest.mark.slow
 def test_all_that_is_public_is_recorded(today: set[str]) -> None:
     new = "\n".join(sorted(today - surface.read()))
     assert not new, f"To keep these for good, run: python tests/compatibility/surface.py\n{new}"

@@ -40,7 +40,6 @@ def outcomes(folder: Path) -> dict[str, str]:
     return json.loads((folder / "outcomes.json").read_text())
 
 
-@pytest.mark.slow
 def test_a_run_in_one_process_gives_the_same_model(outcomes: dict[str, str], folder: Path) -> None:
     assert outcomes["run"] == play(Gossip("ring"), quadratic_app(), 4, 3).digest
     assert read_run(folder / "run").config.status == "finished"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import mmap
 import re
 import sys
 from collections.abc import Callable, Iterator
@@ -137,6 +138,7 @@ def test_memory_of_another_size_is_let_go(buffers: ReceiveBuffers) -> None:
 
 
 @on_linux
+@pytest.mark.skipif(not hasattr(mmap, "MADV_FREE"), reason="this build of Python lacks MADV_FREE")
 def test_the_kernel_may_take_what_is_kept(buffers: ReceiveBuffers) -> None:
     array = filled(buffers, 1)
     before = kilobytes("/proc/self/smaps_rollup", "LazyFree")
