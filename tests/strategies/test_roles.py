@@ -17,6 +17,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.algorithms import Algorithm, State
+from flwr_gossip.server_free.algorithms.registry import ALGORITHMS
 from flwr_gossip.server_free.arrays.models import same_bits
 from flwr_gossip.server_free.arrays.roles import Role, find_roles
 from flwr_gossip.server_free.errors import ModelError, NoNodesLeft, PlanError
@@ -467,3 +468,21 @@ def test_robust_refuses_growing_observers_in_the_first_training() -> None:
     app = app_of(lambda model, *_: dict.fromkeys(model, ONES))
     with InProcessGrid(app, 4) as grid, pytest.raises(NoNodesLeft, match="run one batch through"):
         Gossip("complete", robust=1, **QUIET).start(grid, to_record(initial), 3)
+
+
+@pytest.mark.parametrize("algorithm", sorted(ALGORITHMS.keys() - {"for-devices"}))
+def test_no_algorithm_ruins_batch_norm_in_a_list(algorithm, caplog):
+    """A variance that shrinks quickly would turn negative if it were treated as a weight."""
+
+    def update(model, node, round):
+        return model | {"0": model["0"] + node, "4": 0.1 * model["4"], "5": model["5"] + 1}
+
+    arrays = [MATRIX, ONES, ZEROS, ZEROS, ONES, np.array(0)]
+    initial = {str(place): array for place, array in enumerate(arrays)}
+    strategy = Gossip("ring", algorithm=algorithm, codec="block-int8:lossy", **QUIET)
+    found = final(strategy, update, initial, 4)
+    np.testing.assert_allclose(found["4"], 0.1**4, rtol=1e-5)
+    assert found["5"] == 4
+    assert "roles=" not in " ".join(
+        record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING
+    )
