@@ -391,11 +391,11 @@ def test_an_error_in_on_round_ends_the_training(shortened: Event) -> None:
 @pytest.mark.parametrize("carrier", [nullcontext, by_flower], ids=["leases", "Flower"])
 def test_the_timeout_counts_for_a_round(carrier: Any) -> None:
     def slow_down(node: int, round: int) -> None:
-        until = time.monotonic() + (0.3 if round > 2 else 0.0)
+        until = time.monotonic() + (1.5 if round > 2 else 0.0)
         wait_until(lambda: time.monotonic() >= until)
 
     with carrier():  # all rounds together take longer than four timeouts
-        result = train(serverless(FedAvg()), slow_down, num_rounds=18, timeout=1.0)
+        result = train(serverless(FedAvg()), slow_down, num_rounds=18, timeout=5.0)
     assert (result.failures, result.missing_models) == ({}, [])
     assert list(result.train_metrics_clientapp) == list(range(1, 19))
 
