@@ -34,6 +34,11 @@ from support.superlink import wait_until
 @pytest.mark.usefixtures("patient_probes", "running_clock")
 def test_a_site_enters_again_only_once_its_client_runs(monkeypatch):
     hold, entering, crashed = Control.hold, [], []
+    invite, rounds = Control.invite, set()
+
+    def invite_later(leases, node_id, site):
+        # Or a quick site could be back before it has missed a round.
+        return 3 in rounds and invite(leases, node_id, site)
 
     def hold_and_look(leases, sites, *more, **options):
         if leases._held:
@@ -41,6 +46,7 @@ def test_a_site_enters_again_only_once_its_client_runs(monkeypatch):
         hold(leases, sites, *more, **options)
 
     def crash_once(node, round):
+        rounds.add(round)
         if round == 2 and not crashed:
             crashed.append(node)
             raise Crash("no power")
@@ -49,6 +55,7 @@ def test_a_site_enters_again_only_once_its_client_runs(monkeypatch):
         return bool(result.plan.live) and len(result.plan.live[-1][1]) == 4
 
     monkeypatch.setattr(Control, "hold", hold_and_look)
+    monkeypatch.setattr(Control, "invite", invite_later)
     strategy = Teleportation(2, evaluate_every=2)
     with peers(4) as hosts:
         app = quadratic_app(before_train=crash_once)

@@ -78,7 +78,7 @@ def test_each_lane_has_its_own_episodes_at_their_times(eventful):
 def test_the_curve_has_the_rounds_before_the_resume_and_marks_the_events(eventful):
     assert [one.round for one in eventful.evaluations] == list(range(5, 101, 5))
     seconds = {one.round: one.seconds for one in eventful.evaluations}
-    assert [seconds[round] for round in (20, 40, 45)] == [200, 700, 850]
+    assert [seconds[number] for number in (20, 40, 45)] == [200, 700, 850]
     assert eventful.seconds == 1465
     told = story_of(eventful).told
     (axes,) = draw([eventful], "accuracy", "round", 12.0, episodes=[told]).axes
