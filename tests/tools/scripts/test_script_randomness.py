@@ -1,6 +1,8 @@
 """The server cannot compute a script's random numbers, and a restart does not repeat them."""
 
 import random
+import subprocess
+import sys
 from math import inf
 
 import numpy as np
@@ -167,3 +169,22 @@ def test_the_seed_of_a_script_with_opacus_is_noticed(tmp_path, seed):
     run(tmp_path, {"server-command": "server.py", "client-command": "main.py"}, wrap)
     epsilon = wrapped[0].gossip_result.epsilon["Opacus"]
     assert [value == inf for value in epsilon.values()] == [bool(seed)] * 2
+
+
+AFTER_ASYNCIO = """
+import asyncio, random
+from flwr_gossip.tools.scripts.randomness import generators_in
+
+async def wait():
+    await asyncio.gather(*(asyncio.sleep(0.001) for _ in range(20)))
+
+own = random.Random(0)
+for _ in range(5):
+    asyncio.run(wait())
+    assert generators_in([own, vars(asyncio)], {}) == [own]
+"""
+
+
+@pytest.mark.slow
+def test_the_search_for_generators_does_not_crash_a_process_that_has_used_asyncio():
+    assert subprocess.run([sys.executable, "-c", AFTER_ASYNCIO], timeout=200).returncode == 0

@@ -37,7 +37,7 @@ import secrets
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from importlib.machinery import ModuleSpec
 from types import FrameType, ModuleType
@@ -260,7 +260,12 @@ def generators_in(roots: Iterable[Any], modules: Mapping[str, ModuleType]) -> li
     """
     kinds = generator_kinds()
     libraries = [module for name, module in list(sys.modules.items()) if name not in modules]
-    seen = {id(part) for module in libraries for part in (module, *gc.get_referents(module))}
+    seen = set(map(id, libraries))
+    for module in libraries:
+        # vars() would load a lazy module, and gc.get_referents() of asyncio's C module crashes
+        # early releases of Python 3.12.
+        with suppress(AttributeError):
+            seen.add(id(object.__getattribute__(module, "__dict__")))
     seen.update(map(id, global_generators().values()))
     keras = getattr(sys.modules.get(_KERAS_STATE), "GLOBAL_STATE_TRACKER", None)
     waiting = [getattr(keras, "global_seed_generator", None), *roots]
