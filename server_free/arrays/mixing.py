@@ -218,7 +218,8 @@ class _RunningMean(_Sum):
             if self.common is None or same_bits(array, self.common):
                 self.common = array
                 return
-            self.total = self.common.astype(np.result_type(self.dtype, np.float32), order="C")
+            # Arithmetic turns an array without axes into a scalar, which is immutable.
+            self.total = np.array(self.common, np.result_type(self.dtype, np.float32), order="C")
         self.common = None
         share = weight / self.weight
         total, flat = self.total.reshape(-1), array.reshape(-1)

@@ -211,3 +211,12 @@ def test_a_mean_by_number_has_the_same_bits_whole_and_in_slices(dtype):
     assert whole[:1000].tobytes() == arrays[0, :1000].tobytes()
     right = np.average(arrays[:, 3:], axis=0, weights=weights)
     np.testing.assert_allclose(whole[3:], right, rtol=0, atol=8 * np.finfo(dtype).eps)
+
+
+@pytest.mark.parametrize("by_number", [False, True])
+@pytest.mark.parametrize("kind", [np.float32, np.float16, np.asarray])
+def test_scalars_are_averaged_like_arrays(kind, by_number):
+    mixture = Mixture(0, by_number=by_number)
+    for slot, value in enumerate([1.0, 4.0]):
+        mixture.add(slot, {"scale": kind(value)}, 0.5)
+    assert mixture.finish()["scale"] == 2.5
