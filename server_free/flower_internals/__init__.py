@@ -9,6 +9,7 @@ feature looks up what it needs when it runs (:mod:`.lookup`), and fails alone if
   that it fails, since their order and noise could not be checked.
 - ``serverless`` leans on the mapping inside an ``ArrayRecord``, and on the order in which Flower's
   loops call a strategy. After a resume, it also knows their log's headers.
+- ``serverless`` and simulated servers give Flower's loop stand-ins for its grid and its strategy.
 - All records are filled faster through that mapping, and through Flower's checks without it.
 - Strategies of the old API and scripts need ``flwr.server``, ``flwr.common`` and ``flwr.client``,
   or their successors in ``flwr.compat``.

@@ -111,10 +111,11 @@ def module_at(place: str) -> ModuleType | None:
 
 def missing(what: str, feature: str) -> FlowerVersionError:
     """Return the error for a feature that needs something that Flower has removed or changed."""
+    # A coordinator cannot go back, since a newer Flower has migrated its database.
     return FlowerVersionError(
         f"{feature} needs {what}, which Flower {flower_version()} has removed or changed. Upgrade "
-        f"flwr-gossip (this is {plugin_version()}), or install a release of Flower that it was "
-        f"tested with: pip install 'flwr{TESTED_FLOWER}'"
+        f"flwr-gossip (this is {plugin_version()}). Simulations can also run in a separate "
+        f"environment with a tested Flower: pip install 'flwr{TESTED_FLOWER}'"
     )
 
 

@@ -32,6 +32,19 @@ def flower_version() -> str:
     return "of unknown version"
 
 
+def untested_flower() -> str:
+    """Return a line for the user if the installed Flower is not a tested release, else ""."""
+    from packaging.specifiers import SpecifierSet  # clients import this module, and never need it
+
+    with suppress(ValueError):  # the version is unknown
+        if SpecifierSet(TESTED_FLOWER).contains(flower_version(), prereleases=True):
+            return ""
+    return (
+        f"Flower {flower_version()} is untested: flwr-gossip {plugin_version()} was tested with "
+        f"flwr{TESTED_FLOWER}. If something seems wrong, look for a newer flwr-gossip."
+    )
+
+
 def mixed_versions(other: str, version: object, theirs: object, own: str, ours: int) -> str:
     """Return a sentence about two sides with different protocols, which names the one to upgrade.
 

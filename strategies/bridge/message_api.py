@@ -16,6 +16,7 @@ from flwr.serverapp.strategy import FedAvg, FedProx, Result, Strategy
 
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import content_of, record_with
+from ...server_free.flower_internals.polling import start_without_polling
 from ...server_free.support.logs import log
 from ..loop.evaluating import EvaluateFn
 from ..loop.start_arguments import OnRound, ShouldStop
@@ -256,6 +257,8 @@ class _ForFlowersLoop(Strategy):
         with self.grid.sampling(round):
             messages = self._configure(self.strategy.configure_train, server_round, *args)
         self.grid.expect(self.grid.round_of(server_round))  # the strategy may have trained
+        if not messages:  # the round counts, although a loop that polls has nothing to push
+            self.grid.send_and_receive([])
         return messages
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
@@ -375,7 +378,7 @@ def _start(
     if loop.evaluate_fn:
         given["evaluate_fn"] = loop.evaluate
     with suppress(_Ended):
-        return original(loop, **given)  # type: ignore[no-any-return]
+        return start_without_polling(original, loop, **given)  # type: ignore[no-any-return]
     return loop.result  # type: ignore[no-any-return]
 
 

@@ -91,10 +91,7 @@ class StrategyGrid:
         return replies
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
-        """Run a round at once. Each of its messages gets a reply, so that no loop waits in vain.
-
-        From 1.43 on, Flower's own loop pushes its messages and polls for the replies.
-        """
+        """Run a round at once. Each message gets a reply, so that no loop waits in vain."""
         messages = list(messages)
         others = [one for one in messages if not _kind(one)]
         ids = list(self._grid.push_messages(others)) if others else []

@@ -33,6 +33,7 @@ from ...flower_internals import (
     warn_missing,
     workflow_tensors,
 )
+from ...flower_internals.polling import start_without_polling
 from ...runs.server_config import RUN_FOLDER
 from ...support.patching import wrapped
 from ..network.server_clock import OutOfTime
@@ -67,7 +68,9 @@ def wrapped_loops() -> Iterator[None]:
             classes += [sub for sub in one.__subclasses__() if sub not in classes]
             function = vars(one).get("start")
             if isfunction(function) and not records_itself(one):
-                stack.enter_context(wrapped(function, _start))
+                stack.enter_context(
+                    wrapped(function, _flowers_start if one is Strategy else _start)
+                )
         for name, function in old_loops().items():
             stack.enter_context(wrapped(function, old_wrappers[name]))
         yield
@@ -133,6 +136,13 @@ def _timed(timing: ServerTiming, loop: Callable[[], Any], kind: type) -> Any:
 # ----- the message API
 
 
+def _flowers_start(start: Callable[..., Any], strategy: Any, *args: Any, **kwargs: Any) -> Any:
+    is_simulated = _grid_to_record((*args, *kwargs.values())) is not None
+    if is_simulated and not records_itself(strategy):  # serverless(...) does this itself
+        start = partial(start_without_polling, start)
+    return _start(start, strategy, *args, **kwargs)
+
+
 def _start(start: Callable[..., Any], strategy: Any, *args: Any, **kwargs: Any) -> Any:
     with shortened_loop() as needs_metrics:
         result = _recorded_start(start, strategy, args, kwargs)
@@ -161,8 +171,7 @@ def _recorded_start(
             kwargs = {k: own if value is evaluate_fn else value for k, value in kwargs.items()}
         loop = partial(start, strategy, *args, **kwargs)
         if timing := _timing_in(arguments):
-            timeout = given.get("timeout", _START["timeout"].default) if _polls(start) else None
-            with timing.running(examples_key_of(strategy), pull_timeout=timeout):
+            with timing.running(examples_key_of(strategy)):
                 result = _timed(timing, loop, Result)
         else:
             result = loop()
@@ -170,12 +179,6 @@ def _recorded_start(
             vars(result)[RUN_FOLDER] = recorder.folder
             recorder.keep(lambda: from_record(result.arrays))
         return result
-
-
-def _polls(start: Callable[..., Any]) -> bool:
-    """Return True for a loop of Flower that waits for replies itself, as it may from 1.43 on."""
-    is_flowers = start.__module__ == Strategy.__module__
-    return is_flowers and "send_and_receive" not in start.__code__.co_names
 
 
 def _recorded_evaluation(evaluate_fn: EvaluateFn, recorder: ServerRecorder) -> EvaluateFn:

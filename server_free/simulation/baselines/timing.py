@@ -89,7 +89,6 @@ class ServerTiming:
         self._node_ids = node_ids
         self._max_seconds = grid.max_seconds or inf
         self._is_running = False
-        self._pull_timeout: float | None = None
         self._states: DeviceStates | None = None
         self._lock = RLock()
         self._sleep_patch = ExitStack()
@@ -107,27 +106,19 @@ class ServerTiming:
 
     @contextmanager
     def running(
-        self,
-        examples_key: str = EXAMPLES_KEY,
-        old_thread: int | None = None,
-        pull_timeout: float | None = None,
+        self, examples_key: str = EXAMPLES_KEY, old_thread: int | None = None
     ) -> Iterator[None]:
         """Time the block as one run, from 0. Inside of another such block, that run goes on.
 
-        ``old_thread`` is the thread of a server of Flower's old API. With a ``pull_timeout``, each
-        pull waits for all its replies, at most that long: a loop that polls measures its timeout
-        in real time, in which a simulation hardly advances.
+        ``old_thread`` is the thread of a server of Flower's old API.
         """
         is_outermost = not self._is_running  # else the start of a subclass has called this one
         if is_outermost:
             self._restart(examples_key, old_thread)
-        outer_timeout = self._pull_timeout
-        self._pull_timeout = pull_timeout
         self._is_running = True
         try:
             yield
         finally:
-            self._pull_timeout = outer_timeout
             if is_outermost:
                 self._is_running = False
                 self.threads.end()
@@ -241,9 +232,6 @@ class ServerTiming:
         wanted = trips.open_ids() if ids is None else ids
         if self.threads.in_pool():
             return trips.take(wanted)
-        if self._pull_timeout is not None:
-            errors = trips.wait(wanted, self._pull_timeout)
-            trips.deliver({one.metadata.reply_to_message_id: one for one in errors})
         if trips.awaits(wanted):
             trips.wait_for_any(wanted)
             if trips.awaits(wanted):

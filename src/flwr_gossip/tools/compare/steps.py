@@ -19,7 +19,7 @@ from ...server_free.errors import PlanError, RunError
 from ...server_free.files import flower_home
 from ...server_free.support.logs import printable
 from ...server_free.support.validation import check_int, check_number, check_size
-from ...server_free.support.versions import flower_version, plugin_version
+from ...server_free.support.versions import flower_version, plugin_version, untested_flower
 from ..cli.network_flags import NetworkFlags
 from ..cli.node_configs import node_configs
 from ..deploy.programs import locked
@@ -75,6 +75,8 @@ class CompareFlags:
 
 def compare(request: CompareFlags, as_json: bool) -> int:
     """Run a comparison, print its answer, and return the exit code."""
+    if note := untested_flower():
+        print(note, file=sys.stderr)
     try:
         with _ending_on_sigterm():
             answer = answer_to(request)

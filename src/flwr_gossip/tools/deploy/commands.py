@@ -17,6 +17,7 @@ from ...server_free.files import private_folder
 from ...server_free.peers.addresses import HostPort
 from ...server_free.support.logs import printable
 from ...server_free.support.platforms import check_peers_can_run
+from ...server_free.support.versions import untested_flower
 from ..cli.flags import DEFAULT_MAX_MEMORY, parse_size
 from ..cli.node_configs import read_entries
 from ..cli.peer import STOP_SIGNALS, hangup, on_stop_signal
@@ -56,6 +57,8 @@ def run_coordinator(
     from .coordinator import Coordinator
 
     check_peers_can_run("A coordinator")
+    if note := untested_flower():
+        print(note, file=sys.stderr)
     address = public_address(host, "HOST", _PORT)
     relay_address = HostPort(address.host, _RELAY_PORT)
     if relay is not None:
