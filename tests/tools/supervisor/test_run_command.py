@@ -8,6 +8,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import tomllib
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -351,3 +352,26 @@ def test_the_words_of_flower_are_understood(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(subprocess, "run", lambda *_, **__: done)
     with pytest.raises(Unavailable):
         Flwr("here").runs()
+
+
+@pytest.mark.parametrize(
+    ("package", "head", "expected"),
+    [
+        ("addons/resume", "", "tiny.apps:server as t1"),
+        ("strategies", "", "tiny.apps:server as t1"),
+        ("nowhere", "", "Git URL.\nthe app itself"),
+        ("strategies", "import lost", "No module named 'lost'"),
+    ],
+    ids=["0.10", "0.9", "earlier", "broken"],
+)
+def test_the_copy_runs_with_the_release_that_the_app_pins(package, head, expected, tmp_path):
+    code = f"{head}\nsupervised = '{{}} as {{}}'.format"
+    files = {
+        "pyproject.toml": PROJECT.encode(),
+        "tiny/apps.py": b"server = 'the app itself'",
+        f"flwr_gossip/{package}/supervised/server_app.py": code.encode(),
+    }
+    App(files).write_copy(tmp_path, "t1")
+    words = [sys.executable, "-ES", "-c", "from flwr_gossip_run import app; print(app)"]
+    done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.stderr + done.stdout).endswith(f"{expected}\n")
