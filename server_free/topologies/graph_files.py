@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..errors import PlanError
 from ..files import read_saved_text
-from ..support.logs import brief
+from ..support.logs import brief, listed
 from ..support.tables import ERROR_CELL, Row, Table, is_number, parse_number
 
 if TYPE_CHECKING:
@@ -56,7 +56,12 @@ def read_graph(path: str, num_nodes: int) -> nx.Graph[Any]:
     except Exception as error:  # the libraries raise KeyError, TypeError and many others
         raise PlanError(f"{path} cannot be read as {kind}: {brief(str(error), 200)}") from error
     if len(graph) != num_nodes:
-        raise PlanError(f"{path} has {len(graph):,} nodes, but num_nodes is {num_nodes:,}.")
+        # In this order, a name stands beside its other spellings.
+        names = sorted((brief(repr(node)) for node in graph), key=str.casefold)
+        raise PlanError(
+            f"{path} has {len(graph):,} nodes, but num_nodes is {num_nodes:,}. It names "
+            f"{listed(names, 40) or 'none'}."
+        )
     return graph
 
 

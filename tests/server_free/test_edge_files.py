@@ -189,6 +189,7 @@ def test_a_path_object_names_the_same_file(written: Any) -> None:
         ("a b c\nb c\n", "line 1: 'c' may be a third node"),
         ("10 2\n1 2\n2 3\n", "line 1: this may be an edge, or the numbers of nodes and edges"),
         ("0 1\n", r"edges\.txt has 2 nodes, but num_nodes is 10"),
+        ("Berlin Oslo\nOslo berlin\n", "It names 'Berlin', 'berlin' and 'Oslo'"),
         ("<graphml><graph>", "cannot be read as GraphML: no element found: line 1"),
         ("graph [ node [ id 0 ] edge [ source 0 target 5 ] ]", "as GML: .*undefined target 5"),
         (f"{MATRIX}10 10 {10**12}\n2 1\n", "10 x 10 nodes and 1,000,000,000,000 entries"),

@@ -138,6 +138,8 @@ def test_a_bad_invitation_gets_one_line_and_creates_nothing(invitation, home, sp
         (["coordinator", "127.0.0.1", "--sites=a,../b"], "name is '../b'"),
         (["coordinator", "127.0.0.1", "--sites=a,"], "a site's name is"),
         (["coordinator", "127.0.0.1", "--sites=a,A"], "the name A is taken"),
+        (["coordinator", "127.0.0.1", "--sites=दिल्ली,\u00e9,e\u0301"], "name e\u0301 is taken"),
+        (["coordinator", "127.0.0.1", "--sites=\u0301e"], "a site's name is"),
         (["coordinator", "127.0.0.1", "--sites=b"], "b.invite exists"),
         (["join", "b.invite", "--advertise=0.0.0.0:1"], "--advertise is"),
         (["join", "b.invite", "--node-config=peer-name='c'"], "has peer-name"),

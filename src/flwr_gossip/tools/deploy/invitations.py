@@ -11,6 +11,7 @@ import hashlib
 import ipaddress
 import re
 import textwrap
+import unicodedata
 import zlib
 from pathlib import Path
 from typing import Annotated
@@ -48,7 +49,9 @@ Number = Annotated[int, msgspec.Meta(ge=0)]
 
 def check_name(name: str) -> str:
     """Return the name of a site; raise ``ValueError`` unless it is harmless in a path."""
-    if not _NAME.fullmatch(name):
+    # Scripts such as Devanagari write vowels as combining marks, which \w does not match.
+    unmarked = "".join("_" if unicodedata.category(char)[0] == "M" else char for char in name)
+    if not _NAME.fullmatch(unmarked):
         raise ValueError(
             f"a site's name is {brief(name)!r}; allowed are up to 40 letters, digits, dots, "
             "hyphens and underscores, with a letter or digit first."

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from pathlib import Path
+from unicodedata import normalize
 
 from msgspec.structs import replace
 
@@ -62,17 +63,22 @@ def parse_names(text: str) -> list[str]:
     return [check_name(name.strip()) for name in text.split(",")]
 
 
+def _folded(name: str) -> str:
+    """Return one spelling for all names that some file systems take for the same."""
+    return normalize("NFD", name).casefold()
+
+
 def check_new(names: Sequence[str], record: CoordinatorRecord, out: Path) -> None:
     """Raise ``RunError`` unless these sites can get an invitation in the folder ``out``."""
     # Some file systems ignore the case, so that one invitation would replace another.
-    taken = {name.casefold() for name, site in record.sites.items() if not site.is_revoked}
+    taken = {_folded(name) for name, site in record.sites.items() if not site.is_revoked}
     for name in names:
-        if name.casefold() in taken:
+        if _folded(name) in taken:
             raise RunError(
                 f"the name {name} is taken. Choose another, or replace that site's invitation: "
                 f"flwr-gossip remove {name} --revoke, then flwr-gossip sites --add {name}."
             )
-        taken.add(name.casefold())
+        taken.add(_folded(name))
         file = out / f"{name}.invite"
         if os.path.lexists(file) and not _is_revoked(file, record):
             raise RunError(f"{file} exists, and would be replaced. Move it away.")
