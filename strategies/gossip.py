@@ -64,6 +64,8 @@ class Gossip(Decentralized):
         return ServerAppComponents(strategy=Gossip(strategy=FedAvg(...)), config=config)
     """
 
+    _is_auto = _is_ordered = False  # pickles of earlier versions lack them
+
     def __init__(
         self, topology: str | Topology = "auto", *, strategy: Any = None, **options: Unpack[Options]
     ) -> None:
@@ -106,7 +108,7 @@ class Gossip(Decentralized):
         algorithm, robust, given = self.settings.method, self.settings.robust, self.topology
         if robust and given == _robust_spec(robust) and num_nodes <= 2 * robust + 2:
             given = "complete"
-        if given is _WEIGHTED:
+        if _is_weighted(given):
             given = "complete" if num_nodes <= _MOST_COMPLETE else "base-graph:3"
         topology = algorithm.fit(topology_for(given, num_nodes))
         refuse({**self.settings.changed(), "topology": topology})
@@ -119,8 +121,15 @@ class Gossip(Decentralized):
 
     def describe(self) -> str:
         """Return one line about the active nodes and the topology."""
-        more = f" (base-graph:3 above {_MOST_COMPLETE} nodes)" if self.topology is _WEIGHTED else ""
+        more = (
+            f" (base-graph:3 above {_MOST_COMPLETE} nodes)" if _is_weighted(self.topology) else ""
+        )
         return f"all nodes active, topology: {self.topology}{more}"
+
+
+def _is_weighted(topology: str | Topology) -> bool:
+    """Return True for the default of weighted models, also in a copied or unpickled strategy."""
+    return isinstance(topology, DefaultSpec) and topology == _WEIGHTED
 
 
 def _robust_spec(liars: int) -> str:

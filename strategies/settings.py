@@ -19,7 +19,7 @@ from ..server_free.arrays.models import check_dtypes
 from ..server_free.arrays.roles import check_option
 from ..server_free.arrays.weighting import EQUAL, EXAMPLES, WEIGHTINGS
 from ..server_free.compat.arguments import current_value
-from ..server_free.compat.members import with_later_fields
+from ..server_free.compat.pickles import with_old_settings
 from ..server_free.compression import Codec
 from ..server_free.errors import GossipError, ModelError, PlanError
 from ..server_free.flower_internals import from_record
@@ -154,7 +154,7 @@ class Options(TypedDict, total=False):
     average_every: int | Literal["auto"] | None
 
 
-@with_later_fields
+@with_old_settings
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
     """Options of a decentralized strategy.

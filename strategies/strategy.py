@@ -79,7 +79,14 @@ class Decentralized(SegmentStrategy):
     _draws_seed = False
     """True if each run has another seed."""
 
-    _of_run = ("_warnings", "_addressees", "_training", "_resumed_averages", "gossip_result")
+    _of_run = (
+        "_warnings",
+        "_addressees",
+        "_training",
+        "_resumed_averages",
+        "_default_metrics",
+        "gossip_result",
+    )
     """The attributes that a checkpoint does not take for the state of a subclass."""
 
     _adapter: ClassVar[Callable[[Decentralized, Any], Any]]
@@ -116,6 +123,14 @@ class Decentralized(SegmentStrategy):
         if self.settings.method.name == ForDevices.name:
             remedy = f"Teleportation(..., {remedy}), without the rules for devices"
         self._sizes = SizeCheck("weighting" not in options and not has_own_weights, remedy)
+
+    def __setstate__(self, state: Any) -> None:
+        attributes, slots = state if isinstance(state, tuple) else (state, {})
+        # Pickles of earlier versions lack these.
+        vars(self).update(_addressees=(), _warnings=set(), _sizes=SizeCheck(is_due=False))
+        vars(self).update(attributes)
+        for name, value in slots.items():  # those of a subclass
+            setattr(self, name, value)
 
     @property
     def codec(self) -> Codec:

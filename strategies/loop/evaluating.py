@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from logging import WARNING
 
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
-from flwr.serverapp.strategy import Strategy
 from msgspec.structs import replace
 
 from ...server_free.flower_internals import metrics_of
@@ -20,6 +19,7 @@ from ..nodes.replies import ByRound
 from ..planning.mean_model import is_reusable, is_shared
 from ..values.order import EvaluationOrder, EvaluationTask, UserRecords
 from ..values.outcome import MetricChange, NodeChange
+from .contract import SegmentStrategy
 from .fetching import all_have_mean, mix_again
 from .training_run import TrainingRun
 
@@ -141,7 +141,7 @@ def evaluated_within(
     return evaluations
 
 
-def add_evaluation(strategy: Strategy, run: TrainingRun, evaluated: Evaluated) -> None:
+def add_evaluation(strategy: SegmentStrategy, run: TrainingRun, evaluated: Evaluated) -> None:
     """Add the nodes' metrics to the result, as the strategy aggregates them."""
     if not run.evaluations.enabled:
         return
@@ -161,13 +161,15 @@ def add_evaluation(strategy: Strategy, run: TrainingRun, evaluated: Evaluated) -
         run.evaluations.add_failure(round, run.answers.reasons)
 
 
-def _aggregated(strategy: Strategy, run: TrainingRun, evaluated: Evaluated) -> MetricRecord | None:
+def _aggregated(
+    strategy: SegmentStrategy, run: TrainingRun, evaluated: Evaluated
+) -> MetricRecord | None:
     """Return the strategy's metrics."""
     replies = evaluated.replies
 
     def of(contents: Mapping[int, RecordDict]) -> MetricRecord | None:
         given = {node: _with_content(replies[node], one) for node, one in contents.items()}
-        return strategy.aggregate_evaluate(evaluated.round, list((replies | given).values()))
+        return strategy._evaluate_metrics(evaluated.round, list((replies | given).values()))
 
     contents = {node: replies[node].content for node, one in evaluated.metrics.items() if one}
     return run.aggregated(of, contents, evaluating=True)

@@ -24,7 +24,7 @@ one after another in one process. Arrays that it returns reach neither the nodes
 the log warns of this before the first round.
 
 The metrics that these methods return go into the result; those of ``aggregate_train`` count for the
-segment's last round. If that method returns none, the result keeps those of ``super()``.
+segment's last round. If a method returns none, the result keeps those of ``super()``.
 
 ``train_metrics_aggr_fn`` and ``evaluate_metrics_aggr_fn`` get the records that the clients returned
 in one round, without the model.

@@ -350,8 +350,27 @@ class OwnMetrics:
         return None, MetricRecord({"replies": len(list(replies)), "round": server_round})
 
     def aggregate_evaluate(self, server_round, replies):
+        if server_round == 2:
+            return None
         super().aggregate_evaluate(server_round, replies)
-        return MetricRecord({"twice": 2 * server_round}) if server_round != 2 else None
+        return MetricRecord({"twice": 2 * server_round})
+
+
+@pytest.mark.parametrize(
+    ("base", "options"),
+    [(Gossip, {}), (Gossip, {"wait_for": 0.99}), (Teleportation, {"num_active": 2})],
+)
+def test_an_aggregate_evaluate_that_returns_nothing_keeps_the_metrics(base, options, tmp_path):
+    logged = {}
+
+    class Logging(base):
+        def aggregate_evaluate(self, server_round, replies):
+            logged[server_round] = super().aggregate_evaluate(server_round, replies)
+
+    result = play(Logging(folder=tmp_path, **options), quadratic_app(), NODES, 2)
+    assert logged.keys() == {1, 2}
+    assert result.evaluate_metrics_clientapp == logged
+    assert [row.metrics for row in read_run(tmp_path).evaluations] == [*map(dict, logged.values())]
 
 
 @pytest.mark.slow

@@ -1,0 +1,5 @@
+"""An import path in the pickles of versions 0.8 and 0.9."""
+
+from __future__ import annotations
+
+from ..bridge.message_api import MessageApiStrategy  # noqa: F401
