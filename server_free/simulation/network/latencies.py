@@ -188,6 +188,8 @@ def _values(path: str | PathLike[str], layout: _Layout, time: str) -> Floats:
             if text.casefold() in _MISSING:
                 continue
             value, unclear = parse_number(text)[0], AMBIGUOUS.fullmatch(text)
+            if sender == receiver and (abs(value) == inf or text == "\u221e"):
+                continue
             allowed = ""
             if not -inf < value < inf:
                 allowed = f"a finite number of {time}, or 0 if it is missing"
@@ -288,7 +290,9 @@ def _header_and_rows(
         return top, below
     corner, names = top.cells[0], top.cells[1:]
     is_like_column = sorted(names) == sorted(line.cells[0] for line in below)
-    is_value = is_number(corner) or ERROR_CELL.fullmatch(corner)
+    is_value = is_number(corner) or ERROR_CELL.fullmatch(corner) or corner == "\u221e"
+    if corner.casefold() == "nan" and not _counts_up(names):  # the start of a diagonal of NaN?
+        is_value = all(line.cells[i : i + 1] == [corner] for i, line in enumerate(lines))
     if is_value or not (is_like_column and all(name.isdigit() for name in names)):
         return None, lines
     if corner.casefold() in _MISSING and not _counts_up(names):

@@ -164,3 +164,19 @@ def test_a_run_needs_a_row_for_each_node(read):
     network.check(2)
     with pytest.raises(PlanError, match="values for 3 nodes, but there are 4; give a row and a"):
         network.check(4)
+
+
+@pytest.mark.parametrize("cell", ["inf", "-Inf", "Infinity", "\u221e", "NaN", "nan"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "@,20,40\n20,@,60\n40,60,@\n",
+        "a b c\n@ 20 40\n20 @ 60\n40 60 @\n",
+        ",0,1,2\n0,@,20,40\n1,20,@,60\n2,40,60,@\n",
+        ",c,a,b\na,40,@,20\nb,60,20,@\nc,@,40,60\n",
+    ],
+)
+def test_the_diagonal_need_not_be_finite(read, text, cell, caplog):
+    found = read(text.replace("@", cell), "one-way-ms")
+    np.testing.assert_allclose(1000 * found, [[0, 20, 40], [20, 0, 60], [40, 60, 0]])
+    assert not caplog.text
