@@ -11,7 +11,7 @@ from flwr.app import Context
 from ..server_free.algorithms import State, Tensors
 from ..server_free.algorithms.weights_only import ClientAlgorithm
 from ..server_free.arrays.models import Model
-from ..server_free.arrays.sketches import sketch
+from ..server_free.arrays.sketches import packed, sent_buckets, sketch
 from ..server_free.errors import ModError, PeerError
 from ..server_free.messages import Findings
 from ..server_free.peers.client.auto import AUTO, NO_PEER, ensure_peer
@@ -121,7 +121,8 @@ class Session:
     def sketch(self, model: Model) -> bytes:
         """Return the count-sketch of a model, from which the ServerApp estimates distances."""
         options = self.run.options
-        return sketch(options.roles.measured(model), options.seed).astype("<f4").tobytes()
+        buckets = sketch(options.roles.measured(model), options.seed)
+        return packed(buckets, sent_buckets(self.run.model_bytes, options.seed))
 
     def abort(self, error: BaseException) -> None:
         """Close the link, and tell the nodes that wait for this one of the ``error``."""

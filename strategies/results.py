@@ -136,8 +136,8 @@ class GossipResult(Result, OldResult):
         fetched then. 0 stands for the initial arrays.
     consensus_distance : dict of int to float
         Round -> estimate of (1/k) sum ||z_i - mean z||^2 over the k mixed models z_i. It comes
-        from count-sketches and has a relative error of about 4.4 %. It is 0 if a project's strategy
-        goes on from a single mean.
+        from count-sketches and has a relative error of about 4.4 %, or more for a model of under
+        4 KiB in half precision. It is 0 if a project's strategy goes on from a single mean.
     node_evaluations : dict of int to NodeEvaluation
         In Teleportation with idle nodes: node -> the round and the metrics of the model that it has
         now, if it has evaluated that model.

@@ -1,4 +1,4 @@
-"""Estimation of the consensus distance from count-sketches, which are far smaller than models.
+"""Estimation of the consensus distance from count-sketches, which are never larger than models.
 
 A count-sketch S (Charikar, Chen & Farach-Colton, ICALP 2002) adds every coordinate, with a
 random sign, into one of m buckets. ``E ||S x||^2 = ||x||^2`` and
@@ -74,6 +74,25 @@ def _draw(seed: int, start: int, size: int) -> tuple[NDArray[np.int8], NDArray[n
     words = random_words(seed, 0, "sketch", start)(size)
     signs = np.where(words >> np.uint64(63), np.int8(-1), np.int8(1))
     return signs, (words & np.uint64(NUM_BUCKETS - 1)).astype(np.uint16)
+
+
+@lru_cache(maxsize=8)
+def sent_buckets(model_bytes: int, seed: int) -> NDArray[Any]:
+    """Return the buckets that travel, as float32; together they are no larger than the model."""
+    if model_bytes >= 4 * NUM_BUCKETS:
+        return np.arange(NUM_BUCKETS)
+    return np.unique(_draw(seed, 0, max(1, model_bytes // 4))[1])
+
+
+def packed(buckets: NDArray[np.float64], sent: NDArray[Any]) -> bytes:
+    """Return a sketch with only the buckets ``sent``.
+
+    The others are empty, unless a small model has under four bytes for each number. They are added
+    to these, which gives a count-sketch with a smaller m.
+    """
+    places = np.arange(NUM_BUCKETS) % len(sent)
+    places[sent] = np.arange(len(sent))
+    return np.bincount(places, buckets).astype("<f4").tobytes()
 
 
 def estimate(sketches: Sequence[NDArray[np.float64]]) -> float:

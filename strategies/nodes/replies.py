@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from ...server_free.arrays.layouts import check_names, check_shapes
 from ...server_free.arrays.models import Model, TensorSpec, signature
-from ...server_free.arrays.sketches import NUM_BUCKETS
+from ...server_free.arrays.sketches import sent_buckets
 from ...server_free.arrays.weighting import is_examples
 from ...server_free.errors import GossipError, ModError, PlanError, one_line
 from ...server_free.flower_internals import filled, from_record
@@ -61,7 +61,7 @@ class Reported(Struct, frozen=True):
     missing : tuple of MissingModel
         The models that did not arrive.
     sketches : dict of int to ndarray
-        Round -> count-sketch of the mixed model, shape (``NUM_BUCKETS``,), float32.
+        Round -> count-sketch of the mixed model, a float32 for each of :func:`.sent_buckets`.
     model : Model, optional
         The mixed model, if it was requested.
     train_records, evaluate_records : dict of int to RecordDict
@@ -144,7 +144,7 @@ def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = 
         if report.model.shapes:  # the ServerApp makes several copies of such a model
             check_shapes(report.model.shapes, machine_bytes() // 4)
         name = "mixings.sketches"
-        sketches = {round: _sketch(content) for round, content in report.mixings.sketches.items()}
+        sketches = {t: _sketch(one, request.run) for t, one in report.mixings.sketches.items()}
         name = "trainings.train_records"
         trained = {round: _records(one) for round, one in report.trainings.train_records.items()}
         name = "evaluations.evaluate_records"
@@ -236,9 +236,10 @@ def _plausible(missing: list[MissingModel], request: WorkRequest) -> tuple[Missi
     return found
 
 
-def _sketch(content: bytes) -> NDArray[np.float32]:
-    if len(content) != 4 * NUM_BUCKETS:
-        raise ValueError(f"{len(content)} bytes, expected are {4 * NUM_BUCKETS}")
+def _sketch(content: bytes, run: RunSetup) -> NDArray[np.float32]:
+    size = 4 * len(sent_buckets(run.model_bytes, run.options.seed))
+    if len(content) != size:
+        raise ValueError(f"{len(content)} bytes, expected are {size}")
     sketch = np.frombuffer(content, "<f4")
     if not np.isfinite(sketch).all():
         raise ValueError("NaN or infinite values")

@@ -26,7 +26,8 @@ from dataclasses import dataclass, field
 
 from ...server_free.arrays import parts
 from ...server_free.arrays.mean_trees import num_parts
-from ...server_free.arrays.sketches import NUM_BUCKETS
+from ...server_free.arrays.models import signature_bytes
+from ...server_free.arrays.sketches import sent_buckets
 from ...server_free.plans import Plan, has_repeats, holders, stored_slots
 from ...server_free.sections.ordered_models import COPIES, ModelAtNodes
 from ..nodes.messenger import Answers
@@ -85,10 +86,11 @@ class DeployedTraffic:
         each = answers.order_bytes // max(1, len(asked)) + len(spec.identity[1])
         more = num_orders * each - answers.order_bytes + num_models * spec.model_bytes
         if isinstance(order, SegmentOrder) and not (policy.pauses or policy.waits_for_metrics):
+            buckets = sent_buckets(signature_bytes(spec.signature), spec.settings.seed)
             for round in range(max(1, order.first - 1), answers.last):
                 if policy.evaluates(round, state.plan.num_rounds):
                     times = 1 + (round + 1 < self._segment_end) - (round in order.evaluated)
-                    more += times * len(holders(state.plan, round + 1)) * 4 * NUM_BUCKETS
+                    more += times * len(holders(state.plan, round + 1)) * 4 * len(buckets)
         return more
 
     def _ordered(

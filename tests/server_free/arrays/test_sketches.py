@@ -150,3 +150,15 @@ def test_only_the_layers_that_have_changed_are_sketched_again(
     found = sketch(model, 3)
     assert drawn == [(3, 100, 10)]
     np.testing.assert_array_equal(found, sketch(flat(np.concatenate([*model.values()])), 3))
+
+
+@pytest.mark.parametrize("size", [2, 30, 1000, 3000])
+@pytest.mark.parametrize("dtype", ["f2", "f4", "f8"])
+def test_a_sketch_is_never_larger_than_its_model(size: int, dtype: str) -> None:
+    arrays = [model["w"].astype(dtype) for model in some_models(8, size)]
+    whole = [sketch(flat(array), 5) for array in arrays]
+    buckets = sketches.sent_buckets(arrays[0].nbytes, 5)
+    sent = [np.frombuffer(sketches.packed(one, buckets), "<f4") for one in whole]
+    assert sent[0].nbytes <= min(arrays[0].nbytes, 4096)
+    error = np.sqrt(2 / len(buckets)) if dtype == "f2" else 1e-5
+    assert estimate(sent) == pytest.approx(estimate(whole), rel=error)
