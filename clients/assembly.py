@@ -59,7 +59,7 @@ from .user.user_code import UserCode
 
 
 @contextmanager
-def open_session(request: WorkRequest, msg: Message, ctxt: Context) -> Iterator[Session]:
+def open_session(request: WorkRequest, msg: Message, code: UserCode) -> Iterator[Session]:
     """Connect to this client's peer for one request.
 
     If the message carries the initial arrays, they are published first. The message is emptied,
@@ -67,7 +67,7 @@ def open_session(request: WorkRequest, msg: Message, ctxt: Context) -> Iterator[
     """
     run, plan = request.run, request.run.plan
     context = context_of(request)
-    local = own_peer(request, ctxt)
+    local = own_peer(request, code.ctxt)
     # Nodes on one peer have no transfers to hide. They mix first, with the same result.
     is_remote = not (run.local or local.startswith("memory:"))
     overlaps = is_remote and bool(context.segment) and plan.algorithm.overlaps
@@ -82,7 +82,7 @@ def open_session(request: WorkRequest, msg: Message, ctxt: Context) -> Iterator[
         upload = record_of(msg.content, UPLOAD_RECORD, ArrayRecord)
         msg.content = RecordDict()
         # In a simulation all nodes share one terminal, and the ServerApp logs what is missing.
-        log_context = "" if run.local else f"run={ctxt.run_id} training={run.training}"
+        log_context = "" if run.local else f"run={code.ctxt.run_id} training={run.training}"
         exchange = open_exchange(
             plan,
             link,
@@ -92,7 +92,7 @@ def open_session(request: WorkRequest, msg: Message, ctxt: Context) -> Iterator[
             bool(run.local),
             request.arrived,
             Ordered(run.ordered, from_record(upload) if upload else {}) if run.ordered else None,
-            ctxt,
+            code,
             run.stored_rounds,
         )
         algorithm = for_clients(plan.algorithm, run.options.roles)
@@ -182,7 +182,7 @@ def open_exchange(
     is_simulated: bool = False,
     arrived: Arrived | None = None,
     ordered: Ordered | None = None,
-    context: Context | None = None,
+    code: UserCode | None = None,
     stored_rounds: tuple[int, ...] = (),
 ) -> Exchange:
     """Return the exchange of one node during one message, as the ``options`` say.
@@ -204,8 +204,8 @@ def open_exchange(
         The models that a simulated network withholds, or replaces by older ones.
     ordered : Ordered, optional
         The model that takes the place of each mixed one.
-    context : Context, optional
-        The node's, for the user's mixer.
+    code : UserCode, optional
+        Needed if the plan has a mixer.
     stored_rounds : tuple of int (default: ())
         As in :class:`.RunSetup`.
     """
@@ -257,7 +257,7 @@ def open_exchange(
         if plan.mixer:
             from .exchange.users_mixer import UsersMixer
 
-            averaging = UsersMixer(plan.mixer, context, whole, validator)
+            averaging = UsersMixer(plan.mixer, cast(UserCode, code), whole, validator)
     elif options.secure and options.secure.in_turn:
         from ..addons.secure.client.unmasked_mean import UnmaskedMean
 

@@ -54,7 +54,7 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
 
     group = None
     try:
-        with open_session(request, msg, code.ctxt) as session:
+        with open_session(request, msg, code) as session:
             fetched = _fetch(session, request)
             group = node_group(session, code) if request.evaluate else None
             if group:  # within the session, so that the other members see this node at work

@@ -104,7 +104,7 @@ def _save_mean(request: EvaluationRequest, code: UserCode) -> None:
     log(INFO, "gossip: the last round is trained, but the ServerApp is silent.")
     layout = request.run.layout
     try:
-        with open_session(request, message_with(RecordDict(), code.metadata), code.ctxt) as session:
+        with open_session(request, message_with(RecordDict(), code.metadata), code) as session:
             mean = session.exchange.mean.fetch(request.holders, request.round, "", layout)
             folder = Path(session.link.info.save_models)
     except Exception as error:  # any error: the lease must go on, since the ServerApp may return

@@ -58,7 +58,7 @@ from .user.adapters import adapter_for
 from .user.first_reply import take_calls
 from .user.private_layers import PrivateLayers
 from .user.records import record_of, records_of
-from .user.user_code import UserCode
+from .user.user_code import UserCode, directly
 
 
 def _log_if_other_strategy(msg: Message) -> None:
@@ -140,6 +140,8 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
             metadata=msg.metadata,
             ctxt=ctxt,
             run=request.run,
+            # In a project of scripts, the last mod gives each client the state of its script.
+            as_client=getattr(placement.mods and placement.mods[-1], "as_client", directly),
         )
         with repeatable(ctxt.state, request.run.layout.attempt, copy) as begin_attempt:
             if isinstance(request, EvaluationRequest):

@@ -57,7 +57,7 @@ def run_segment(
         earlier.clear()
     work, collected, session, saved = Work(), None, None, RoundSaver()
     try:
-        with open_session(request, msg, code.ctxt) as session:
+        with open_session(request, msg, code) as session:
             _check_digest(told)
             if request.save.final_key and session.link.info.save_models:
                 await_final_model(session.link, request, code.ctxt.run_id)

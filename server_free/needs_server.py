@@ -8,9 +8,13 @@ from __future__ import annotations
 
 import re
 
+_MIXER = (
+    "For a median or another rule at each node, use Gossip(mixer=..., strategy=FedAvg(...)); see "
+    "docs/own-rules.md."
+)
 INSTEAD = (
     "Keep the server, or use serverless(FedAvg(...)), in which robust=1 tolerates false models, "
-    "and algorithm=... changes what the nodes exchange."
+    f"and algorithm=... changes what the nodes exchange. {_MIXER}"
 )
 
 _SECURE = (
@@ -39,7 +43,7 @@ _FIXED = (
 _ADVICE = {
     r"Bulyan|FedMedian|FedTrimmedAvg|(Multi)?Krum": (
         "compares the models of all nodes, which needs a server. serverless(FedAvg(...), robust=1) "
-        "tolerates one false neighbour of each node."
+        f"tolerates one false neighbour of each node. {_MIXER}"
     ),
     r"DifferentialPrivacy\w+AdaptiveClipping|DPFedAvgAdaptive": (
         f"adapts its clipping norm to the single updates, which needs a server. {_FIXED}"

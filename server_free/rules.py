@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from copy import deepcopy
 from dataclasses import asdict, dataclass, field, is_dataclass
 from importlib import import_module
 from operator import attrgetter
@@ -79,7 +80,7 @@ class Received:
     weight : float
         The topology's. The weights add up to less than 1 if models are missing.
     arrays : mapping of str to ndarray
-        Read-only, under the names of the initial arrays, and without private layers.
+        Copies that the mixer may change, with the initial arrays' names and no private layers.
     metrics : mapping of str to float
         All that ``Mixer.shares`` names. They are finite, but a node can claim any value.
     """
@@ -111,7 +112,8 @@ class Mixer:
         """Return the mixed model, and metrics for ``result.mixer_metrics``.
 
         The arrays need the names and shapes of the received ones, and get their dtypes. An error or
-        other arrays count as a failed training. If no model has arrived, there is no call.
+        other arrays count as a failed training. If no model has arrived, there is no call, unless
+        their mixers have failed: it is then tried again with the models that those nodes have kept.
 
         Parameters
         ----------
@@ -182,7 +184,9 @@ class MixerSpec(msgspec.Struct, frozen=True):
         try:
             # The annotations give tuples, and numbers that are keys of a dict, their types back.
             made: Mixer = (
-                msgspec.convert(self.options, kind, str_keys=True) if self.options else kind()
+                msgspec.convert(deepcopy(self.options), kind, str_keys=True)
+                if self.options
+                else kind()
             )
         except (TypeError, NameError, msgspec.ValidationError) as error:
             raise PlanError(

@@ -118,6 +118,7 @@ class Exchange:
             start=mixed.notes.start,
             mean_round=mixed.notes.mean_round,
             missing=tuple(missing),
+            metrics=mixed.notes.metrics,
         )
         return replace(mixed, missing=missing, notes=notes)
 

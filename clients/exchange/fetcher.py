@@ -278,15 +278,16 @@ class Fetcher:
         validator, algorithm = self._validator, self.plan.algorithm
         try:
             validator.check(model, str(id))
-            examples = Notes.of(model, id.node, validator.signature).examples
+            notes = Notes.of(model, id.node, validator.signature)
         except (ModelError, WireError):
             return None
         main, state = split(model, [*algorithm.mixed, *algorithm.own])
         if not _fits(claimed_signature(join({}, state)), main, validator.roles):
             return None
-        if validator.is_weighted and examples is None:
+        if validator.is_weighted and notes.examples is None:
             return None
-        return ValidModel(id, model, Notes(examples=examples, is_trained=False))
+        notes = Notes(examples=notes.examples, is_trained=False, metrics=notes.metrics)
+        return ValidModel(id, model, notes)
 
     def _joined(self, id: ModelId, answers: Iterator[Model | Missing]) -> ValidModel | Missing:
         """Return the model ``id`` from the answers for its parts, or why one of them is missing."""

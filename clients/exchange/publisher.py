@@ -103,8 +103,10 @@ class Publisher(Struct, frozen=True):
         readers = next_holders.union(self.parts.awaited(own.node, round))
         self.bases.publish(slot, round, untrained)  # to which the others' updates are added
         # It keeps the weight that it had in the mean of all slots.
-        untrained = Notes(examples=notes.examples).attached_to(untrained, signature)
-        link.publish(replace(own, kind=Kind.PRIVATE), untrained, next_holders, keep=is_last)
+        kept = Notes(examples=notes.examples, metrics=notes.metrics)
+        untrained = kept.attached_to(untrained, signature)
+        takers = readers if self.plan.mixer else next_holders  # a failed mixer is tried again
+        link.publish(replace(own, kind=Kind.PRIVATE), untrained, takers, keep=is_last)
         examples = None if notes.examples is None else 0.0
         of_notice = structs.replace(notes, examples=examples, round=round, frozen=frozenset())
         notice = of_notice.attached_to({}, signature)

@@ -1,24 +1,36 @@
-"""Mixes whole models by the user's rule, which gets all of them at the same time."""
+"""Mixes whole models by the user's rule, which gets all of them at the same time.
+
+If the mixer has failed at a node and at all its neighbours, the next round calls it with the models
+that they have kept. Otherwise the nodes would train without mixing in every other round.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from copy import copy, deepcopy
 from dataclasses import dataclass
+from functools import cache, partial
+from logging import WARNING
 from numbers import Real
-from types import MappingProxyType
 from typing import Any
 
 import numpy as np
-from flwr.app import Context
 
 from ...server_free import rules
 from ...server_free.arrays.models import Model
-from ...server_free.errors import ModelError
-from ...server_free.messages import MAX_METRIC_NAME, MOST_MIXER_METRICS, OTHER_MODELS, Replacement
-from ...server_free.peers.types import Missing, ModelId
+from ...server_free.errors import ModelError, PlanError
+from ...server_free.messages import (
+    MAX_METRIC_NAME,
+    MIXER_FAILED,
+    MOST_MIXER_METRICS,
+    OTHER_MODELS,
+    Replacement,
+)
+from ...server_free.peers.types import FAILED, Missing, ModelId
 from ...server_free.plans import Source, in_turn
+from ...server_free.support.logs import log
 from ...server_free.support.tracebacks import place_of
+from ..user.user_code import UserCode
 from .averaging import Averaging, Company, Mixed, SentModel
 from .fallback import NotArrived, missing_models, report_dead_nodes
 from .notes import NOTHING_HEARD, Notes
@@ -31,7 +43,7 @@ class UsersMixer(Averaging):
     """An :class:`.Averaging` that calls a :class:`.Mixer`, and publishes as ``whole`` does."""
 
     spec: rules.MixerSpec
-    context: Context | None
+    code: UserCode
     whole: WholeModels
     validator: ModelValidator
 
@@ -55,25 +67,51 @@ class UsersMixer(Averaging):
             else:
                 arrived[source] = usable
         report_dead_nodes(whole.link, missing)
+        is_average = bool(arrived)
+        arrived = arrived or self._unmixed(missing, round)
         if not arrived:
             return whole.fallback.replacement(slot, round, slot, missing, heard)
 
         nearest = next(iter(arrived.values()))  # the own model, unless that is missing
         error = None
         try:
-            model, metrics = self._call(arrived, slot, trains=company == Company.NEXT_HOLDERS)
+            call = partial(
+                self._call, self._mixer(), arrived, slot, company == Company.NEXT_HOLDERS
+            )
+            model, metrics = self.code.as_client(self.code.ctxt, call)
         except Exception as raised:
             model, metrics, error = dict(nearest.model), {}, raised
         own = nearest if nearest.id.slot == slot else None
-        used = Replacement(OTHER_MODELS)
+        used = Replacement(OTHER_MODELS) if is_average else Replacement.untrained(nearest.id.slot)
         return Mixed(
             whole.completed(model, slot, round, own),
             next_round=round + 1,
             missing=missing_models(missing, whole.link.context.node, slot, used),
+            is_average=is_average,
             heard=heard,
+            notes=Notes(metrics=nearest.notes.metrics if error else {}),
             metrics=metrics,
             error=error,
         )
+
+    def _unmixed(self, missing: NotArrived, round: int) -> dict[Source, ValidModel]:
+        """Return the models that the sources have kept because their mixers failed."""
+        found = {}
+        for source, why in missing:
+            if why.kind == FAILED and MIXER_FAILED in why.reason:
+                kept = self.whole.fetcher.untrained(source.slot, round)
+                if kept and self._usable(kept) is kept:
+                    found[source] = kept
+        return found
+
+    def _mixer(self) -> rules.Mixer:
+        """Return a new object of the class, as the node's client would import it."""
+        try:
+            mixer: rules.Mixer = self.code.as_client(self.code.ctxt, self.spec.make)
+        except PlanError:
+            mixer = self.spec.make()  # a simulation also has the modules of the server's script
+            _warn_of_servers_class(self.spec.name)
+        return mixer
 
     def _usable(self, answer: ValidModel | Missing) -> ValidModel | Missing:
         """Refuse a model without the shared metrics, so that the mixer can rely on them."""
@@ -86,17 +124,16 @@ class UsersMixer(Averaging):
         return answer
 
     def _call(
-        self, arrived: Mapping[Source, ValidModel], slot: int, trains: bool
+        self, mixer: rules.Mixer, arrived: Mapping[Source, ValidModel], slot: int, trains: bool
     ) -> tuple[dict[str, np.ndarray], dict[str, float]]:
         by_slot = {source.slot: self._for_user(source, one) for source, one in arrived.items()}
-        like = next(iter(by_slot.values())).arrays
+        like = dict(next(iter(by_slot.values())).arrays)
         own = by_slot.pop(slot, None)
-        context = self.context
+        context = self.code.ctxt
         # How often a round is mixed again depends on the runtime, and must not change the training.
-        if context is not None and not trains:
+        if not trains:
             context = copy(context)
             context.state = deepcopy(context.state)
-        mixer = self.spec.make()
         returned = mixer.mix(own, [by_slot[other] for other in sorted(by_slot)], context)
         whose = f"{type(mixer).__name__}.mix{place_of(mixer.mix)}"
         match returned:
@@ -109,16 +146,20 @@ class UsersMixer(Averaging):
     def _for_user(self, source: Source, received: ValidModel) -> rules.Received:
         # By the signature, since another node may have sent further arrays.
         names = [spec.name for spec in self.validator.signature]
-        arrays = {name: _read_only(received.model[name]) for name in names}
+        # Other nodes may read the same memory, and torch writes even into a read-only array.
+        arrays = {name: received.model[name].copy() for name in names}
         metrics = {name: received.notes.metrics[name] for name in self.spec.shares}
         round = received.id.round
-        return rules.Received(source.node, round, source.weight, MappingProxyType(arrays), metrics)
+        return rules.Received(source.node, round, source.weight, arrays, metrics)
 
 
-def _read_only(array: np.ndarray) -> np.ndarray:
-    view = array.view()
-    view.flags.writeable = False
-    return view
+@cache
+def _warn_of_servers_class(name: str) -> None:
+    text = (
+        "The clients' script cannot import the mixer %r, so it sees the server's variables and "
+        "data, and will fail on real nodes. Move it to a module beside that script."
+    )
+    log(WARNING, text, name)
 
 
 def _with_dtypes(arrays: Mapping[str, Any], like: Model) -> dict[str, np.ndarray]:

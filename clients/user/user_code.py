@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass, replace
@@ -22,11 +22,17 @@ from .records import free_content
 from .user_errors import fault_of
 
 
+def directly(context: Context, job: Callable[[], Any]) -> Any:
+    """Return the result of a job, for a client that needs no surroundings of its own."""
+    return job()
+
+
 @dataclass(frozen=True, slots=True)
 class UserCode:
     """The user's functions with their mods, during one message of the ServerApp.
 
-    Each call gets a message of its own, with a copy of that one's ``metadata``.
+    Each call gets a message of its own, with a copy of that one's ``metadata``. ``as_client``
+    runs other code of the user, such as a mixer, with the modules and data of the node's client.
     """
 
     train: ClientAppCallable
@@ -36,6 +42,7 @@ class UserCode:
     metadata: Metadata
     ctxt: Context
     run: RunSetup
+    as_client: Callable[[Context, Callable[[], Any]], Any]
 
     def with_current_layers(self) -> UserCode:
         """Return the same code, which later trainings give no other private layers."""

@@ -43,7 +43,7 @@ def fault_of(error: Exception, function: str, content: RecordDict, run: RunSetup
 def mixer_fault(error: Exception, run: RunSetup) -> Fault:
     """Return an exception of the user's mixer as :func:`fault_of` does."""
     fault = fault_of(error, "mix", RecordDict(), run)
-    return replace(fault, reason=f"{MIXER_FAILED}: {fault.reason}", is_invalid=False)
+    return replace(fault, reason=f"{MIXER_FAILED}: {fault.reason}")
 
 
 def _advice(error: Exception, content: RecordDict, argument: str, source: str) -> str:

@@ -2,13 +2,14 @@
 
 import logging
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import count
 
 import networkx as nx
 import numpy as np
 import pytest
 from flwr.app import ConfigRecord
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAvg, FedMedian
 from safetensors.numpy import load_file
 
 from flwr_gossip import Gossip, Mixer, NodeStatus, Round, Teleportation, serverless
@@ -445,8 +446,8 @@ class Faulty(Mixer):
         arrays = dict((own or others[0]).arrays)
         if own is None or own.round != 1 or self.node not in (None, own.node):
             return arrays, {}
-        if self.fault == "writes":
-            arrays["w"] += 1
+        if self.fault == "raises":
+            raise ValueError("no rule")
         changed = {"shape": {"w": np.zeros(3)}, "nan": {"w": arrays["w"] * np.nan}}
         if self.fault == "bare":
             return arrays
@@ -457,7 +458,7 @@ class Faulty(Mixer):
 @pytest.mark.parametrize(
     ("fault", "says"),
     [
-        ("writes", "read-only"),
+        ("raises", "no rule"),
         ("shape", "'w' of shape (3,)"),
         ("nan", "NaN"),
         ("bare", "must return two dicts"),
@@ -475,13 +476,13 @@ def test_a_mixers_mistake_is_a_failed_training_with_its_line(fault, says):
 
 def test_a_mixer_that_fails_everywhere_ends_the_run_at_once():
     calls = Calls()
-    with pytest.raises(NoNodesLeft, match=r"round 2: the mixer has failed: .*read-only"):
-        train(Gossip("ring", mixer=Faulty("writes", None)), 9, calls)
+    with pytest.raises(NoNodesLeft, match=r"round 2: the mixer has failed: .*no rule"):
+        train(Gossip("ring", mixer=Faulty("raises", None)), 9, calls)
     assert {round for _, round in calls.trained} == {1}
 
 
 def test_a_failure_in_the_last_mixing_is_named_and_costs_no_model():
-    result = train(Gossip("ring", mixer=Faulty("writes", None)), 1)
+    result = train(Gossip("ring", mixer=Faulty("raises", None)), 1)
     assert all("the mixer has failed" in result.failures[node][0] for node in range(NODES))
     np.testing.assert_allclose(to_vector(result.arrays), trained([X0] * 4, 1).mean(axis=0))
 
@@ -503,15 +504,56 @@ class WithAttribute(Mixer):
         return {}, {}
 
 
-class FailsLater(Mixer):
+@dataclass
+class InPlace(Mixer):
+    fails_after: tuple[int, ...] = ()
+    diverges: bool = False
+    shares = ("loss",)
+
     def mix(self, own, others, context):
-        assert own.round < 3
-        return dict(own.arrays), {}
+        for other in others:
+            for name, array in other.arrays.items():
+                own.arrays[name] += array
+                array.fill(0)
+            if own.round in self.fails_after:
+                assert self.diverges
+                own.arrays["w"] *= np.nan
+        return {name: total / (1 + len(others)) for name, total in own.arrays.items()}, {}
 
 
-def test_a_mixer_that_fails_everywhere_later_says_that_the_nodes_train_alone(caplog):
-    train(Gossip("ring", mixer=FailsLater()), 8)
-    assert len(warnings(caplog, "The mixer has failed at all nodes in round 4")) == 1
+def test_a_mixer_may_change_its_inputs():
+    found, right = (train(Gossip("ring", mixer=mixer)).arrays for mixer in (InPlace(), None))
+    np.testing.assert_allclose(to_vector(found), to_vector(right))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("runtime", ["process", "network", "peers"])
+def test_the_models_stay_while_a_mixer_fails_everywhere(runtime, caplog):
+    calls = Calls()
+    with peers(NODES if runtime == "peers" else 0) as hosts:
+        grid = {"network": Network.lan()} if runtime == "network" else {}
+        mixer = InPlace(tuple(range(3, 10)))
+        grid = over_grpc(hosts) if hosts else grid
+        result = train(Gossip("ring", mixer=mixer), 11, calls, grid=grid)
+    assert {round for _, round in calls.trained} == {1, 2, 3, 11}
+    assert len(warnings(caplog, "No node has completed round 4. The models stay")) == 1
+    ring, models = topologies.ring(NODES).matrix(1), [X0] * NODES
+    for round in (1, 2, 3, 11):
+        models = ring @ trained(models, round)
+    np.testing.assert_allclose(to_vector(result.arrays), models.mean(axis=0))
+
+
+@pytest.mark.parametrize("kind", [Gossip, partial(Teleportation, 3)])
+def test_a_mixer_that_keeps_returning_invalid_models_ends_the_run(kind):
+    calls = Calls()
+    with pytest.raises(NoNodesLeft, match=r"the mixer has failed: .*NaN"):
+        train(kind("ring", mixer=InPlace(tuple(range(3, 30)), diverges=True)), 30, calls)
+    assert {round for _, round in calls.trained} == {1, 2, 3}
+
+
+def test_the_refusal_of_a_median_names_the_mixer():
+    with pytest.raises(PlanError, match=r"Gossip\(mixer=\.\.\., strategy=FedAvg"):
+        train(Gossip(mixer=InPlace(), strategy=FedMedian()))
 
 
 @pytest.mark.slow

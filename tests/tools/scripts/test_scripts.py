@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 from contextlib import ExitStack
+from importlib import import_module
 from types import SimpleNamespace
 
 import numpy as np
@@ -15,7 +16,7 @@ from flwr.app import Context, RecordDict
 from flwr_gossip.clients import Scripts, gossip_mod
 from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnlineTrace
-from flwr_gossip.strategies import serverless
+from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.tools.scripts import apps
 from flwr_gossip.tools.scripts.folders import Folders
 from flwr_gossip.tools.scripts.process import Process
@@ -165,3 +166,32 @@ def test_scripts_that_wrap_the_standard_output_do_not_close_it(tmp_path, monkeyp
             process.run()
     assert sys.stdout is output
     assert output.buffer.getvalue().split() == [b"ran"] * 3
+
+
+RULES = """
+import sys
+from flwr_gossip import Mixer
+
+IMPORTED_BY = sys.argv[-1]
+
+class Noting(Mixer):
+    def mix(self, own, others, context):
+        with open("mixed.txt", "a") as file:
+            print(context.node_config["partition-id"] + 1, sys.argv[-1], IMPORTED_BY, file=file)
+        return own.arrays, {}
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module", ["rules", "__main__"])
+def test_a_mixer_has_the_modules_of_its_node_or_a_warning(tmp_path, module, caplog):
+    def wrap(strategy):
+        return Gossip(strategy=strategy, mixer=import_module(module).Noting())
+
+    write(tmp_path, PAIR | {"rules.py": RULES})
+    (tmp_path / "server.py").write_text(RULES + (tmp_path / "server.py").read_text())
+    run(tmp_path, COMMANDS, wrap, max_workers=3)
+    seen = {tuple(line.split()) for line in (tmp_path / "mixed.txt").read_text().splitlines()}
+    is_own = module == "rules"
+    assert seen == {(site, site, site if is_own else str(tmp_path / "server.py")) for site in "123"}
+    assert ("sees the server's variables" in caplog.text) != is_own

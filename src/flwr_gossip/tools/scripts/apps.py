@@ -67,7 +67,7 @@ class Scripts:
 
     def client_app(self, mods: Sequence[Mod] = ()) -> ClientApp:
         """Return an app that runs a node's script up to Flower's call, and then its client."""
-        return ClientApp(_client, mods=[*mods, partial(_take_turn, self._root)])
+        return ClientApp(_client, mods=[*mods, _Turns(self._root)])
 
 
 @dataclass(frozen=True)
@@ -261,30 +261,41 @@ def _await_nodes(grid: Grid, call: StartCall, at_least: int) -> None:
         )
 
 
-def _take_turn(
-    root: Path, message: Message, context: Context, call_next: ClientAppCallable
-) -> Message:
-    """Call a node's client in the state and in the thread of its script (a Flower mod)."""
-    if message.metadata.message_type == QUESTION:
-        return answer(message, context)
-    is_pair = bool(context.run_config.get("client-command"))
-    with _nodes.lock, ExitStack() as stack:
-        local = _nodes.local
-        if local is not None and not is_pair:
-            stack.enter_context(local.generators.active())
-            return as_script(partial(_reply, local, message, context, call_next))()
-        script = _script_of(root, context, is_pair)
-        stack.enter_context(script.process.active())
-        if is_pair and local is None:
-            stack.enter_context(script.resumed(context))
-        return script.run(as_script(partial(_reply, script, message, context, call_next)))
+@dataclass(frozen=True)
+class _Turns:
+    """Calls a node's client in the state and in the thread of its script (a Flower mod)."""
+
+    root: Path
+
+    def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        if message.metadata.message_type == QUESTION:
+            return answer(message, context)
+        reply: Message = self._take(context, partial(_reply, message, context, call_next))
+        return reply
+
+    def as_client(self, context: Context, job: Callable[[], Any]) -> Any:
+        """Return the result of a job in a turn of the node; ``gossip_mod`` calls a mixer so."""
+        return self._take(context, lambda script: job())
+
+    def _take(self, context: Context, job: Callable[..., Any]) -> Any:
+        is_pair = bool(context.run_config.get("client-command"))
+        with _nodes.lock, ExitStack() as stack:
+            local = _nodes.local
+            if local is not None and not is_pair:
+                stack.enter_context(local.generators.active())
+                return as_script(partial(job, local))()
+            script = _script_of(self.root, context, is_pair)
+            stack.enter_context(script.process.active())
+            if is_pair and local is None:
+                stack.enter_context(script.resumed(context))
+            return script.run(as_script(partial(job, script)))
 
 
 def _reply(
-    script: ClientScript | _LocalServer,
     message: Message,
     context: Context,
     call_next: ClientAppCallable,
+    script: ClientScript | _LocalServer,
 ) -> Message:
     """Return the reply of the client of a script's call."""
     call = script.call
