@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import math
 import re
-from collections import Counter
 from dataclasses import replace
 
 import numpy as np
@@ -39,6 +37,10 @@ def drawn(folder):
     return activity, graph_of(reading, activity)
 
 
+def by_round(graph):
+    return {round: set(one.edges) for one in graph.pictures for round in one.rounds}
+
+
 def trained(activity):
     return {(node, column + 1) for node, column in np.argwhere(activity.cells[TRAINED]).tolist()}
 
@@ -61,11 +63,11 @@ def missing(round, holder, reader, kind="lost", reason="lost"):
 
 @pytest.fixture
 def fetched(monkeypatch):
-    """The trained models that have really gone from one node to another, with their readers."""
+    """The trained models that nodes have really read, with their readers."""
     found, received = set(), InProcessPeerClient._received
 
     def noted(self, id, answer):
-        if id.kind == Kind.HALF_STEP and id.node not in (self.context.node, -1):
+        if id.kind == Kind.HALF_STEP and id.node != -1:
             found.add((id, self.context.node))
         return received(self, id, answer)
 
@@ -88,12 +90,12 @@ def test_edges_and_cells_are_those_of_the_run(kind, arguments, nodes, rounds, fe
     calls = Calls()
     result = play(kind(*arguments, folder=tmp_path), quadratic_app(calls), nodes, rounds)
     activity, graph = drawn(tmp_path)
-    models = Counter(
-        tuple(sorted((id.slot, result.plan.slot(reader, min(id.round + 1, rounds)))))
-        for id, reader in fetched
-    )
-    each = result.traffic.bytes_between_clients / models.total()
-    assert graph.edges == pytest.approx({edge: each * n for edge, n in models.items()})
+    edges = {round: set() for round in range(1, rounds + 1)}
+    for id, reader in fetched:
+        slot = result.plan.slot(reader, min(id.round + 1, rounds))
+        if slot != id.slot:
+            edges[id.round].add((min(slot, id.slot), max(slot, id.slot)))
+    assert by_round(graph) == edges
     assert trained(activity) == set(calls.trained)
 
 
@@ -112,12 +114,7 @@ def test_the_page_draws_these_edges_and_cells(tmp_path):
     curves = [[*map(float, re.split("[ Q]", one))] for one in paths.split("M")[1:]]
     ends = sorted((slots[*one[:2]], slots[*one[-2:]]) for one in curves)
     assert ends == [(0, 1), (1, 2)]
-    assert "figures are computed" in topology.words()
-    passed_on = sum(graph.edges[slot, slot] for slot in range(3))
-    assert f"Yellow rings: the {size_text(passed_on)} that" in topology.words()
-    (table,) = (one for one in tree.all("table") if one.words().startswith("edge"))
-    assert dict(rows_of(table))["slot 0 and slot 1"] == f"{graph.edges[0, 1]:.3g} B"
-    assert "slot 2, to its next holder" in table.words()
+    assert re.findall(r"[\d.]+ k?B", topology.words()) == [size_text(graph.total)]
     cells = {
         (node, int(start) + step + 1)
         for node, lane in enumerate(turns.all("svg"))
@@ -143,7 +140,7 @@ def test_a_resumed_run_shows_all_its_rounds_and_its_crash(tmp_path):
     activity, graph = drawn(tmp_path / "run")
     assert trained(activity) == set(calls.trained)
     assert activity.cells[FAILED, 1, 1] == 1
-    assert sum(graph.edges.values()) == pytest.approx(result.traffic.bytes_between_clients)
+    assert graph.total == pytest.approx(result.traffic.bytes_between_clients)
 
 
 @pytest.mark.slow
@@ -152,69 +149,64 @@ def test_a_node_that_is_always_offline_has_no_edges(tmp_path):
     grid = {"network": Network.lan(availability=online)}
     play(Gossip("ring", folder=tmp_path), quadratic_app(), 4, 5, grid=grid)
     activity, graph = drawn(tmp_path)
-    assert graph.edges and not any(3 in edge for edge in graph.edges)
+    assert {node for one in graph.pictures for edge in one.edges for node in edge} == {0, 1, 2}
     assert activity.cells[ABSENT].sum(axis=1).tolist() == [0, 0, 0, 5]
 
 
 @pytest.mark.usefixtures("equal_lines", "no_charts")
 @pytest.mark.slow
-def test_an_exact_average_in_parts_has_figures_if_all_nodes_add_up(tmp_path):
+def test_an_exact_average_in_parts_joins_all_nodes(tmp_path):
     project = Project(4, 4, initial=[np.linspace(-1, 1, 40_000)], over_peers=True)
     result = project.start(serverless(FedAvg(), folder=tmp_path))
     _, graph = drawn(tmp_path)
-    assert [*graph.edges.values()] == pytest.approx([result.traffic.bytes_between_clients / 6] * 6)
+    assert [len(one.edges) for one in graph.pictures] == [6]
+    assert graph.total == result.traffic.bytes_between_clients
     assert JUMP not in page(read_all([tmp_path]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("plan", "rows"),
+    ("plan", "pictures"),
     [
-        (gossip("complete"), []),  # node 0 has added up everything
-        (gossip("complete", 40), []),
-        (gossip("groups:4", 16), []),
-        (Plan(from_spec("complete", 3), Chosen(4, 3, ((1, (0, 1, 2)), (2, (1, 2, 3)))), 3), []),
-        (gossip("ring"), [EndRow(3, 1.0, "finished", missing_left_out=1)]),
+        (
+            gossip("one-peer-exponential", 4, 9),
+            {"Rounds 1, 3, 5 and 2 more": 4, "Rounds 2, 4, 6 and 1 more": 2},
+        ),
+        (gossip("ring", 5).with_live(3, range(4)), {"Rounds 1 to 2": 5, "Round 3": 4}),
+        (replace(gossip("ring", 40), average_every=3), {"Rounds 1 to 2": 40, "Round 3": 496}),
     ],
 )
-def test_an_edge_that_may_have_carried_nothing_has_no_figure(plan, rows, tmp_path):
-    received = {0: (12_000, 0), 1: (4000, 0), 2: (4000, 0), 3: (4000, 0)}
-    run = write(tmp_path / "run", plan, rows, segment={"node_bytes": received})
-    _, graph = drawn(run)
-    assert graph.edges and all(map(math.isnan, graph.edges.values()))
-    topology = page_of(run).all("figure")[0]
-    assert [path.attributes.get("class") for path in topology.all("path")] == ["unknown"]
-    assert "some may have carried nothing" in topology.words()
+def test_a_changing_topology_is_drawn_round_by_round(plan, pictures, tmp_path):
+    figure = page_of(write(tmp_path / "run", plan)).all("figure")[0]
+    counts = [svg.inside[0].attributes["d"].count("M") for svg in figure.all("svg")]
+    assert dict(zip((one.words() for one in figure.all("small")), counts, strict=True)) == pictures
 
 
-@pytest.mark.parametrize(("size", "is_known"), [(4000, True), (50_000, False), (200_000, True)])
-def test_equal_shares_prove_nothing_if_the_model_has_few_parts(size, is_known, tmp_path):
-    equal = {"node_bytes": dict.fromkeys(range(8), (3000, 0))}
-    _, graph = drawn(
-        write(tmp_path / "run", gossip("complete", 8), segment=equal, model_bytes=size)
-    )
-    assert [math.isfinite(one) for one in graph.edges.values()] == [is_known] * 28
+def test_the_caption_says_what_the_pictures_leave_out(tmp_path):
+    rows = [missing(t, *pair) for t in range(1, 11) for pair in ((t, t - 1), (t - 1, t))]
+    rows.append(EndRow(10, 1.0, "finished", missing_left_out=1))
+    words = page_of(write(tmp_path / "run", gossip("ring", 12, 10), rows)).words()
+    assert "The rounds after 8 are not drawn" in words and "may have carried nothing" in words
 
 
 def test_a_link_that_lost_all_models_is_not_drawn(tmp_path):
     rows = [missing(round, *pair) for round in (1, 2, 3) for pair in ((0, 1), (1, 0))]
     working = {"node_seconds": dict.fromkeys(range(4), 1.0)}
     activity, graph = drawn(write(tmp_path / "run", gossip("ring"), rows, segment=working))
-    assert graph.edges == {(1, 2): 8000, (2, 3): 8000, (0, 3): 8000}
+    assert [one.edges for one in graph.pictures] == [[(0, 3), (1, 2), (2, 3)]]
     assert activity.cells[TRAINED].all()
 
 
 def test_a_run_without_traffic_has_no_edges(tmp_path):
     run = write(tmp_path / "run", gossip("ring"), total=0)
-    assert drawn(run)[1].edges == {}
+    assert [one.edges for one in drawn(run)[1].pictures] == [[]]
     assert "No traffic between the nodes is recorded." in page_of(run).words()
 
 
 def test_relayed_pairs_have_their_measured_bytes(tmp_path):
     relayed = {"relayed": [(0, 1, 100), (1, 0, 200), (0, 2, 300)]}
     run = write(tmp_path / "run", gossip("chain", 3), total=1000, segment=relayed)
-    assert drawn(run)[1].edges == {(0, 1): 300, (0, 2): 300, (1, 2): 400}
-    assert "600 B that passed a relay are measured" in page_of(run).words()
+    (table,) = (one for one in page_of(run).all("table") if one.words().startswith("pair"))
+    assert dict(rows_of(table)) == {"node 0 and node 1": "300 B", "node 0 and node 2": "300 B"}
 
 
 def test_nodes_that_join_later_or_sit_out_have_not_trained(tmp_path):
@@ -223,14 +215,14 @@ def test_nodes_that_join_later_or_sit_out_have_not_trained(tmp_path):
     activity, graph = drawn(write(tmp_path / "run", plan, rows))
     states = activity.cells.argmax(axis=0).tolist()
     assert (states[0], states[4]) == ([TRAINED, IDLE, TRAINED], [ABSENT, ABSENT, TRAINED])
-    assert 0 < graph.edges[3, 4] < graph.edges[2, 3]
+    assert (3, 4) in by_round(graph)[3] - by_round(graph)[1]
 
 
 def test_an_unfinished_run_is_drawn_as_far_as_its_plan_holds(tmp_path):
     absence = EventRow(Event(kind="absence", round=3, nodes=(1,), began=1.0))
     rows = [SegmentRow(1, 2, 1.0, 4, bytes_between_clients=800), absence]
     activity, graph = drawn(write(tmp_path / "a", gossip("ring", rounds=6), rows, status="running"))
-    assert (activity.last, sum(graph.edges.values())) == (2, 800)
+    assert (activity.last, graph.total) == (2, 800)
     chosen = Plan(from_spec("complete", 2), Chosen(4, 2), 3)
     tree = page_of(write(tmp_path / "b", chosen, status="running"))
     assert not tree.all("figure") and "shown when the run has ended" in tree.words()
@@ -240,7 +232,7 @@ def test_names_of_sites_are_text(tmp_path):
     names = ("peer-name 'Oslo'", f"peer-name {HOSTILE!r}", "peer-name 'Bern'", "peer-name 'Graz'")
     tree = page_of(write(tmp_path / "run", gossip("ring"), nodes=names))
     texts = [one.text for one in tree.all("figure")[0].all("text")]
-    assert {"Oslo", "6 kB"} <= set(texts)
+    assert "Oslo" in texts
     assert any("<script>" in text for text in texts)
     assert not tree.all("script")
 
@@ -268,7 +260,7 @@ def test_a_thousand_nodes_and_rounds_make_a_small_page(plan, tmp_path):
     activity, graph = drawn(run)
     assert activity.cells.shape == (4, 32, 100)
     assert activity.cells[TRAINED].sum() == plan.num_slots * 1000
-    assert sum(graph.edges.values()) == pytest.approx(24_000)
+    assert graph.total == pytest.approx(24_000)
     assert len(page(read_all([run]))) < 130_000
 
 

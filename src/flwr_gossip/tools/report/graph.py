@@ -1,28 +1,19 @@
-"""The topology of a run, with the traffic on its edges.
+"""The topology of a run, with a picture for each set of edges that its rounds have.
 
-A folder has the bytes of single pairs only if a relay carried them. All other bytes between clients
-are divided among the edges by the models that crossed them: those of the plan, without the missing
-ones. So the edges add up to the run's total, of which the final mean and evaluations are a part.
-
-If nodes take turns, the graph is over the slots. A slot's model then also travels to its next
-holder, which is an edge from the slot to itself.
-
-An edge gets no figure if it may have carried nothing. That is so in an exact average, whose parts
-go to owners that are not recorded, and if the folder does not name all missing models.
+An edge joins two nodes of which one has mixed the other's model: those of the plan, without the
+missing ones. If nodes take turns, the graph is over the slots. A folder has the bytes of single
+pairs only if a relay carried them, so no other edge gets a figure.
 """
 
 from __future__ import annotations
 
-import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import combinations
+from itertools import chain, combinations
 
 import numpy as np
 
-from ...server_free.arrays.parts import MIN_PART_BYTES
-from ...server_free.arrays.trees import MOST_IN_CELL
 from ...server_free.plans import VACANT
 from ...server_free.theory.plots import Edge, Points, positions
 from ...server_free.topologies import from_spec
@@ -30,25 +21,23 @@ from .activity import MAX_ROWS, Activity, blocks
 from .reading import Reading
 
 MAX_CIRCLES, MAX_EDGES = 200, 4000  # with more, each circle stands for several nodes
+MAX_PICTURES = 8
 
 _MAX_TERMS = 100_000  # of mixed models that are counted; this takes seconds
 
 
 @dataclass(frozen=True, slots=True)
-class Graph:
-    """The nodes or slots of a run, and the bytes between them in both directions.
+class Picture:
+    """The edges of some ``rounds``.
 
     ``circles`` are the nodes or slots of each circle, and ``points`` their places in [-1, 1].
-    ``edges`` are between circles, the smaller one first; unknown bytes are NaN. Of the ``total``,
-    ``measured`` bytes are known by pair. ``is_sampled`` is True if not all rounds were counted.
+    ``edges`` are between circles, the smaller one first.
     """
 
+    rounds: list[int]
     circles: list[range]
     points: Points
-    edges: dict[Edge, float]
-    total: float
-    measured: int
-    is_sampled: bool
+    edges: list[Edge]
 
     @property
     def spacing(self) -> float:
@@ -57,96 +46,85 @@ class Graph:
 
         return float(pdist(self.points).min(initial=2))
 
-    def curves(self) -> Iterator[tuple[float, complex, complex, complex]]:
-        """Yield the bytes, start, control point and end of each edge between different circles.
+    def curves(self) -> Iterator[tuple[complex, complex, complex]]:
+        """Yield the start, control point and end of each edge.
 
         A long edge is bent, or it would hide behind the circles between its ends.
         """
         points, spacing = self.points @ (1, -1j), self.spacing
         is_round = np.allclose(abs(points), 1)
-        for (first, second), size in self.edges.items():
+        for first, second in self.edges:
             if step := points[second] - points[first]:
                 middle, excess = points[first] + step / 2, abs(step) - spacing
                 if is_round:
                     bend = -middle * min(excess, 0.5)
                 else:
                     bend = 1j * step / abs(step) * min(excess, spacing) / 2
-                yield size, points[first], middle + bend, points[second]
+                yield points[first], middle + bend, points[second]
+
+
+@dataclass(frozen=True, slots=True)
+class Graph:
+    """The pictures of a run, its ``total`` bytes between clients, and those of relayed pairs."""
+
+    pictures: list[Picture]
+    total: float
+    relayed: Counter[Edge]
 
 
 def graph_of(reading: Reading, activity: Activity) -> Graph:
-    """Return the graph of the rounds that an ``activity`` covers."""
+    """Return the graph of an ``activity``, from round 1 until there would be too many pictures."""
     plan, count = activity.plan, activity.plan.num_slots
     segments = [row for row in reading.run.segments if row.last <= activity.last]
     total = segments[-1].bytes_between_clients if segments else reading.bytes_between
+    relayed: Counter[Edge] = Counter()
+    for row in segments:
+        for reader, holder, size in row.relayed:
+            relayed[min(reader, holder), max(reader, holder)] += size
 
-    measured: Counter[Edge] = Counter()
-    for row in () if activity.has_slots else segments:
-        measured.update({(holder, reader): size for reader, holder, size in row.relayed})
-    rest = total - measured.total()
-
-    edges: dict[Edge, float] = {}
-    is_sampled = False
-    shown = min(count, MAX_ROWS)
-    if rest > 0 and plan.is_complete and count > MOST_IN_CELL:
-        pairs = combinations((one.start for one in blocks(count, shown)), 2)
-        edges = dict.fromkeys(pairs, math.nan)
-    elif rest > 0:
-        models, is_sampled, is_known = _count_models(reading, activity)
-        direct = {edge: n for edge, n in models.items() if n > 0 and edge not in measured}
-        total_models = sum(direct.values()) if is_known else math.nan
-        edges = {edge: rest * n / total_models for edge, n in direct.items()}
-    edges |= measured
+    alike: defaultdict[frozenset[Edge], list[int]] = defaultdict(list)
+    for round, edges in enumerate(_edges_by_round(reading, activity), start=1):
+        if len(alike) == MAX_PICTURES and edges not in alike:
+            break
+        alike[edges if total > 0 else frozenset()].append(round)
 
     has_room = count <= MAX_CIRCLES or plan.topology.spec.startswith(("grid", "torus"))
-    if has_room and max(len(edges), count) <= MAX_EDGES and not plan.is_complete:
-        shown = count
-    merged: defaultdict[Edge, float] = defaultdict(float)
-    for ends, size in edges.items():
-        if min(ends) >= 0 and max(ends) < count:  # the folder may come from anybody
-            merged[min(ends) * shown // count, max(ends) * shown // count] += size
-    points = positions(plan.topology if shown == count else from_spec("ring", shown), [*merged])
-    return Graph(blocks(count, shown), points, merged, total, measured.total(), is_sampled)
+    has_room &= max(count, sum(map(len, alike))) <= MAX_EDGES
+    points = positions(plan.topology, sorted(chain(*alike)))  # the same places in all rounds
+    pictures = []
+    for edges, rounds in alike.items():
+        shown = count if has_room and not plan._is_global(rounds[0]) else min(count, MAX_ROWS)
+        merged = sorted({(a * shown // count, b * shown // count) for a, b in edges})
+        places = points if shown == count else positions(from_spec("ring", shown), merged)
+        pictures.append(Picture(rounds, blocks(count, shown), places, merged))
+    return Graph(pictures, total, relayed)
 
 
-def _count_models(reading: Reading, activity: Activity) -> tuple[Counter[Edge], bool, bool]:
-    """Return (sending slot, receiving slot) -> models.
-
-    The flags tell if only some rounds were counted, and if these edges are sure to have been used.
-    """
+def _edges_by_round(reading: Reading, activity: Activity) -> Iterator[frozenset[Edge]]:
+    """Yield the edges between slots from round 1 on, until that would take too long."""
     plan = activity.plan
-    alike: defaultdict[tuple[object, ...], list[int]] = defaultdict(list)
-    # The global averages between sparse rounds would hide the topology.
-    averaged = set(() if plan.is_complete else filter(plan._averages, activity.rounds))
-    for round in sorted(set(activity.rounds) - averaged):
+    missing: defaultdict[int, set[Edge]] = defaultdict(set)
+    for one in reading.missing_models:
+        missing[one.round].add((one.slot, one.reader_slot))
+    known: dict[object, tuple[frozenset[Edge], object]] = {}
+    num_terms = 0
+    for round in range(1, len(activity.rounds) + 1):
         topology, own_round = plan.topology_in(round)
-        if len(alike) * plan.num_slots * (topology.max_degree + 1) > _MAX_TERMS:
-            break
-        holders = plan.active(round), activity.readers(round)
-        alike[holders, id(topology), topology.phase(own_round)].append(round)
-
-    models: Counter[Edge] = Counter()
-    is_known = not averaged
-    for rounds in alike.values():
-        for slot, reader in enumerate(activity.readers(rounds[0])):
-            if reader != VACANT:
-                row = plan.row(slot, rounds[0])
-                # Among three, two parts have two owners, and so use all edges.
-                is_known &= len(row) <= 3 or not plan.group(slot, rounds[0])
-                for source in row:
-                    models[source.slot, slot] += len(rounds) * (source.node != reader)
-    counted = set[int]().union(*alike.values())
-    missing = {(one.round, one.slot, one.reader_slot) for one in reading.missing_models}
-    models.subtract((slot, reader) for round, slot, reader in missing if round in counted)
-
-    if plan.is_complete and plan.num_slots > 2:
-        # Two nodes exchange nothing only if neither adds up a part. Both then receive far less.
-        received = sorted(map(reading.received, range(plan.num_nodes)))
-        # A simulation counts equal shares even if the model has fewer parts than that.
-        has_few_parts = 2 <= reading.run.config.model_bytes // MIN_PART_BYTES < plan.num_slots - 1
-        is_known = not (activity.has_slots or has_few_parts) and received[1] > 0.8 * received[-1]
-    return (
-        models,
-        len(counted | averaged) < activity.last,
-        is_known and not reading.lacks_missing_models,
-    )
+        held, readers = (
+            tuple(slot for slot, node in enumerate(nodes) if node != VACANT)
+            for nodes in (plan.active(round), activity.readers(round))
+        )
+        key = held, readers, id(topology), topology.phase(own_round), frozenset(missing[round])
+        if key not in known:
+            if num_terms > _MAX_TERMS:
+                return
+            if plan._is_global(round) and len(held) > MAX_ROWS:  # one slot stands for each circle
+                circles = {slot * MAX_ROWS // plan.num_slots: slot for slot in held}
+                sent = set(combinations(circles.values(), 2))
+            else:
+                sent = {(source.slot, slot) for slot in readers for source in plan.row(slot, round)}
+                sent -= missing[round]
+            num_terms += len(sent)
+            # Keeping the topology prevents another one from getting its id.
+            known[key] = frozenset((min(a, b), max(a, b)) for a, b in sent if a != b), topology
+        yield known[key][0]

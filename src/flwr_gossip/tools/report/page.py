@@ -157,7 +157,6 @@ def _template() -> Template:
     )
     environment.filters |= {"size": _size, "time": _time, "number": verdicts.number}
     environment.filters |= {"share": share_text, "unbroken": _unbroken}
-    environment.filters["received"] = lambda node, reading: reading.received(node)
     return environment.from_string(Path(__file__).with_name("page.html").read_text("utf-8"))
 
 
