@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 from ..support.logs import counted, printable, size_text, time_text
 from .events import Event
 from .log_table import MAIN, find_metric, metric_text, metric_texts, weighted
+from .metric_names import is_loss
 from .reader import RunConfig
 from .rows import (
     EndRow,
@@ -230,7 +231,7 @@ class RunProgress:
 def _spread(metrics: Mapping[str, Any], name: str) -> str:
     """Return the mean and the worst value: the largest loss, or the smallest of another metric."""
     mean = metrics[name]
-    worst = metrics.get(f"{name}-max" if "loss" in name.lower() else f"{name}-min")
+    worst = metrics.get(f"{name}-max" if is_loss(name) else f"{name}-min")
     if not isinstance(worst, int | float):
         return f"mean {metric_text(name, mean)}"
     return "mean {}, worst {}".format(*metric_texts(name, [mean, worst]))

@@ -7,6 +7,7 @@ from logging import INFO
 from typing import Any
 
 from ..support.logs import brief, log, time_text
+from .metric_names import is_loss
 
 Cells = dict[str, str]
 """Column -> text of a row."""
@@ -101,7 +102,7 @@ def metric_cells(metrics: Mapping[str, Any]) -> Cells:
     if not main:
         return {}
     label = "accuracy" if accuracy else "loss" if loss else brief(main, 16)
-    worst, best = ("-max", "-min") if main == loss else ("-min", "-max")
+    worst, best = ("-max", "-min") if is_loss(main) else ("-min", "-max")
     columns = {label: main, "worst": f"{main}{worst}", "best": f"{main}{best}"}
     if f"{main}-active" in numbers:  # instead of the best node, so that a row fits into 80 columns
         del columns["best"]

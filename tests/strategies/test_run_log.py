@@ -117,6 +117,10 @@ def test_the_mean_model_has_a_column(log: pytest.LogCaptureFixture) -> None:
     ("metrics", "cells"),
     [
         ({"eval_loss": 123.4, "eval_loss-min": 1.0, "eval_loss-max": 1234.0}, "123 1.23e+03 1.00"),
+        *(
+            ({name: 2.0, f"{name}-min": 1.0, f"{name}-max": 4.0}, "2.00 4.00 1.00")
+            for name in ("rmse", "val_MAE", "mape", "perplexity", "dice_loss")
+        ),
         ({"f1": 0.5, "f1-min": 0.25, "f1-max": float("nan")}, "0.500 0.250 nan"),
         ({"accuracy": 87.65, "accuracy-min": 0.5}, "87.7 0.500"),
         ({}, ""),

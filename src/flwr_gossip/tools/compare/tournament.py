@@ -23,10 +23,10 @@ from statistics import fmean, median
 from msgspec import structs
 
 from ...server_free.errors import RunError
+from ...server_free.runs.metric_names import is_loss, metric_kind
 from ...server_free.schedules import SMALLEST_GROUP
 from ...server_free.simulation.network.networks import Network
 from ..report.judge import Contestant, Finish, finalists
-from ..report.reading import is_loss, metric_kind
 from ..report.targets import default_target, parse_target, wrong_direction
 from ..report.verdicts import as_text
 from .entrants import first_entrants, variation

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from ...server_free.errors import RunError
+from ...server_free.runs.metric_names import is_loss, metric_kind
 from ...server_free.support.logs import listed, time_text
 from . import judge
 from .contestants import (
@@ -35,7 +36,7 @@ from .contestants import (
     num_devices,
 )
 from .judge import Judgement
-from .reading import SERVED, Reading, common_metrics, is_loss, metric_kind, sign
+from .reading import SERVED, Reading, common_metrics, sign
 from .simulated_network import is_random, late_start
 from .targets import default_target, parse_target, target_text, wrong_direction
 from .verdicts import as_text

@@ -29,6 +29,7 @@ from ...server_free.errors import PlanError, RunError
 from ...server_free.messages import SITS_OUT, MissingModel
 from ...server_free.plans import Plan
 from ...server_free.reachability import relayed_text
+from ...server_free.runs.metric_names import is_loss, metric_kind
 from ...server_free.runs.reader import ALONE, CONFIG, Run, RunConfig, read_run
 from ...server_free.runs.rows import simulated_metrics
 from ...server_free.runs.single_file import read_single_file
@@ -40,10 +41,6 @@ from .delivery import Delivery
 from .wall_clock import WallClock
 
 MAX_SETTINGS = 100
-_LOSS = re.compile(
-    "loss|error|perplexity|ms[el]|mae|nll|entropy|(?<![a-z])(wer|cer|ppl)(?![a-z])", re.IGNORECASE
-)
-_GAIN = re.compile("acc|f1|auc|precision|recall|score|r2|iou|dice|bleu", re.IGNORECASE)
 _FOLDERS = re.compile(r"(?<![\w/.:])/(?:[^\s/'\"]+/)+")
 SERVED = " of the mean model"
 
@@ -261,19 +258,9 @@ def plain(text: object, most: int = 80) -> str:
     return line if len(line) <= most else f"{line[: most - 1]}…"
 
 
-def is_loss(metric: str) -> bool:
-    """Return whether less of the metric is better, judging by its name."""
-    return bool(_LOSS.search(metric)) and not _GAIN.search(metric)
-
-
 def sign(metric: str) -> int:
     """Return -1 if less of the metric is better, and else 1."""
     return -1 if is_loss(metric) else 1
-
-
-def metric_kind(metric: str) -> int:
-    """Return 0 for an accuracy or its like, 1 for a loss, and 2 for any other metric."""
-    return 0 if _GAIN.search(metric) else 1 if is_loss(metric) else 2
 
 
 def common_metrics(readings: Sequence[Reading], most: int = 3) -> list[str]:

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 
 from ...server_free.errors import RunError
+from ...server_free.runs import metric_names
 from ...server_free.support.logs import listed
 from . import reading
 from .verdicts import as_text
@@ -42,7 +43,7 @@ def wrong_direction(metric: str, curves: Sequence[Sequence[float]]) -> str:
     """Return a sentence if a metric that must rise, judging by its name, falls in all draws."""
     draws = [[value for value in curve if math.isfinite(value)] for curve in curves]
     falls = all(len(draw) > 1 and median(draw[1:]) < draw[0] for draw in draws)
-    if reading.is_loss(metric) or not falls:
+    if metric_names.is_loss(metric) or not falls:
         return ""
     return (
         f"The {metric} falls during the training, but counts as better if it rises. If less is "
@@ -67,7 +68,7 @@ def parse_target(text: str, values: Mapping[str, Sequence[float]]) -> tuple[str,
         value = float(number.removesuffix("%"))
     except ValueError:
         value = math.nan
-    if reading.is_loss(metric):
+    if metric_names.is_loss(metric):
         if is_percent or not math.isfinite(value):
             raise RunError(
                 f"--target is {text!r}, allowed for the {metric} is a number, such as 0.3."

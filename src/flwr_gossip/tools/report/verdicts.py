@@ -25,9 +25,10 @@ from typing import Any
 import numpy as np
 
 from ...server_free.runs.display import outlier_text
+from ...server_free.runs.metric_names import is_loss
 from ...server_free.support.logs import counted, listed, node_list, size_text, time_text
 from .faults import failure_texts, failures
-from .reading import Evaluation, Reading, is_finite, is_loss, logs_weighted_means, plain, sign
+from .reading import Evaluation, Reading, is_finite, logs_weighted_means, plain, sign
 from .sites import BETTER_ALONE, GAINED, NOTHING, SiteComparison, baseline, overall, sites, summary
 from .story import story_of
 
