@@ -506,3 +506,70 @@ def test_the_only_input_is_the_index_if_it_numbers_a_file_that_is_read(tmp_path)
     conversion = plan(tmp_path, {"client.py": client + "flwr.client.start_client(client=rows)"})
     assert not conversion.obstacles
     assert "client.py {partition-id}" in conversion.changes[tmp_path / "pyproject.toml"][1]
+
+
+MODES = """import argparse, click, flwr as fl
+def work(): fl.client.start_client(client=None)
+def lead(): fl.START()
+"""
+SUBPARSERS = """parser = argparse.ArgumentParser()
+parser.add_argument("--epochs", type=int, default=1)
+modes = parser.add_subparsers(dest="mode", required=True)
+one = modes.add_parser("worker")
+one.add_argument("--site", type=int, required=True)
+two = modes.add_parser("hub")
+two.add_argument("--sites", type=int, default=4)
+"""
+BY_MODE = 'if args.mode == "worker": work()\nelse: lead()'
+SWITCHES = {
+    "if": SUBPARSERS + BY_MODE,
+    "match": f'{SUBPARSERS}match args.mode:\n case "worker": work()\n case _: lead()',
+    "defaults": f"{SUBPARSERS}one.set_defaults(run=work)\ntwo.set_defaults(run=lead)",
+    "choices": f"""p.add_argument("mode", choices=["hub", "worker"])
+p.add_argument("--site", type=int)
+p.add_argument("--sites", type=int)
+{BY_MODE}""",
+    "click": """@cli.command()
+@click.option("--site", type=int, required=True)
+def worker(site): work()
+@cli.command("hub")
+@click.option("--sites", default=4)
+def other(sites): lead()""",
+    "typer": """import typer
+@app.command()
+def worker(site: int = typer.Option(...)): work()
+@app.command()
+def hub(sites: int = 4): lead()""",
+}
+
+
+@pytest.mark.parametrize("switch", SWITCHES)
+@pytest.mark.parametrize("start", ["simulation.start_simulation", "server.start_server"])
+@pytest.mark.parametrize("shows_hub", [True, False])
+def test_each_role_gets_its_own_subcommand(tmp_path, switch, start, shows_hub):
+    readme = "python main.py worker --site 0\n" + shows_hub * "python main.py hub --sites 6\n"
+    files = {"main.py": MODES.replace("START", start) + SWITCHES[switch], "README.md": readme}
+    config = config_of(plan_conversion(write(tmp_path, files)))
+    assert config["server-command"] == "main.py hub" + shows_hub * " --sites 6"
+    client = "main.py worker --site {partition-id}" if "server" in start else ""
+    assert config.get("client-command", "") == client
+
+
+def test_an_option_stays_before_its_subcommand(tmp_path):
+    command = "main.py --epochs 3 hub --sites 6"
+    script = MODES.replace("START", "simulation.start_simulation") + SWITCHES["if"]
+    write(tmp_path, {"main.py": script, "README.md": f"python {command}"})
+    assert config_of(plan_conversion(tmp_path))["server-command"] == command
+
+
+def test_the_obstacle_of_a_median_names_the_mixer(tmp_path):
+    server = SERVER.replace("()", "(strategy=fl.server.strategy.FedMedian())")
+    (obstacle,) = plan(tmp_path, {"server.py": server, "client.py": CLIENT}).obstacles
+    assert "Gossip(mixer=" in obstacle
+
+
+def test_the_server_is_asked_for_if_only_the_clients_mode_is_known(tmp_path):
+    script = MODES.replace("START", "server.start_server") + f'p.add_argument("mode")\n{BY_MODE}'
+    write(tmp_path, {"main.py": script, "README.md": "python main.py worker"})
+    (question,) = plan_conversion(tmp_path).obstacles
+    assert '--server "main.py MODE"' in question and "worker" not in question

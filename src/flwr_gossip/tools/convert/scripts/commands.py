@@ -12,6 +12,7 @@ from ..source.project_settings import ProjectSetting, Settings, file_settings, h
 from .launches import Launch
 from .script_arguments import Input, Purpose, Script
 from .shell import UNKNOWN
+from .subcommands import TOP
 
 _NODE_KEY = r"\{(?:partition-id(?:\+\d+)?|num-partitions)\}"
 FOR_THE_MACHINE = re.compile(r"(PYTHON|CUDA|OMP|MKL|TF_|GRPC|LD_|NVIDIA).*|PATH|HOME")
@@ -66,6 +67,18 @@ class Command:
         ]
         return self.script.name, frozenset(effective)
 
+    @property
+    def inputs(self) -> list[Input]:
+        """The inputs of the script, without those of other subcommands."""
+        chosen = [one.value for one in self.arguments if one.input.is_subcommand]
+        return [one for one in self.script.inputs if one.within in ("", TOP, *chosen)]
+
+    @property
+    def role(self) -> str | None:
+        """The role that the command chooses, if the script asks for one."""
+        roles = (dict(one.roles).get(self.value(one) or str(one.default)) for one in self.inputs)
+        return next(filter(None, roles), None)
+
     def value(self, one: Input) -> str | None:
         """Return the value that the command gives an input."""
         return next((given.value for given in self.arguments if given.input == one), None)
@@ -73,7 +86,8 @@ class Command:
     def giving(self, one: Input, value: str) -> Command:
         """Return the command with this value for an input."""
         if all(given.input != one for given in self.arguments):
-            return replace(self, arguments=(*self.arguments, Argument(one, value)))
+            new, old = (Argument(one, value),), self.arguments
+            return replace(self, arguments=new + old if one.within == TOP else old + new)
         arguments = [Argument(one, value) if a.input == one else a for a in self.arguments]
         return replace(self, arguments=tuple(arguments))
 
@@ -81,15 +95,17 @@ class Command:
         """Return the command that starts the "server" or a "client", if the script asks which."""
         command = self
         for one in self.script.inputs:
-            if one.selects_role:
-                command = command.giving(one, role)
+            values = [value for value, own in one.roles if (own == "client") == (role == "client")]
+            if values and self.value(one) not in values:
+                usual = one.default if one.default in values else UNKNOWN
+                command = command.giving(one, usual if values[1:] else values[0])
         return command
 
     def completed(self) -> Command:
         """Return the command with all required inputs, whose values may be unknown."""
         command = self
         given = [one.input for one in self.arguments]
-        inputs = self.script.inputs
+        inputs = self.inputs
         last = max(
             (i for i, one in enumerate(inputs) if one in given and not one.prefix), default=0
         )
@@ -111,7 +127,10 @@ class Command:
         positions = [one for one in ordered if not one.input.prefix]
         answers = [one for one in ordered if one.input.prefix == "<<< "]
         options = [one for one in self.arguments if one not in (*environment, *positions, *answers)]
-        words = [*environment, shlex.quote(self.script.name), *positions, *options]
+        # A subcommand would not accept the options that stand before it.
+        place = next((i for i, one in enumerate(self.arguments) if one.input.is_subcommand), 0)
+        rest = sorted([*positions, *options], key=lambda one: one not in self.arguments[:place])
+        words = [*environment, shlex.quote(self.script.name), *rest]
         return " ".join(map(str, [*words, *(["<<<", *answers] if answers else [])]))
 
 
@@ -145,7 +164,7 @@ def script_settings(command: Command, folder: Path) -> Settings:
     settings = file_settings(script.modules, folder, values)
     settings |= hydra_settings(script.modules, folder, words)
     given = {one.input.name: one for one in command.arguments}
-    for one in script.inputs:
+    for one in command.inputs:
         key = one.name if one.is_environment else one.variable or one.key
         argument = given.get(one.name)
         if one.prefix.startswith("+") or (argument and argument.is_unknown):
@@ -217,14 +236,15 @@ def _quoted(value: str) -> str:
 
 def _arguments(words: Sequence[str], script: Script) -> list[Argument] | None:
     """Assign the words after a script's name to its inputs."""
-    options = [one for one in script.inputs if one.prefix.startswith("-")]
     overrides = {one.name: one for one in script.inputs if one.prefix.startswith("+")}
-    positions = [one for one in script.inputs if not one.prefix]
     is_strict = not script.may_read_more and "parse_known_args" not in script.text
     is_hydra = "hydra" in script.text
     arguments: list[Argument] = []
     left = list(words)
     while left:
+        so_far = Command(script, tuple(arguments))
+        options = [one for one in so_far.inputs if one.prefix.startswith("-")]
+        positions = [one for one in so_far.inputs if not one.prefix and so_far.value(one) is None]
         word = left.pop(0)
         name, sign, value = word.partition("=")
         if (_is_option(word) or (sign and is_hydra)) and not re.fullmatch(r"[\w+.@/~-]+", name):
@@ -245,7 +265,7 @@ def _arguments(words: Sequence[str], script: Script) -> list[Argument] | None:
             other = Input(f"the override {name}", f"{name}=")  # such as a group of the config
             arguments.append(Argument(overrides.get(name.lstrip("+"), other), value))
         elif positions:
-            arguments.append(Argument(positions.pop(0), word))
+            arguments.append(Argument(positions[0], word))
         elif arguments and arguments[-1].value is not None and word != UNKNOWN:
             arguments[-1] = replace(arguments[-1], more=(*arguments[-1].more, word))
         elif word != UNKNOWN:  # which stands for "[options]" here
@@ -262,7 +282,7 @@ def _is_option(word: str) -> bool:
 def _option(name: str, options: Sequence[Input]) -> Input | None:
     exact = [one for one in options if name in (one.name, *one.aliases)]
     shortened = [one for one in options if name.startswith("--") and one.name.startswith(name)]
-    found = exact or shortened
+    found = exact[-1:] or shortened  # a subcommand may repeat an option of the main parser
     return found[0] if len(found) == 1 else None
 
 

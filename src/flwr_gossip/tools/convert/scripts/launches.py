@@ -6,7 +6,7 @@ import json
 import os
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -56,12 +56,14 @@ class LaunchGroup:
         return any(one.call.is_open for one in self.clients)
 
 
-def find_runs(folder: Path, roles: Mapping[Path, set[str]]) -> list[LaunchGroup]:
-    """Return how the project's files start the scripts in ``roles``; programs come first."""
+def find_runs(
+    folder: Path, paths: Sequence[Path], is_client: Callable[[Launch], bool]
+) -> list[LaunchGroup]:
+    """Return how the project's files start these scripts; programs come first."""
     root = folder.resolve()
-    scripts = {root / path.relative_to(folder): path for path in roles}
+    scripts = {root / path.relative_to(folder): path for path in paths}
     runs: list[LaunchGroup] = []
-    for file, text in _relevant_files(root, list(roles)).items():
+    for file, text in _relevant_files(root, paths).items():
         name = file.relative_to(root).as_posix()
         try:
             calls, is_program = _calls(file, root, text)
@@ -74,8 +76,8 @@ def find_runs(folder: Path, roles: Mapping[Path, set[str]]) -> list[LaunchGroup]
             elif launch := _launch(call, file, scripts, f"{name}:{call.line}"):
                 launches.append(launch)
         if _COMPOSE.fullmatch(file.name):  # services have no order
-            launches.sort(key=lambda one: one is not None and _is_client(one, roles))
-        runs += _runs(launches, roles, is_program)
+            launches.sort(key=lambda one: one is not None and is_client(one))
+        runs += _runs(launches, is_client, is_program)
     return sorted(runs, key=lambda run: not run.is_program)
 
 
@@ -97,14 +99,8 @@ def _relevant_files(root: Path, scripts: Sequence[Path]) -> dict[Path, str]:
     }
 
 
-def _is_client(launch: Launch, roles: Mapping[Path, set[str]]) -> bool:
-    own = roles[launch.script]
-    says_so = any(re.fullmatch(r"(-*|.*=)client", word) for word in launch.call.words)
-    return own == {"client"} or ("client" in own and says_so)
-
-
 def _runs(
-    launches: Sequence[Launch | None], roles: Mapping[Path, set[str]], is_program: bool
+    launches: Sequence[Launch | None], is_client: Callable[[Launch], bool], is_program: bool
 ) -> Iterator[LaunchGroup]:
     """Divide a file's launches into runs. None stands for the shell's ``wait``."""
     parts: list[tuple[list[Launch], list[Launch]]] = [([], [])]
@@ -112,7 +108,7 @@ def _runs(
         servers, clients = parts[-1]
         if launch is None:
             parts.append(([] if clients else servers, []))
-        elif _is_client(launch, roles):
+        elif is_client(launch):
             clients.append(launch)
             if is_program and not launch.call.is_background:  # the next one starts after its end
                 parts.append((list(servers), []))

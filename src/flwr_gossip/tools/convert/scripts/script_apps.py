@@ -144,9 +144,18 @@ def _plan_commands(
     @cache
     def read(path: Path) -> Script:
         script = read_script(path, folder)
-        return with_role_switch(script) if roles.get(path) == {"server", "client"} else script
+        return with_role_switch(script) if roles.get(path, set()) > {"client"} else script
 
-    project = _Project(folder, roles, find_runs(folder, roles), read)
+    def is_client(launch: Launch) -> bool:
+        own = roles[launch.script]
+        if not own > {"client"}:
+            return "client" in own
+        command = command_of(launch, read(launch.script))
+        if command and command.role:
+            return command.role == "client"
+        return any(re.fullmatch(r"(-*|.*=)client", word) for word in launch.call.words)
+
+    project = _Project(folder, roles, find_runs(folder, [*roles], is_client), read)
     named_server = _given(server, folder) if server else None
     named_clients = [_given(command, folder) for command in clients]
     main = named_server.path if named_server else _choose_server(project, named_clients, conversion)
@@ -163,6 +172,7 @@ def _plan_commands(
     config = {"server-command": for_server.joined}
     for_clients = Decision()
     is_pair = bool(clients) or "simulation" not in roles.get(main, ())
+    is_pair |= for_server.commands[0].role == "server"
     if is_pair:
         for_clients, entries = _plan_clients(project, for_server, named_clients, conversion)
         config |= entries
@@ -332,7 +342,7 @@ def _decide_clients(
         return _as_given(project, given)
     nearby = [given[0].path] if given else own_clients(main, project.roles)
     own = at_same_port(main, nearby, project.ports)
-    if not own and any(one.selects_role for one in project.read(main).inputs):
+    if not own and any(one.roles for one in project.read(main).inputs):
         own = [main]
     runs = []
     for run in project.runs:

@@ -17,6 +17,7 @@ from typing import Any
 
 from ..source.modules import Module, argument_of, read_modules
 from ..source.project_settings import hydra_settings
+from .subcommands import TOP, subcommand_of
 
 SITE = (
     "client|partition|node|site|user|device|worker|party|participant|hospital|silo|shard|agent|"
@@ -62,7 +63,7 @@ class Purpose(Enum):
     UNLIKELY = auto()  # a seed, switch or fraction, which counts only if there is no index
     COUNT = auto()  # the number of clients
     INDEX = auto()  # the client's own number or name
-    ROLE = auto()  # "server" or "client", in a script that can start either
+    ROLE = auto()  # chooses the server or a client, in a script that can start either
     OTHER = auto()
 
 
@@ -84,7 +85,9 @@ class Input:
     aliases: tuple[str, ...] = ()
     variable: str = ""  # the name under which the code has it, if that differs
     address: str = ""  # a value that will do, if the code uses it only for the connection
-    selects_role: bool = False
+    roles: tuple[tuple[str, str], ...] = ()  # values, each with the role that it starts
+    is_subcommand: bool = False
+    within: str = ""  # the subcommand that has this input, or TOP; "" if any may have it
 
     @property
     def key(self) -> str:
@@ -107,7 +110,7 @@ class Input:
     @property
     def purpose(self) -> Purpose:
         """The purpose that the input seems to have."""
-        if self.selects_role:
+        if self.roles:
             return Purpose.ROLE
         key = self.key
         is_setting = _OUTPUT.search(key) or (_SETTING.search(key) and not _DATA.search(key))
@@ -164,17 +167,17 @@ def script_modules(
 def read_script(path: Path, folder: Path) -> Script:
     """Return a script with its inputs; raise ``PlanError`` if it cannot be parsed."""
     modules = script_modules([path], folder)
-    inputs = list(_inputs(modules[0], is_imported=False))
-    others = [one for module in modules[1:] for one in _inputs(module, is_imported=True)]
+    inputs = _with_subcommand(modules[0], is_imported=False)
+    others = [one for module in modules[1:] for one in _with_subcommand(module, is_imported=True)]
     # Imported modules may be scripts too, whose own arguments do not count.
     has_arguments = any(one.prefix[:1] in ("-", "") for one in inputs)
     text = "\n".join(module.text for module in modules)
     inputs += [one for one in others if not has_arguments or one.is_environment]
     has_more_options = has_arguments and any(one.prefix.startswith("-") for one in others)
     inputs += _hydra_inputs(modules, folder)
-    unique: dict[str, Input] = {}
+    unique: dict[tuple[str, str], Input] = {}
     for one in inputs:
-        unique.setdefault(one.name, one)
+        unique.setdefault((one.name, one.within), one)
     may_read_more = has_more_options or any(map(_hides_arguments, modules))
     may_read_more |= bool(_OTHER_PARSERS.search(text))
     name = path.relative_to(folder).as_posix()
@@ -205,6 +208,24 @@ def _hides_arguments(module: Module) -> bool:
             if reads and not isinstance(node.args[0], ast.Constant):
                 return True
     return False
+
+
+def _with_subcommand(module: Module, is_imported: bool) -> list[Input]:
+    """Return a module's inputs, with one for the choice among its subcommands if it has any."""
+    inputs = list(_inputs(module, is_imported))
+    declared = [one for one in module.calls if getattr(one.func, "attr", "") == "add_subparsers"]
+    nodes = (
+        module.calls if declared else [n for n in module.nodes if isinstance(n, ast.FunctionDef)]
+    )
+    names = tuple(sorted({subcommand_of(node, module) for node in nodes} - {"", TOP}))
+    if len(names) < 2 or declared[1:]:  # nested ones are not followed
+        return [replace(one, within="") for one in inputs]
+    given = {item.arg: _literal(item.value) for call in declared for item in call.keywords}
+    is_required = given.get("required", not declared)
+    choice = Input(
+        given.get("dest") or "command", "", is_required, choices=names, is_subcommand=True
+    )
+    return sorted([choice, *inputs], key=lambda one: one.within != TOP)
 
 
 def _inputs(module: Module, is_imported: bool) -> Iterator[Input]:
@@ -356,6 +377,7 @@ def _option(call: ast.Call, module: Module) -> Input:
         "bool" if is_flag else _type_name(type_name, default),
         tuple(part for one in names for part in one.split("/")),
         str(given.get("dest") or name.lstrip("-").replace("-", "_")),
+        within=subcommand_of(call, module),
     )
 
 
@@ -420,6 +442,7 @@ def _parameters(function: ast.FunctionDef, module: Module) -> Iterator[Input]:
             type=kind[1] if kind else _type_name("", default),
             aliases=(f"--{argument.arg}", *re.findall(r"'(-\w)'", declared)),
             variable=argument.arg,
+            within=subcommand_of(function, module),
         )
 
 

@@ -6,8 +6,8 @@ the project's own files. Without those, an index is inferred only if nothing els
 Those files are shell scripts, documents, a Makefile, batch files or a Compose file; a note names
 the line. If they show only one example or none, any other argument, environment variable,
 ``input()`` or Hydra key that may select data prevents the inference. Numbered scripts, such as
-``client1.py`` and ``client2.py``, are one node each. A script that compares an input with "server"
-or "client" to start either gets that word.
+``client1.py`` and ``client2.py``, are one node each. If a subcommand or another input decides
+whether a script starts the server or a client, each gets the value that leads to it.
 
 It also asks if the sources disagree or are incomplete, or if several servers are equally likely.
 The server of a shell script goes before that of a document. One of ``--server`` and ``--client``
@@ -278,7 +278,7 @@ def _has_gaps(one: Input, commands: Sequence[Command]) -> bool:
 
 def stated_count(command: Command) -> Count | None:
     """Return the number of clients that an option of a script says there are."""
-    inputs = sorted(command.script.inputs, key=lambda one: command.value(one) is None)
+    inputs = sorted(command.inputs, key=lambda one: command.value(one) is None)
     for one in inputs:
         value = str(command.value(one) or one.default)
         is_total = one.purpose is Purpose.COUNT and not _SOME_CLIENTS.search(
@@ -337,6 +337,9 @@ def _for_own_scripts(scripts: Sequence[Script], examples: Sequence[Command]) -> 
 
 def _inferred(script: Script, examples: Sequence[Command]) -> Decision:
     """Return the command for all nodes, if the script leaves no doubt about it."""
+    client = Command(script).in_role("client")
+    if client.role:
+        script = replace(script, inputs=tuple(client.inputs))
     indices = _indices(script)
     extra = [a.input for one in examples for a in one.arguments if a.input not in script.inputs]
     rivals = [

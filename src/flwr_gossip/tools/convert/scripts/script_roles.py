@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import os
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -14,7 +14,9 @@ from ....server_free.errors import PlanError
 from ..source.modules import Module, argument_of, importers, sources
 from ..source.project_settings import constant_text
 from .launches import LaunchGroup
-from .script_arguments import SITE, Script, script_modules
+from .script_arguments import SITE, Input, Script, script_modules
+from .shell import UNKNOWN
+from .subcommands import subcommand_of
 
 _STARTS = {
     "start_server": "server",
@@ -91,20 +93,50 @@ def roles_of(
 
 def with_role_switch(script: Script) -> Script:
     """Mark the input by which a script decides whether it starts the server or a client."""
-    module = script.modules[0]
-    tested = set()
+    inputs = []
+    for one in script.inputs:
+        started: dict[str, set[str]] = {}
+        for value, code in _branches(one, script.modules[0]):
+            for node in code:
+                found = roles_of(script.modules, (script.modules[0], node))
+                started.setdefault(value, set()).update(found)
+        rest = started.pop("", set())
+        started |= {str(value): rest for value in one.choices if str(value) not in started}
+        roles = {value: min(own) for value, own in started.items() if len(own) == 1}
+        if any(value == role != "simulation" for value, role in roles.items()):
+            roles |= {
+                role: role
+                for role in ("server", "client")
+                if not (one.choices or role in roles.values())
+            }
+        elif len(rest) == 1 and rest.isdisjoint(roles.values()):
+            roles[UNKNOWN if one.default in (None, *roles) else str(one.default)] = min(rest)
+        # An input may also choose only among clients, or among servers.
+        is_switch = set(roles.values()) > {"client"}
+        inputs.append(replace(one, roles=tuple(roles.items())) if is_switch else one)
+    return replace(script, inputs=tuple(inputs))
+
+
+def _branches(one: Input, module: Module) -> Iterator[tuple[str, Sequence[ast.AST]]]:
+    """Yield values of an input with the code that they lead to; "" stands for all other values."""
+
+    def reads(node: ast.expr) -> bool:
+        text = re.sub(r"\.(lower|strip)\(\)", "", ast.unparse(node))
+        return bool({one.name, one.variable} & {text, text.rpartition(".")[2]})
+
     for node in module.nodes:
         match node:
-            case ast.If(ast.Compare(left, [ast.Eq()], [ast.Constant("server" | "client" as role)])):
-                roles = [roles_of(script.modules, (module, one)) for one in node.body]
-                if set().union(*roles) == {role}:
-                    text = re.sub(r"\.(lower|strip)\(\)", "", ast.unparse(left))
-                    tested |= {text, text.rpartition(".")[2]}
-    inputs = [
-        replace(one, selects_role=True) if {one.name, one.variable} & tested else one
-        for one in script.inputs
-    ]
-    return replace(script, inputs=tuple(inputs))
+            case ast.If(ast.Compare(left, [ast.Eq()], [ast.Constant(str(value))])) if reads(left):
+                yield value, node.body
+                yield "", [other for other in node.orelse if not isinstance(other, ast.If)]
+            case ast.Match(subject, cases) if reads(subject):
+                for case in cases:
+                    yield ast.unparse(case.pattern).strip("'_"), case.body
+            case ast.FunctionDef() | ast.Call(ast.Attribute(attr="set_defaults")) if (
+                one.is_subcommand
+            ):
+                if (name := subcommand_of(node, module)) in one.choices:
+                    yield name, node.keywords if isinstance(node, ast.Call) else node.body
 
 
 def likeliest_servers(
