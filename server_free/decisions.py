@@ -1,4 +1,4 @@
-"""The rounds in which ``configure_round`` has departed from the plan, and the checks of them."""
+"""The rounds in which the user's code has departed from the plan, and the checks of them."""
 
 from __future__ import annotations
 
@@ -35,12 +35,18 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, dict=True):
     def check(self, num_nodes: int, num_slots: int) -> None:
         """Raise ``PlanError`` unless a run can have made this decision."""
         where = f"round {self.round} of the plan"
-        held = set(_held(checked_active(self.active, num_nodes, num_slots, where)))
+        held = set(held_in(checked_active(self.active, num_nodes, num_slots, where)))
         if len(self.active) != num_slots or len(self.rows) not in (0, num_slots):
             raise PlanError(f"{where} does not have {num_slots} slots.")
         for slot, row in enumerate(self.rows):
             if row or slot in held:
                 checked_row(row, slot, held, where)
+
+    def padded(self, num_slots: int) -> Decision:
+        """Return the decision with the slots of later nodes, which start from the last held one."""
+        more = num_slots - len(self.active)
+        rows = self.rows and self.rows + ({held_in(self.active)[-1]: 1.0},) * more
+        return Decision(self.round, self.active + (VACANT,) * more, rows)
 
     @cached_property
     def topology(self) -> Topology:
@@ -94,7 +100,7 @@ def over_held(
     given: Mapping[int, Weights], planned: Mapping[int, Mapping[int, float]], active: Sequence[int]
 ) -> tuple[Weights, ...]:
     """Return a row for each slot, without the slots that have no holder; see :class:`.Round`."""
-    held = set(_held(active))
+    held = set(held_in(active))
     rows = []
     for slot in range(len(active)):
         row = _only(given.get(slot, {}), held)
@@ -110,7 +116,8 @@ def over_held(
     return tuple(rows)
 
 
-def _held(active: Sequence[int]) -> list[int]:
+def held_in(active: Sequence[int]) -> list[int]:
+    """Return the slots of an active set that have a holder."""
     return [slot for slot, node in enumerate(active) if node != VACANT]
 
 

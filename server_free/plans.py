@@ -10,7 +10,8 @@ from __future__ import annotations
 import hashlib
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence, Sized
+from collections import deque
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from operator import attrgetter, itemgetter, lt
@@ -32,7 +33,7 @@ from .schedules import VACANT as VACANT
 from .schedules import AllActive, Batches, Chosen, Listed, Schedule, Teleport, Turns, checked_active
 from .support.validation import check_int
 from .topologies import Topology
-from .topologies.live import extended
+from .topologies.live import NEAR_PHASES, extended
 
 MAX_ELEMENTS = 1 << 16
 """Limit on the elements of all results in a cache; about 10 MB."""
@@ -160,7 +161,8 @@ class Plan:
     is_known_ahead : bool (default: True)
         False if ``configure_round`` may change each round just before it begins.
     decided : tuple of Decision
-        The rounds that it has changed, sorted. They take the place of schedule and topology.
+        The rounds that it has changed, or in which nodes have rested, sorted. They take the place
+        of schedule and topology.
     speeds : mapping of node to tuple of (first round, float)
         The models per second that a node uploads, as measured before each of these rounds; sorted.
         Only for an algorithm that ``uses_speeds``.
@@ -168,6 +170,10 @@ class Plan:
         W is the complete graph in every round that this number divides.
     also_averaged : tuple of int
         Further rounds with the complete graph: the planned last round of this and of earlier runs.
+    in_phase_from : int, optional
+        A topology over a live list from this round on has the phase of the run's round. Earlier
+        ones begin with their first phase. :meth:`with_live` sets it once lists change so quickly
+        that the later phases would never come.
     """
 
     topology: Topology
@@ -184,6 +190,7 @@ class Plan:
     speeds: _Speeds = field(default_factory=dict, kw_only=True, repr=False, hash=False)
     average_every: int | None = field(default=None, kw_only=True)
     also_averaged: tuple[int, ...] = field(default=(), kw_only=True, repr=False)
+    in_phase_from: int | None = field(default=None, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         if self.topology.num_nodes != self.schedule.num_slots:
@@ -201,6 +208,9 @@ class Plan:
         object.__setattr__(self, "robust", check_int("robust", self.robust, least=0))
         if self.average_every is not None:
             check_int("average_every", self.average_every)
+        if self.joined and self.decided and len(self.decided[0].active) < self.num_slots:
+            decided = tuple(decision.padded(self.num_slots) for decision in self.decided)
+            object.__setattr__(self, "decided", decided)
         firsts = [first for first, _ in self.live]
         if firsts and (firsts[0] != 1 or firsts != sorted(set(firsts))):
             raise PlanError(
@@ -259,8 +269,8 @@ class Plan:
 
     def _is_complete_in(self, round: int) -> bool:
         """Return whether this round is complete, even if ``configure_round`` has changed others."""
-        if self.is_complete or not self.decided:
-            return self._is_global(round)
+        if self._is_global(round):
+            return True
         decision = self._decision(round)
         return not (decision and decision.rows) and self._has_complete_graph
 
@@ -277,10 +287,10 @@ class Plan:
     @property
     def _has_decided_rows(self) -> bool:
         """True if ``configure_round`` has changed W in any round."""
-        return any(one.rows for one in self.decided)
+        return not self.is_known_ahead and any(one.rows for one in self.decided)
 
     def _decision(self, round: int) -> Decision | None:
-        """Return the change that ``configure_round`` has made to a round, if any."""
+        """Return the change that the user's code has made to a round, if any."""
         if not self.decided:
             return None
         place = bisect_right(self.decided, round, key=attrgetter("round"))
@@ -312,11 +322,17 @@ class Plan:
             return self
         nodes, everyone = tuple(sorted(live)), tuple(range(self.num_nodes))
         earlier = tuple(entry for entry in self.live if entry[0] < first_round)
+        in_phase = self.in_phase_from if (self.in_phase_from or 0) < first_round else None
         if nodes == (earlier[-1][1] if earlier else everyone) and (earlier or not self.joined):
-            return self if earlier == self.live else replace(self, live=earlier)
+            if earlier == self.live:
+                return self
+            return replace(self, live=earlier, in_phase_from=in_phase)
+        period = self.topology.period or NEAR_PHASES
+        if len(earlier) > 1 and first_round - earlier[-1][0] < period:
+            in_phase = in_phase or first_round
         if not earlier and first_round > 1:
             earlier = ((1, everyone),)
-        return replace(self, live=(*earlier, (first_round, nodes)))
+        return replace(self, live=(*earlier, (first_round, nodes)), in_phase_from=in_phase)
 
     def _keeps(self, first_round: int, live: Iterable[int]) -> bool:
         """Return True if it is quickly seen that the live nodes stay, as they do in most rounds."""
@@ -397,7 +413,7 @@ class Plan:
 
         If all slots have one, these are :attr:`topology` with the algorithm's weights, and
         ``round``. Otherwise the topology is :func:`.topologies.restricted` to the others, and
-        starts with the live list. The slots of nodes that join later do not count. With
+        starts as ``in_phase_from`` says. The slots of nodes that join later do not count. With
         ``speeds``, it may be one for this round alone.
         """
         if (decision := self._decision(round)) and decision.rows:
@@ -416,7 +432,8 @@ class Plan:
             later = [t for t in self.joined if t > begins and isinstance(self.schedule, AllActive)]
             topology = _topology_for(self, self.num_slots - len(later))
             if 0 < len(held) < topology.num_nodes:
-                found = topologies.restricted(topology, held), begins
+                is_in_phase = begins >= (self.in_phase_from or math.inf)
+                found = topologies.restricted(topology, held), 1 if is_in_phase else begins
             else:
                 found = self.algorithm.reweighted(topology), 1
             if later:
@@ -591,7 +608,7 @@ class Plan:
         """Return the plan as JSON; see :class:`PlanContent`."""
         text = to_json(PlanContent.of(self)).decode()
         # Earlier releases can read all other plans. These they would recompute wrongly.
-        if self.average_every:
+        if self.average_every or self.in_phase_from or (self.decided and self.is_known_ahead):
             return f'{{"format":{PLAN.number},{text[1:]}'
         if self.mixer or self.speeds or self._has_own_schedule or not self.is_known_ahead:
             return f'{{"format":{_WITH_RULES},{text[1:]}'
@@ -726,7 +743,8 @@ class PlanContent(msgspec.Struct):
     A topology given by a formula is written as its spec, any other one as its ``rows``. ``lost``
     lists the nodes that are not live from a round on, which are usually few. Only a plan of chosen
     nodes has ``turns``. Only one of batches has a ``batch_size``; its ``num_active`` is the number
-    of slots, as in the others. A user's schedule is ``listed``.
+    of slots, as in the others. A user's schedule is ``listed``. The decisions of a plan that is
+    known ahead are ``rested``.
     """
 
     topology: str
@@ -748,6 +766,8 @@ class PlanContent(msgspec.Struct):
     speeds: dict[int, tuple[tuple[int, _Speed], ...]] | msgspec.UnsetType = msgspec.UNSET
     average_every: int | msgspec.UnsetType = msgspec.UNSET
     also_averaged: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
+    rested: tuple[Decision, ...] | msgspec.UnsetType = msgspec.UNSET
+    in_phase_from: int | msgspec.UnsetType = msgspec.UNSET
 
     @staticmethod
     def of(plan: Plan, rounds: range | None = None) -> PlanContent:
@@ -775,6 +795,8 @@ class PlanContent(msgspec.Struct):
             speeds=_speeds_for(plan, rounds) if plan.speeds else msgspec.UNSET,
             average_every=plan.average_every or msgspec.UNSET,
             also_averaged=plan.also_averaged or msgspec.UNSET,
+            rested=plan.decided if plan.decided and plan.is_known_ahead else msgspec.UNSET,
+            in_phase_from=plan.in_phase_from or msgspec.UNSET,
         )
 
     def to_plan(self, algorithm: Algorithm | None = None) -> Plan:
@@ -797,7 +819,8 @@ class PlanContent(msgspec.Struct):
             topology = topologies.from_spec(self.topology, schedule.num_slots)
         algorithm = algorithm or get_algorithm(self.algorithm, self.options)
         live = [(first, tuple(_complement(nodes, self.num_nodes))) for first, nodes in self.lost]
-        decided = () if self.decided is msgspec.UNSET else self.decided
+        listed = self.rested if self.decided is msgspec.UNSET else self.decided
+        decided = () if listed is msgspec.UNSET else listed
         for decision in decided:
             decision.check(self.num_nodes, schedule.num_slots)
         return Plan(
@@ -814,6 +837,7 @@ class PlanContent(msgspec.Struct):
             speeds={} if self.speeds is msgspec.UNSET else self.speeds,
             average_every=None if self.average_every is msgspec.UNSET else self.average_every,
             also_averaged=() if self.also_averaged is msgspec.UNSET else self.also_averaged,
+            in_phase_from=None if self.in_phase_from is msgspec.UNSET else self.in_phase_from,
         )
 
     def _chosen(self, turns: Turns) -> Chosen:
@@ -833,6 +857,28 @@ def _complement(nodes: Collection[int], num_nodes: int) -> list[int]:
 def holders(plan: Plan, round: int) -> dict[int, int]:
     """Return node -> slot for the nodes that are active in ``round``."""
     return {node: slot for slot, node in enumerate(plan.active(round)) if node != VACANT}
+
+
+def further_away(plan: Plan, slot: int, round: int) -> Iterator[int]:
+    """Yield the live nodes of Gossip outside the row of ``slot``, the nearest first.
+
+    Only nodes whose models reach the slot in the course of the run: others train another model.
+    """
+    topology = plan.topology
+    if not isinstance(plan.schedule, AllActive):
+        return
+    asked = {source.slot for source in plan.row(slot, round)}
+    active = plan.active(round)
+    phases = range(1, min(topology.period or NEAR_PHASES, NEAR_PHASES) + 1)
+    seen, queue = {slot}, deque([slot])
+    while queue and len(seen) < plan.num_slots:
+        reader = queue.popleft()
+        sources = {other for phase in phases for other in topology.weights(reader, phase)}
+        for other in sorted(sources - seen):
+            seen.add(other)
+            queue.append(other)
+            if other not in asked and active[other] != VACANT:
+                yield other
 
 
 def auto_period(num_rounds: int) -> int:

@@ -35,6 +35,7 @@ class Round:
 
         A weight for a slot without a holder goes to the own slot. Such a slot loses its model.
         It continues from the others in its weights, or else from its planned neighbours.
+        The planned weights are fitted to the slots that have a holder, so that these count alike.
     """
 
     active: Sequence[int]

@@ -419,7 +419,13 @@ class Decentralized(SegmentStrategy):
                 "neighbours. From now on they get them by name; start a new run to redo its rounds."
             )
             log(WARNING, text, plan.topology.spec)
-        return replace(plan, live=earlier.live, decided=earlier.decided, speeds=earlier.speeds)
+        return replace(
+            plan,
+            live=earlier.live,
+            decided=earlier.decided,
+            speeds=earlier.speeds,
+            in_phase_from=earlier.in_phase_from,
+        )
 
     def _compare(self, run: TrainingRun, arguments: StartArguments) -> None:
         """Let each node train alone after the run, if the option ``compare`` asks for it."""

@@ -7,9 +7,6 @@ fetched, the node's own last model, and the initial arrays.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterator
-
 from msgspec import Struct
 
 from ...server_free.arrays.models import Model
@@ -17,9 +14,8 @@ from ...server_free.errors import PeerError
 from ...server_free.messages import FROM_SCRATCH, NO_ANSWER, Arrived, MissingModel, Replacement
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId
-from ...server_free.plans import VACANT, Plan, Source
+from ...server_free.plans import Plan, Source, further_away
 from ...server_free.schedules import AllActive
-from ...server_free.topologies.live import NEAR_PHASES
 from .averaging import Mixed
 from .fetcher import Fetcher, initial_arrays, without_waiting
 from .notes import NOTHING_HEARD, Heard
@@ -118,7 +114,7 @@ class Fallback(Struct, frozen=True):
         # Neighbours that return together have only old models, while the run has gone on.
         # They do so between two segments, when the others have published the round and keep it.
         num_timeouts = 0
-        for other in self._further_away(slot, round):
+        for other in () if self.arrived else further_away(self.plan, slot, round):
             id = ModelId(round, other, other)
             answer = self.fetcher.fetch(id, without_waiting(self.timeouts))
             heard |= heard_in(answer)
@@ -132,6 +128,8 @@ class Fallback(Struct, frozen=True):
             if self.arrived.fallback is None:
                 return initial_arrays(self.link, self.timeouts), Replacement(FROM_SCRATCH), heard
             holders = (self.arrived.fallback,)
+            if isinstance(self.plan.schedule, AllActive):  # the model may be of another slot
+                _, slot = self.arrived.fallback
         for earlier, holder in holders:
             # An idle node notices an absence ahead of its turn, when this model may still be due.
             may_be_due = self.plan.has_idle_nodes and earlier >= self.link.context.first > 0
@@ -155,27 +153,6 @@ class Fallback(Struct, frozen=True):
             )
         first = initial_arrays(self.link, without_waiting(self.timeouts))
         return first, Replacement(FROM_SCRATCH), heard
-
-    def _further_away(self, slot: int, round: int) -> Iterator[int]:
-        """Yield the live nodes of Gossip outside the row of ``slot``, the nearest first.
-
-        Only nodes whose models reach the slot in the course of the run: others train another model.
-        """
-        plan, topology = self.plan, self.plan.topology
-        if self.arrived or not isinstance(plan.schedule, AllActive):
-            return
-        asked = {source.slot for source in plan.row(slot, round)}
-        active = plan.active(round)
-        phases = range(1, min(topology.period or NEAR_PHASES, NEAR_PHASES) + 1)
-        seen, queue = {slot}, deque([slot])
-        while queue and len(seen) < plan.num_slots:
-            reader = queue.popleft()
-            sources = {other for phase in phases for other in topology.weights(reader, phase)}
-            for other in sorted(sources - seen):
-                seen.add(other)
-                queue.append(other)
-                if other not in asked and active[other] != VACANT:
-                    yield other
 
     def _own_last_model(self, round: int) -> ValidModel | Missing | None:
         """Ask the own peer for this node's last model; if that is gone, so are the older ones."""

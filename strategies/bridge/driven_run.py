@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -23,6 +23,7 @@ from ..control.grid import Hooks, intercepting
 from ..loop.segments import SegmentLoop
 from ..loop.stop_requests import stop_requests
 from ..loop.training_run import TrainingRun
+from ..planning.resting import refilled
 from ..results import GossipResult
 from ..values.outcome import MetricChange, ProgressChange
 from .arrays.deferred import content_in
@@ -55,6 +56,8 @@ class DrivenRun:
     """The round of the checkpoint, if its evaluation is part of the next segment."""
     _offered: list[int] | None = None
     """The latest answer of :meth:`node_ids`."""
+    _refills: set[int] = field(default_factory=set)
+    """The nodes that :meth:`drawn` has drawn among allowed ones."""
     _secure: dict[bool, Sampling] = field(default_factory=dict)
     """By whether it is for evaluations; only for the steps whose results are secure sums."""
 
@@ -279,24 +282,31 @@ class DrivenRun:
         self._offered = run.runtime.time.offered(offered + away[: max(0, wanted - len(offered))])
         return list(self._offered)
 
-    def drawn(self, round: int, count: int, evaluating: bool) -> list[int] | None:
-        """Return the nodes that a seed draws instead of ``count`` that Flower's code has drawn."""
+    def drawn(
+        self, round: int, count: int, evaluating: bool, allowed: Collection[int] | None = None
+    ) -> list[int] | None:
+        """Return the nodes that a seed draws instead of ``count`` that Flower's code has drawn.
+
+        A plan draws among the ``allowed`` node ids, if these are given.
+        """
         run, plan = self.run, self.run.state.plan
+        active = () if evaluating else plan.active(round)
         if self.strategy.imposes_nodes and not evaluating:
-            self._warn_of_sample(count, sum(node != VACANT for node in plan.active(round)))
+            if allowed is not None:
+                active = refilled(plan, round, set(map(run.roster.node_of, allowed)))
+                self._refills.update(active)
+            self._warn_of_sample(count, sum(node != VACANT for node in active))
         if secure := self._secure.get(evaluating):
             return secure.drawn(round, self._offered or ())
         if evaluating:
             return None
-        if self.strategy.imposes_nodes or isinstance(plan.schedule, Teleport):
-            active = plan.active(round)
-        elif self.strategy.is_seeded and 0 < count < plan.num_nodes:
+        if not (self.strategy.imposes_nodes or isinstance(plan.schedule, Teleport)):
+            if not (self.strategy.is_seeded and 0 < count < plan.num_nodes):
+                return None
             schedule = Teleport(plan.num_nodes, count, run.spec.settings.seed)
             live = plan.live_in(round) or range(plan.num_nodes)
             node_ids = run.runtime.time.offered([run.roster.members[node].node_id for node in live])
             active = schedule.active(round, tuple(map(run.roster.node_of, node_ids)))
-        else:
-            return None
         return [run.roster.members[node].node_id for node in active if node != VACANT]
 
     def _warn_of_sample(self, count: int, active: int) -> None:
@@ -318,7 +328,21 @@ class DrivenRun:
         self.strategy.check_round(self.refusals, round)
         if secure := self._secure.get(False):
             secure.check(round, sent, self._offered)
+        if round == 1 and self.strategy.imposes_nodes:
+            self._check_choice({self.run.roster.node_of(one.node_id) for one in sent})
         return self.rounds.train(round, sent, timeout_s)
+
+    def _check_choice(self, nodes: set[int]) -> None:
+        """Stop a strategy that leaves the plan no nodes to draw from, before any training."""
+        plan = self.run.state.plan
+        idle = (nodes & self.run.roster.live).difference(plan.active(1), self._refills)
+        is_drawn = isinstance(plan.schedule, Teleport) and plan.has_idle_nodes
+        if is_drawn and idle and len(nodes) <= plan.num_slots:
+            remedy = (
+                f"{self.strategy.label} draws the nodes itself. Move your rule to configure_round "
+                "of a subclass (docs/own-rules.md), or use serverless(strategy) in its place."
+            )
+            self.refusals.refuse("chooses idle nodes", 1, remedy)
 
     def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Return the replies to the messages of an evaluation after the current round."""

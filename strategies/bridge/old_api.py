@@ -440,15 +440,18 @@ class _Run:
             return nullcontext()
 
         def sample(num_clients: int, min_num_clients: object = None, criterion: Any = None) -> Any:
-            active = self._proxies(round, num_clients, evaluating=False) or []
-            return [proxy for proxy in active if criterion is None or criterion.select(proxy)]
+            return self._proxies(round, num_clients, evaluating=False, criterion=criterion) or []
 
         return patch.object(manager, "sample", sample)
 
-    def _proxies(self, round: int, count: int, evaluating: bool) -> list[Any] | None:
+    def _proxies(
+        self, round: int, count: int, evaluating: bool, criterion: Any = None
+    ) -> list[Any] | None:
         """Return the clients that replace a sample of ``count``, if any do."""
         proxies = {one.node_id: one for one in self.server.client_manager().all().values()}
-        node_ids = self.driven.drawn(round, count, evaluating)
+        if criterion is not None:
+            proxies = {id: proxy for id, proxy in proxies.items() if criterion.select(proxy)}
+        node_ids = self.driven.drawn(round, count, evaluating, allowed=proxies)
         return None if node_ids is None else [proxies[id] for id in node_ids if id in proxies]
 
     def _drawn(

@@ -21,7 +21,7 @@ from ...server_free.arrays.weighting import EQUAL
 from ...server_free.errors import PeerError
 from ...server_free.flower_internals import metrics_of
 from ...server_free.messages import ReplyForm
-from ...server_free.plans import VACANT, Plan, holders, with_turn
+from ...server_free.plans import Plan, holders, with_turn
 from ...server_free.schedules import AllActive, Chosen
 from ...server_free.support.logs import log, warn_once
 from ..loop.evaluating import Evaluated, add_evaluation, evaluate_at_nodes, evaluation_order
@@ -31,6 +31,7 @@ from ..loop.segments import SegmentLoop
 from ..loop.start_arguments import StartArguments
 from ..loop.training_run import TrainingRun
 from ..planning.mean_model import may_evaluate_mean
+from ..planning.resting import refilled
 from ..values.order import Policy, UserRecords
 from ..values.outcome import ProgressChange
 from .arrays.deferred import content_in, deferred, has_numbers_of, is_unread, record_of
@@ -296,15 +297,10 @@ class PlannedRounds(Rounds):
         return {node: one for node, one in by_node.items() if node >= 0}
 
     def _idle(self, round: int, written: Mapping[int, Sent]) -> set[int]:
-        """Return the ids of the idle nodes if the strategy writes to them and to all active ones.
-
-        Any other choice of its own would let only the overlap train, so that stops the run.
-        """
+        """Return the ids of the nodes that the strategy writes to, but that get no slot."""
         if not self._strategy.imposes_nodes:
             return set()
-        active = set(self._run.state.plan.active(round))
-        if not written.keys() >= active & self._run.roster.live:
-            return set()
+        active = set(refilled(self._run.state.plan, round, written.keys()))
         return {one.node_id for node, one in written.items() if node not in active}
 
     def _choose(self, round: int, written: Mapping[int, Sent]) -> None:
@@ -328,9 +324,12 @@ class PlannedRounds(Rounds):
                 warn_once(self._warned, "slots", text, *details)
             run.apply(ProgressChange(plan=with_turn(plan, round, nodes[: plan.num_slots])))
         elif plan.has_idle_nodes:
-            if self._policy.by_round and not written.keys() <= set(plan.active(round)) - {VACANT}:
-                deed = "replaces nodes that Flower's code has sampled by others"
-                self._means.refuse("chooses idle nodes" if self._strategy.imposes_nodes else deed)
+            active = holders(plan, round).keys()
+            if not self._strategy.imposes_nodes:
+                if self._policy.by_round and not written.keys() <= active:
+                    self._means.refuse("replaces nodes that Flower's code has sampled by others")
+            elif not written.keys() >= active & run.roster.live:
+                self._policy = self._policy.round_by_round()
         elif len(written) < plan.num_nodes:
             self._policy = self._policy.round_by_round()
 

@@ -365,6 +365,8 @@ def _content(plan: Plan, first: int, last: int) -> PlanContent:
     if not plan.decided:
         return content
     decided = (one if one.round >= first - 2 else replace(one, rows=()) for one in plan.decided)
+    if plan.is_known_ahead:
+        return replace(content, rested=tuple(decided))
     return replace(content, decided=tuple(decided))
 
 

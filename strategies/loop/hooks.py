@@ -1,7 +1,8 @@
 """Calls the ``configure_train`` and ``configure_evaluate`` of a subclass, as Flower's loop does.
 
 Each is called once per round, and may change the config, edit the messages, leave some out or write
-its own. The plan still decides who is active: only the records are taken from the messages.
+its own. Only the records are taken from the messages. An active node without one rests; see
+:mod:`..planning.resting`.
 
 ``configure_train`` is called before each round, which costs a round trip on real machines, or a
 Flower message if the ServerApp cannot call the peers. ``configure_evaluate`` is called for each
@@ -9,7 +10,7 @@ round, but ``super()`` returns messages only every ``evaluate_every`` rounds; ea
 costs a further order. Both can add records, and the metrics of the previous round are there by
 then. These things differ from FedAvg:
 
-- They cannot change the model, name an action, or ask a node that is not active. The log warns.
+- They cannot change the model, name an action, or add a slot. The log warns.
 - ``arrays`` is not the current model. It is the initial one until the last round has been trained,
   or with ``evaluate_fn`` the model of the latest evaluation.
 - They are not called for the rounds before a resumed checkpoint, or for the training of

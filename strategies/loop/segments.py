@@ -22,6 +22,7 @@ from ..nodes.messenger import Answers
 from ..planning.cutting import next_cutting
 from ..planning.initial_model import is_needed_after
 from ..planning.mean_model import held_slots, is_shared
+from ..planning.resting import with_only
 from ..records.provenance import Provenance
 from ..results import METRICS
 from ..values.order import Policy, SegmentOrder, UserRecords
@@ -53,10 +54,6 @@ from .training_run import TrainingRun, ignore, never
 _WITHOUT_ABSENT = (
     "Your schedule goes on without the absent nodes. If it names no other in a round, a live node "
     "takes slot 0. result.plan has the nodes that were active."
-)
-_UNMIXED = (
-    "The mixer has failed at all nodes in round %d. After each such round no model arrives, so the "
-    "nodes train without mixing. Correct the mixer, and repeat the run."
 )
 
 Configure = Callable[[SegmentOrder], UserRecords]
@@ -113,7 +110,7 @@ class SegmentLoop:
     policy: Policy
     """That of the current segment."""
     evaluate: Evaluate
-    """Called here only if the run ends early."""
+    """Called here only if the run ends early, or if nodes rest that were to evaluate."""
     is_stop_requested: Callable[[], bool]
     save_models: Callable[[], None] = lambda: None
     """Called before a real or simulated wait for the strategy's minimum of nodes."""
@@ -198,9 +195,10 @@ class SegmentLoop:
         unfinished = run.checkpointer.unfinished
         if unfinished and not policy.by_round:  # its length came from a measured time
             order = unfinished.with_all()
-        order = structs.replace(order, from_stored=can_start_from_stored(run))
         records = configure(order)  # what the user's code writes for each node
-        order = order.only(records.by_node)
+        if records.by_node is not None:
+            order = self._plan_around(order, set(records.by_node)).only(records.by_node)
+        order = structs.replace(order, from_stored=can_start_from_stored(run))
         metrics = SegmentMetrics(self.strategy, run, order)
         answers = self.carry_out(order, records, partial(self._add_rounds, metrics))
         add_training(self.strategy, run, order.first, answers)
@@ -211,6 +209,26 @@ class SegmentLoop:
         self.end_training()
         self.check_exchange()
         return evaluations
+
+    def _plan_around(self, order: SegmentOrder, written: set[int]) -> SegmentOrder:
+        """Return the order for a round in which only the nodes with ``written`` messages train."""
+        run, before = self.run, self.run.state.plan
+        # The user's code was not asked about nodes that fail or go offline in this round.
+        unasked = set(before.active(order.first)) - (order.tasks.keys() & run.roster.live)
+        plan = before
+        if run.spec.has_common_model:
+            plan = with_only(before, order.first, written | unasked)
+        if plan is not before:
+            if order.evaluated:  # a resting node gets no order with which it could evaluate
+                mix_again(run, with_mean=False)
+                self.evaluate(replace(self.policy, waits_for_metrics=True))
+            run.apply(ProgressChange(plan=plan))
+        run.apply(*run.runtime.time.follow(plan, order.first))
+        if plan is before:
+            return order
+        return run.planner.next_order(
+            run.spec, run.state, replace(self.policy, waits_for_metrics=True)
+        )
 
     def carry_out(
         self,
@@ -319,7 +337,7 @@ class SegmentLoop:
         if not retries.has_trained:
             _check_travelling(run, answers)
         if state.plan.mixer:
-            _check_mixer(run, answers, self._warned)
+            _check_mixer(run, answers)
         run.apply(NodeChange(failing=retries.add_segment(state.plan, state.failing, answers)))
         run.apply(self._provenance.add_segment(run.spec, state, order.first, answers))
 
@@ -483,8 +501,8 @@ def check_resumed(run: TrainingRun, answers: Answers, readers: Collection[int]) 
     )
 
 
-def _check_mixer(run: TrainingRun, answers: Answers, warned: set[str]) -> None:
-    """Warn of a round that the mixer has failed at all nodes; raise if it was its first call."""
+def _check_mixer(run: TrainingRun, answers: Answers) -> None:
+    """Raise ``NoNodesLeft`` if the first call of the mixer has failed at all nodes."""
     reports = [one.report for one in answers.reports.values()]
     failures = [failure for report in reports for failure in report.failed_rounds.items()]
     failed = {round for round, reason in failures if reason.startswith(MIXER_FAILED)}
@@ -492,8 +510,6 @@ def _check_mixer(run: TrainingRun, answers: Answers, warned: set[str]) -> None:
     if 2 in failed:
         run.checkpointer.abandon_order()
         run.roster.give_up(by_first_failure=True)
-    if failed:
-        warn_once(warned, _UNMIXED, _UNMIXED, min(failed))
 
 
 def _check_travelling(run: TrainingRun, answers: Answers) -> None:

@@ -7,14 +7,13 @@ the strategy are those from before that call. If the answer is the same, the sit
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from logging import WARNING
 from math import isclose
-from types import MappingProxyType
 
 from ...server_free.arrays.weighting import EXAMPLES
-from ...server_free.decisions import Decision, checked_row, over_held
+from ...server_free.decisions import Decision, checked_row
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import metrics_of
 from ...server_free.plans import VACANT, Plan
@@ -26,6 +25,7 @@ from ...server_free.topologies.base import Weights
 from ...server_free.topologies.explicit import connected_parts
 from ..nodes.messenger import Answers
 from ..planning.mean_model import is_shared
+from ..planning.resting import PlannedWeights, own_rows, rows_around
 from ..values.outcome import NodeChange
 from .training_run import TrainingRun
 
@@ -45,29 +45,6 @@ _GROUPS = (
 )
 
 
-class _PlannedWeights(Mapping[int, Mapping[int, float]]):
-    """The read-only rows of a round. Each is made when it is read, since W can be huge."""
-
-    def __init__(self, plan: Plan, round: int) -> None:
-        self._plan = plan
-        self._round = round
-
-    def __getitem__(self, slot: int) -> Mapping[int, float]:
-        if as_int(slot) not in range(len(self)):
-            raise KeyError(slot)
-        row = self._plan.row(slot, self._round)
-        return MappingProxyType({one.slot: one.weight for one in row if one.weight})
-
-    def __iter__(self) -> Iterator[int]:
-        return iter(range(len(self)))
-
-    def __len__(self) -> int:
-        return self._plan.num_slots
-
-    def __repr__(self) -> str:
-        return repr({slot: dict(row) for slot, row in self.items()})
-
-
 @dataclass(slots=True)
 class Steering:
     """The calls of ``configure`` in one run."""
@@ -75,13 +52,14 @@ class Steering:
     run: TrainingRun
     configure: ConfigureRound
     _warned: set[str] = field(default_factory=set)
+    _has_written: bool = False  # weights of its own
 
     def next_plan(self) -> Plan:
         """Return the plan with the next round as the user wants it, or raise ``PlanError``."""
         plan, round = self.run.state.plan, self.run.state.last + 1
         live = plan.live_in(round)
         nodes = range(plan.num_nodes) if live is None else live
-        planned = Round(plan.active(round), _PlannedWeights(plan, round))
+        planned = Round(plan.active(round), PlannedWeights(plan, round))
         given = self.configure(round, planned, {node: self._status(node) for node in nodes})
         where = f"configure_round in round {round}"
         if not isinstance(given, Round):
@@ -93,8 +71,9 @@ class Steering:
             return plan
         active = checked_active(given.active, plan.num_nodes, plan.num_slots, where)
         _check_nodes(active, set(nodes), isinstance(plan.schedule, AllActive), where)
-        rows = _rows(given.weights, planned, active, where)
-        if given.weights is not planned.weights:
+        rows = _rows(plan, round, Round(active, given.weights), planned, where)
+        if rows and given.weights != planned.weights:
+            self._has_written = True
             self._warn_of_resting(Round(active, given.weights), planned, round)
         if rows:
             self._check_shares(rows, active, round, where)
@@ -126,6 +105,9 @@ class Steering:
         """Warn if the final mean joins groups that the second half of the run has kept apart."""
         plan, last = self.run.state.plan, self.run.state.last
         late = [one for one in plan.decided if one.rows and last // 2 < one.round <= last]
+        # Few rounds of a sparse topology leave groups by themselves.
+        if not self._has_written:
+            return
         if len(late) < last - last // 2 or not (late and is_shared(self.run.spec, plan)):
             return
         edges = {(slot, to) for one in late for slot, row in enumerate(one.rows) for to in row}
@@ -185,10 +167,9 @@ def _check_nodes(active: Sequence[int], live: set[int], is_gossip: bool, where: 
             )
 
 
-def _rows(
-    weights: object, planned: Round, active: Sequence[int], where: str
-) -> tuple[Weights, ...]:
+def _rows(plan: Plan, round: int, wanted: Round, planned: Round, where: str) -> tuple[Weights, ...]:
     """Return the rows that the nodes apply, or none if they are the planned ones."""
+    active, weights = wanted.active, wanted.weights
     slots = range(len(active))
     has_same_slots = all((active[s] == VACANT) == (planned.active[s] == VACANT) for s in slots)
     if weights is planned.weights and has_same_slots:
@@ -206,12 +187,15 @@ def _rows(
         for slot in slots
         if active[slot] != VACANT or weights.get(slot)
     }
-    rows = over_held(given, planned.weights, active)
+    if not has_same_slots and weights == planned.weights:
+        rows = rows_around(plan, round, active)
+    else:
+        rows = own_rows(plan, round, given, active)
     for slot in slots:
         if not rows[slot] and planned.weights[slot]:
             raise PlanError(
-                f"{where}: slot {slot} has no holder, and no neighbour that trains, so its model "
-                "would be lost. Give it weights for slots that have a holder."
+                f"{where}: slot {slot} has no holder, and no path to a slot that has one, so its "
+                "model would be lost. Give it weights for slots that have a holder."
             )
     is_planned = has_same_slots and all(rows[slot] == planned.weights[slot] for slot in slots)
     return () if is_planned else rows

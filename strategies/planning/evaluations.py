@@ -78,6 +78,8 @@ class Evaluators:
             return {node: slot for slot, node in enumerate(plan.active(round + 1))}
         slots = slots or range(plan.num_slots)
         active = plan.active(round)
+        if plan.is_known_ahead and not plan._averages(round):
+            active = plan._scheduled(round)  # a resting node has the mean of its neighbours
         held = [slot for slot in slots if active[slot] != VACANT] or slots
         wanted = {node: slots[node % len(slots)] for node in self.roster.live}
         if self.settings.secure:  # all slots have the same model, so a holder need not fetch one
@@ -269,7 +271,7 @@ class IdleNodes:
         return added
 
     def _last_turns(self, plan: Plan, round: int) -> Mapping[int, int]:
-        key = (round, plan.live)
+        key = (round, plan.live, len(plan.decided))
         if self._cached[0] != key:
             turns = plan.last_turns(round, self.every)
             sampled = self.evaluators.sample_of(turns, round)

@@ -8,8 +8,9 @@ from msgspec.structs import replace
 
 from ...server_free.algorithms import DSGD, Momentum
 from ...server_free.compression.codec import NONE
+from ...server_free.decisions import held_in
 from ...server_free.messages import MeanTeam
-from ...server_free.plans import VACANT, Plan
+from ...server_free.plans import Plan
 from ...server_free.schedules import AllActive, Teleport
 from ...server_free.topologies import num_parts
 from ..settings import Settings
@@ -66,7 +67,7 @@ def is_common(plan: Plan, round: int, in_parts: bool) -> bool:
 
 def held_slots(plan: Plan, round: int) -> list[int]:
     """Return the slots that have a holder in ``round``."""
-    return [slot for slot, node in enumerate(plan.active(round)) if node != VACANT]
+    return held_in(plan.active(round))
 
 
 def spread(slots: Iterable[int], settings: Settings, is_online: Callable[[int], bool]) -> list[int]:

@@ -28,7 +28,7 @@ class Timekeeper:
         return nodes
 
     def follow(self, plan: Plan, round: int) -> Outcome:
-        """Take note that ``configure_round`` has decided on a round; return what that changes."""
+        """Take note that the user's code has decided on a round; return what that changes."""
         return []
 
     def working(self, first: int, active: set[int]) -> Collection[int]:

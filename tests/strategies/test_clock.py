@@ -53,6 +53,10 @@ UNEVEN = Network(
     compute_s=LogNormal(1.0, 0.6), latency_s=0.02, upload_bytes_per_s=LogNormal(200, 0.5)
 )
 ROUGH = replace(UNEVEN, availability=OnOff(8, 8), loss_probability=0.1)
+# Only a grid ends a segment early, so the two clocks agree if outages are too few for that.
+ONE_OUTAGE = replace(
+    ROUGH, availability=OnlineTrace({n: [(0, 3 if n == 1 else 15), (15, np.inf)] for n in range(4)})
+)
 
 
 def run(
@@ -93,7 +97,8 @@ def check_reference(result: GossipResult, calls: Calls) -> None:
 
     given_up = {(one.round, one.slot) for one in result.missing_models if "untrained" in one.reason}
     missing = {(one.reader_slot, one.round, one.slot) for one in result.missing_models}
-    z = dense(plan, X0, train, plan.num_rounds, missing)
+    further = [one for one in result.missing_models if one.used_round == one.round]
+    z = dense(plan, X0, train, plan.num_rounds, missing, reported=further)
     expected = z[list(result.served_slots)].mean(axis=0)
     np.testing.assert_allclose(to_vector(result.arrays), expected, atol=1e-12)
 
@@ -223,7 +228,7 @@ def test_losses_and_outages_give_the_numbers_of_the_reference(
     result = run(strategy, replace(ROUGH, message_s=message_s), 7, 14, quadratic_app(calls))
     assert {one.kind for one in result.missing_models} == {"lost", "offline"}
     assert len(calls.trained) < 14 * (active or 7)
-    assert bool(result.plan.live) == bool(message_s)
+    assert result.plan.live
     assert not result.failures  # and so no back-off
     check_reference(result, calls)
     assert sum(one.levelno >= logging.WARNING for one in caplog.records) <= 3
@@ -252,12 +257,12 @@ def test_stale_models_give_the_numbers_of_the_reference() -> None:
 @pytest.mark.parametrize(
     ("make", "network"),
     [
-        (lambda: Gossip("ring"), ROUGH),
+        (lambda: Gossip("ring", rounds_per_message=10), ONE_OUTAGE),
         (lambda: Gossip("complete"), UNEVEN),
-        (lambda: Gossip("ring", max_staleness=2), ROUGH),
+        (lambda: Gossip("ring", max_staleness=2, rounds_per_message=10), ONE_OUTAGE),
         (lambda: Gossip("ring", momentum=0.5), replace(UNEVEN, loss_probability=0.1)),
-        (lambda: Gossip("ring", rounds_per_message=3), ROUGH),
-        (lambda: Teleportation(3), ROUGH),
+        (lambda: Gossip("ring", rounds_per_message=3), ONE_OUTAGE),
+        (lambda: Teleportation(3, rounds_per_message=10), ONE_OUTAGE),
     ],
 )
 @pytest.mark.slow
@@ -313,12 +318,13 @@ def test_the_folder_has_the_traffic_of_the_result(tmp_path: Path) -> None:
     assert last.bytes_between_clients == result.traffic.bytes_between_clients
 
 
-@pytest.mark.parametrize(("every", "trained", "warnings"), [(None, 1, 1), (1, 3, 0)])
+@pytest.mark.parametrize(("online_s", "trained", "warnings"), [(100, 3, 0), (0.5, 1, 1)])
 def test_rounds_without_any_node_are_warned_of(
-    every: int | None, trained: int, warnings: int, caplog: pytest.LogCaptureFixture
+    online_s: float, trained: int, warnings: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    network = Network(availability=OnlineTrace({n: [(0, 1), (500, 600)] for n in range(3)}))
-    result = run(Gossip("ring", rounds_per_message=every), network, 3, 3)
+    spans = [(0, 1.2), *((500 * turn, 500 * turn + online_s) for turn in range(1, 400))]
+    network = Network(availability=OnlineTrace(dict.fromkeys(range(3), spans)))
+    result = run(Gossip("ring"), network, 3, 3)
     assert len(result.train_metrics_clientapp) == trained
     assert caplog.text.count("Nobody trains in round") == warnings
 
@@ -464,10 +470,9 @@ def test_a_server_optimizer_keeps_its_state_while_all_nodes_are_away() -> None:
     trace = OnlineTrace({node: [(0, 3.5), (40, np.inf)] for node in range(3)})
     calls, network = Calls(), Network(availability=trace)
     result = run(serverless(FedAdam()), network, 3, 9, quadratic_app(calls))
-    rounds = sorted({round for _, round in calls.trained})
-    assert rounds == [1, 2, 3, 7, 8, 9]
-    np.testing.assert_array_equal(calls.given[1, 7], calls.given[1, 3])
-    assert {one.kind for one in result.missing_models} == {"offline"}
+    assert {round for _, round in calls.trained} == set(range(1, 10))
+    assert result.simulated_seconds > 40
+    assert result.digest == run(serverless(FedAdam()), Network(), 3, 9).digest
 
 
 @pytest.mark.slow

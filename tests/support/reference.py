@@ -426,7 +426,8 @@ def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
     """Return the weights that the round applies, (k, k). A row is 0 if none of its models arrived.
 
     If some slots have no holder, the others use the same topology for their number, from its
-    first round on. If it does not exist for this number, a strongly connected directed graph is
+    first round on, or with ``in_phase_from`` in the run's phase.
+    If it does not exist for this number, a strongly connected directed graph is
     scaled anew. Otherwise the models of the vacant slots count as missing. The weight of a missing
     model goes to the reader's own slot. If the own model is missing too, the other weights are
     divided by their sum. Nodes that join later are no part of the topology. Each starts from its
@@ -440,7 +441,8 @@ def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
     size, spec = plan.num_slots - len(later), plan.topology.spec
     topology = from_spec(spec, size) if later else plan.topology
     w = np.zeros((plan.num_slots, plan.num_slots))
-    w[:size, :size] = _over_live(topology, live[:size], round, begins)
+    in_phase = plan.in_phase_from is not None and begins >= plan.in_phase_from
+    w[:size, :size] = _over_live(topology, live[:size], round, 1 if in_phase else begins)
     if (decision := plan._decision(round)) and decision.rows:
         w = decision.topology.matrix(1)
     for slot in np.flatnonzero(~w[:size, live].any(axis=1)):

@@ -171,7 +171,7 @@ class AppTimeline(Timeline):
     the update in a sum. If it ``measures``, each segment adds to the speeds of the plan.
 
     If the link or ``message_s`` is given, the reports and the next order travel between two
-    ``segments``, and the ServerApp follows the nodes as they come and go:
+    ``segments``. If it replans, the ServerApp follows the nodes as they come and go:
 
     - A segment begins once ``least_nodes`` are online.
     - It ends early if fewer of its nodes are left, or if those that are left are at most half of
@@ -210,9 +210,8 @@ class AppTimeline(Timeline):
         self.began_s = 0.0  # of the latest segment
         self.waits = Waits()
         self._replans = replans and network.availability is not None
-        self._waits = self._replans and network.has_server
         self._candidates = plan.live_in(plan.num_rounds) or self._candidates
-        self._least_nodes = min(least_nodes, len(self._candidates)) if self._waits else 1
+        self._least_nodes = min(least_nodes, len(self._candidates)) if self._replans else 1
         self._costs, self._segments = costs, segments
         self._segment = Segment(0)
         self._pause: Pause | None = None
@@ -310,7 +309,7 @@ class AppTimeline(Timeline):
 
     def collectable(self, step: Step) -> Step:
         """Return the last exchange without the nodes that have gone offline by its end."""
-        if not self._waits:
+        if not self._replans:
             return step
         nodes = np.array([node for node in step.active if node != VACANT], np.int64)
         offline = set(nodes[~self.network.online(nodes, step.mixed_s)[0]].tolist())
@@ -373,7 +372,7 @@ class AppTimeline(Timeline):
     def _is_outdated(self, before: Step) -> bool:
         """Return whether too many nodes have come or gone for a segment to go on after a round."""
         round = before.round + 1
-        if not self._waits or round > min(self._last, self._plan.num_rounds):
+        if not self._replans or round > min(self._last, self._plan.num_rounds):
             return False
         online, live = self._presence.at(before.seconds), self._planned
         staying, num_online, num_live = map(np.count_nonzero, (online & live, online, live))
@@ -384,7 +383,7 @@ class AppTimeline(Timeline):
 
     def _must_repeat(self, step: Step) -> bool:
         """Return whether a round has left no model that anyone can fetch, and can be repeated."""
-        if not self._waits:
+        if not self._replans:
             return False
         trainers = [node for node in step.active if node != VACANT]
         if step.round > self._plan.num_rounds:
@@ -484,7 +483,7 @@ class AppTimeline(Timeline):
             return first
         self._plan = with_speeds(self._plan, self._first, first - 1, self._timed)
         self._timed, self._missed_rounds = {}, 0.0
-        if self._waits:
+        if self._replans:
             live = self._plan.live_in(first) or range(self._plan.num_nodes)
             self._planned = np.isin(self._presence.nodes, live)
         self._first, last = first, self._segment.last

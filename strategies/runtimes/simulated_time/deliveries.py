@@ -16,7 +16,7 @@ from ....server_free.messages import (
     replaced_by,
 )
 from ....server_free.peers.types import Kind, ModelId
-from ....server_free.plans import VACANT, Plan, Source
+from ....server_free.plans import VACANT, Plan, Source, further_away
 from ....server_free.simulation.network.timeline import Step
 from ...values.outcome import MixingChange, Outcome
 
@@ -66,9 +66,18 @@ class Deliveries:
             missing, older = self._missing_in_complete(reader), dict[int, int]()
         else:
             missing, older = self._gaps_in(row, reader)
-        own = self.before.get(reader) if len(missing) == len(row) else None
+        own = self._fallback(reader) if len(missing) == len(row) else None
         fallback = (own.round, own.node) if own else None
         return Arrived(round, missing, older, fallback) if missing or older or own else None
+
+    def _fallback(self, reader: int) -> ModelId | None:
+        """Return the model from which a slot continues if none of its row arrives."""
+        round = self.step.round - 1
+        if self.plan.active(round)[reader] == VACANT:  # its own one is from before its absence
+            for slot in further_away(self.plan, reader, round):
+                if self._is_trained(slot) and self.is_online(slot):
+                    return self.trained[slot]
+        return self.before.get(reader)
 
     def old_models(self) -> frozenset[ModelId]:
         """Return the models of earlier rounds that this exchange, or a later one, may read."""
@@ -162,8 +171,8 @@ class Deliveries:
     def _replacement(self, reader: int, arrived: Arrived, is_weighted: bool) -> Replacement:
         """Return the replacement as a client reports it."""
         plan, round = self.plan, arrived.round
-        if own := arrived.fallback:
-            return Replacement.trained(round=own[0], slot=reader, node=own[1])
+        if arrived.fallback and (used := self._fallback(reader)):
+            return Replacement.trained(used.round, used.slot, used.node)
         if len(arrived.missing) == len(plan.row(reader, round)):
             return Replacement(FROM_SCRATCH)
         has_own = reader not in arrived.missing and plan.active(round)[reader] != VACANT

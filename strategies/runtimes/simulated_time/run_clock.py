@@ -25,7 +25,7 @@ What is charged:
 - With ``secure``, the exchange is that of :mod:`.secure_sum`, and a node that was not in it fetches
   the mean. The sum of an evaluation delays all later rounds, but not the outages of the devices.
 - Segments are as long as in a deployment, except that the short one after a crash is not simulated.
-  If a strategy configures each round, each is a segment. The choice of ``configure_round`` holds
+  If a strategy configures each round, each is a segment. Its choice of nodes holds
   also if the round is repeated.
 - With ``evaluate_fn``, ``should_stop`` or an overridden ``configure_evaluate``, each evaluation
   ends a segment, and the nodes exchange their models once more. For ``evaluate_fn``, their mean
@@ -63,11 +63,6 @@ server does on this clock; a deployment needs some seconds and up to two more ro
 
 If the nodes never come, the run raises ``NoNodesLeft``; with ``max_seconds``, it ends with an
 earlier round. Outages while the mean model is collected are not simulated.
-
-Leaving out offline nodes and waiting for them needs the server's bandwidth or ``message_s``.
-Without both, the clock is that of the function ``simulate``: a round in which all nodes are offline
-counts, with a warning. And if the whole run is one segment, no node is left out, and each absence
-costs its timeout.
 
 The nodes that train alone for ``compare`` have a clock of their own. The time of a search is the
 sum of its passes, and a search refuses ``max_seconds``.
@@ -158,7 +153,7 @@ class ClockOptions:
 class DeploymentSegments:
     """The segments and the leases that a deployment would have, from their simulated times.
 
-    If the network says nothing of the server and nobody asks for segments, the whole run is one.
+    The whole run is one if the network has no server and no outages, and nobody asks for segments.
     ``begun`` is the first round of each segment -> that segment.
     """
 
@@ -185,7 +180,8 @@ class DeploymentSegments:
     def exist(self) -> bool:
         """False if the whole run is one segment."""
         policy, grows = self._policy, self._scheduler.grows
-        return bool(self._network.has_server or policy.length or grows or policy.by_round)
+        is_followed = self._network.has_server or self._network.availability is not None
+        return bool(is_followed or policy.length or grows or policy.by_round)
 
     def ends_with(self, round: int) -> bool:
         """Return whether a segment ends with this round."""
@@ -232,14 +228,15 @@ class Totals:
     has_arrivals: bool = False
     has_mean: bool = False
     """True if the latest round has the way of its mean to the server."""
-    _server_bytes: int = 0  # for the round whose exchange is next
+    _server_bytes: dict[int, int] = field(default_factory=dict)  # by round
     _num_taken: int = 0
     _delay_s: float = 0.0  # that the timelines do not know of
 
     def add(self, played: Played) -> None:
         """Add the exchange before a round, unless another timeline has done so."""
-        step, pause, server_bytes = played.step, played.pause, self._server_bytes
-        self._server_bytes = played.server_bytes
+        step, pause = played.step, played.pause
+        server_bytes = self._server_bytes.get(step.round - 1, 0)
+        self._server_bytes[step.round] = played.server_bytes
         if step.round - 1 == len(self.by_round):
             before = self.by_round[-1]
             between, through = (pause.between, pause.through) if pause else (0, 0)
@@ -352,6 +349,10 @@ class RunClock(Timekeeper):
 
     def follow(self, plan: Plan, round: int) -> Outcome:
         """Play the round again, and the exchange before it, with the nodes that will train."""
+        if not self._is_guess(round):
+            if plan._decision(round) == self._plan._decision(round):
+                return []
+            self.totals.withdraw(max(1, round - 1))
         self._decided = round
         self._plan = plan.with_live(round, self._given or ())
         self._restart(round)
@@ -383,9 +384,8 @@ class RunClock(Timekeeper):
         readers = _trainers(self._play(round).step)
         if not readers:
             text = (
-                "Nobody trains in round %d: its nodes are all offline. Such rounds count, and each "
-                "takes peer_timeout. If the network has server_bytes_per_s, a run waits for nodes "
-                "instead, unless they never stay online for a whole round."
+                "Nobody trains in round %d, since no node stays online for a whole round. Such "
+                "rounds count, and each takes peer_timeout."
             )
             warn_once(self._warned, "offline", text, round)
         if self.deliveries is None:
@@ -457,7 +457,7 @@ class RunClock(Timekeeper):
         self._pin(self.spec.training, deliveries.old_models())
 
     def _is_guess(self, round: int) -> bool:
-        """Return whether ``configure_round`` has yet to decide on a round."""
+        """Return whether the user's code has yet to decide on a round."""
         return self._decided < round <= self._plan.num_rounds
 
     def measured(self, answers: Answers, codecs: CodecChoice) -> list[Measured]:
@@ -552,7 +552,7 @@ class RunClock(Timekeeper):
         if first == 1:
             self._segments = DeploymentSegments(self.spec, self._plan, self.network, self._options)
         earlier = self._ahead
-        self._ahead = self._timeline(self._segments.begin, self._segments.exist)
+        self._ahead = self._timeline(self._segments.begin, replans=True)
         self._played = {t: one for t, one in self._played.items() if t < first}
         if earlier and first > 1:
             self._ahead.begin_after(self._played[first - 1].step, earlier)

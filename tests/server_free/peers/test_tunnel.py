@@ -627,8 +627,9 @@ async def test_sites_pass_a_real_proxy_and_never_show_its_password(
     ):
         reason = str(await reader.diagnose(RUN, 1))
         assert f"through the proxy {tinyproxy}: the proxy wants another user or password" in reason
-        while reason not in caplog.text:
-            await asyncio.sleep(0.01)
+        async with asyncio.timeout(120):
+            while reason not in caplog.text:
+                await asyncio.sleep(0.01)
         monkeypatch.setenv("https_proxy", f"http://me:hush%2D1@{tinyproxy}")
         with closing(await open_tunnel(gateway, 1)) as tunnel:
             await tunnel.send(b"model")

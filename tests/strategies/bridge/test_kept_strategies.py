@@ -337,9 +337,10 @@ def test_a_site_that_a_criterion_holds_out_never_trains(make):
 
     project, criterion = Project(6), AllButFirst()
     project.serve(make(strategy=choosing(lambda manager: manager.sample(5, 5, criterion))))
-    held_out = make().plan(6, 5).active(1)[0]
-    active = active_in(make(), project)
-    assert project.asked("train") == {t: [n for n in active[t] if n != held_out] for t in active}
+    asked = project.asked("train")
+    for round, drawn in active_in(make(), project).items():
+        assert set(drawn) - {0} <= set(asked[round]) <= {1, 2, 3, 4, 5}
+        assert len(asked[round]) == min(5, len(drawn))
 
 
 def test_an_own_choice_of_idle_nodes_stops_teleportation():
@@ -347,7 +348,7 @@ def test_an_own_choice_of_idle_nodes_stops_teleportation():
         def sample(self, num_clients, min_num_clients=None, criterion=None):
             return list(self.all().values())[:num_clients]
 
-    message = "chooses idle nodes in round 1. With Teleportation, .* Use serverless"
+    message = "chooses idle nodes in round 1. Teleportation .* configure_round .* use serverless"
     project = Project(12)
     with pytest.raises(PlanError, match=message):
         project.serve(Teleportation(strategy=Saving(fraction_fit=0.5)), manager=Manager)

@@ -47,7 +47,8 @@ _NOT_KEPT = (
 _OWN_METHODS = (
     "{} chooses the nodes and their weights itself. This class keeps its configs, its metrics and "
     "code that reads the mean. If it asks idle nodes, drops or reweights replies or changes the "
-    "mean, the run stops; --strategy serverless keeps all that."
+    "mean, the run stops; --strategy serverless keeps all that. A rule for choosing nodes can "
+    "also go into configure_round."
 )
 _WITHOUT_STEP = {"server_momentum": 0.0, "server_learning_rate": 1.0}
 

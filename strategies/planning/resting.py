@@ -1,0 +1,131 @@
+"""Plans a round around the nodes that the user's code leaves out of it.
+
+Such a node *rests*. In Teleportation, another node takes its slot if the user's code has allowed
+one. Otherwise the slot is vacant, like that of an absent node, and the others must count alike:
+
+- On a symmetric graph, each of them keeps the weight of a resting neighbour.
+- That would favour some nodes on a directed graph, which is therefore made anew for those that
+  train. So is a symmetric one that stays cut. Its phase is that of the run's round.
+
+A node that Flower's hooks leave out keeps its slot, and only skips the training, if a vacant slot
+would gain nothing or do harm: on a complete graph, with an algorithm whose state must pass through
+every node, and if no node that trains can reach it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence, Set
+from dataclasses import replace
+from types import MappingProxyType
+
+from ...server_free.decisions import Decision, held_in, over_held
+from ...server_free.plans import VACANT, Plan
+from ...server_free.schedules import Teleport
+from ...server_free.support.rng import sample
+from ...server_free.support.validation import as_int
+from ...server_free.topologies import num_parts, restricted
+from ...server_free.topologies.base import Weights
+
+_LASTING = 10
+"""Nodes that have rested for this many rounds in a row may never mend a cut in the graph."""
+
+
+class PlannedWeights(Mapping[int, Mapping[int, float]]):
+    """The read-only rows of a round. Each is made when it is read, since W can be huge."""
+
+    def __init__(self, plan: Plan, round: int) -> None:
+        self._plan = plan
+        self._round = round
+
+    def __getitem__(self, slot: int) -> Mapping[int, float]:
+        if as_int(slot) not in range(len(self)):
+            raise KeyError(slot)
+        row = self._plan.row(slot, self._round)
+        return MappingProxyType({one.slot: one.weight for one in row if one.weight})
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(range(len(self)))
+
+    def __len__(self) -> int:
+        return self._plan.num_slots
+
+    def __repr__(self) -> str:
+        return repr({slot: dict(row) for slot, row in self.items()})
+
+
+def refilled(plan: Plan, round: int, allowed: Set[int]) -> tuple[int, ...]:
+    """Return the active set of a round with only ``allowed`` nodes, and as many as possible."""
+    active = plan.active(round)
+    free = [slot for slot in held_in(active) if active[slot] not in allowed]
+    holders = dict.fromkeys(free, VACANT)
+    # configure_round and a user's schedule may have reasons against any node that they omit.
+    if free and type(plan.schedule) is Teleport and plan.is_known_ahead:
+        live = plan.live_in(round) or range(plan.num_nodes)
+        idle = sorted((allowed & set(live)) - set(active))
+        count = min(len(free), len(idle))
+        drawn = sample(plan.schedule.seed, round, len(idle), count, purpose="refill")
+        holders.update(zip(free, (idle[place] for place in drawn), strict=False))
+    return tuple(holders.get(slot, node) for slot, node in enumerate(active))
+
+
+def with_only(plan: Plan, round: int, allowed: Set[int]) -> Plan:
+    """Return the plan in whose next ``round`` the nodes rest that are not ``allowed``."""
+    before, active = plan.active(round), refilled(plan, round, allowed)
+    if active == before or not held_in(active):
+        return plan
+    decision = plan._decision(round)
+    base = replace(plan, decided=plan.decided[:-1]) if decision else plan
+    rows = decision.rows if decision else ()
+    if held_in(active) != held_in(before) and not plan._averages(round):
+        if fewer := _fewer_rows(base, Decision(round, before, rows), active):
+            rows = fewer
+        else:
+            active = tuple(before[slot] if n == VACANT else n for slot, n in enumerate(active))
+    if active == before:
+        return plan
+    return replace(base, decided=(*base.decided, Decision(round, active, rows)))
+
+
+def _fewer_rows(plan: Plan, before: Decision, active: Sequence[int]) -> tuple[Weights, ...]:
+    """Return the rows of a round without further slots; none if their nodes must keep them."""
+    passes_on = plan.algorithm.mixed or plan.algorithm.needs_same_node
+    if passes_on or (plan._has_complete_graph and not before.rows):
+        return ()
+    if before.rows and before.rows != rows_around(plan, before.round, before.active):
+        rows = own_rows(plan, before.round, dict(enumerate(before.rows)), active)
+    else:
+        rows = rows_around(plan, before.round, active)
+    return rows if all(rows[slot] for slot in held_in(before.active)) else ()
+
+
+def rows_around(plan: Plan, round: int, active: Sequence[int]) -> tuple[Weights, ...]:
+    """Return the topology's rows for the slots that are ``active``, and for their readers."""
+    planned, held = PlannedWeights(plan, round), held_in(active)
+    is_fair = plan.topology.symmetric and set(held).issubset(held_in(plan.active(round)))
+    if is_fair and not _stays_cut(plan, round, held):
+        return own_rows(plan, round, {slot: dict(row) for slot, row in planned.items()}, active)
+    rebuilt = restricted(plan.topology, held)
+    return tuple(rebuilt.weights(slot, round) for slot in planned)
+
+
+def own_rows(
+    plan: Plan, round: int, given: dict[int, Weights], active: Sequence[int]
+) -> tuple[Weights, ...]:
+    """Return the ``given`` rows without the vacant slots. Only one that nobody reaches is empty."""
+    rows = over_held(given, PlannedWeights(plan, round), active)
+    if all(rows):
+        return rows
+    # In a graph of pairs, the nearest model is a neighbour's of another round.
+    rebuilt = restricted(plan.topology, held_in(active))
+    return tuple(row or rebuilt.weights(slot, round) for slot, row in enumerate(rows))
+
+
+def _stays_cut(plan: Plan, round: int, held: Sequence[int]) -> bool:
+    """Return whether the slots that were held in recent rounds do not all reach each other."""
+    if round < _LASTING or plan._has_complete_graph:
+        return False
+    earlier = (held_in(plan.active(round - back)) for back in range(1, _LASTING))
+    live = held_in(plan.active(round))
+    used = sorted(set(held).union(*earlier).intersection(live))
+    topology, _ = plan.topology_in(round)
+    return used != live and num_parts(topology, used) > num_parts(topology, live)
