@@ -25,7 +25,8 @@ from msgspec.structs import replace
 from ..server_free.errors import FlowerVersionError, GossipError, ModError, PlanMismatch
 from ..server_free.flower_internals import ClientAppCallable, Placement, find_placement
 from ..server_free.flower_internals.error_replies import ErrorCode
-from ..server_free.lease_messages import LeaseReply, LeaseRequest
+from ..server_free.flower_internals.joined_arrays import JOINED, as_array, joined, separated
+from ..server_free.lease_messages import LAST_REPLY, LeaseReply, LeaseRequest
 from ..server_free.messages import (
     BOOKMARK_RECORD,
     MAX_SECONDS,
@@ -103,9 +104,23 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
     An exception or an error reply of the train function costs that round, and becomes a one-line
     failure in the reply.
     """
+    if not (msg.has_content() and JOINED in msg.content):
+        return _answer(msg, ctxt, call_next)
+    msg.content = separated(msg.content)
+    reply = _answer(msg, ctxt, call_next)
+    if reply.has_content():
+        reply.content = joined(reply.content, {})
+    return reply
+
+
+def _answer(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Message:
     record = record_of(msg.content, RECORD, ConfigRecord) if msg.has_content() else None
     if record is not None and record.get("kind") == LeaseRequest.KIND:
-        return _reply(msg, _lease(dict(record.items()), msg.content, find_placement(), ctxt))
+        ending = _lease(dict(record.items()), msg.content, find_placement(), ctxt)
+        reply = _reply(msg, replace(ending, reply=b""))
+        if ending.reply:
+            reply.content[LAST_REPLY] = as_array(ending.reply)
+        return reply
     earlier = take_calls(ctxt.state)  # before any code of the user could see them
     copy = take_copy(ctxt.state)
     if record is None:

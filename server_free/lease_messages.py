@@ -13,6 +13,9 @@ import msgspec
 
 from .messages import SERVER, Count, Payload, Seconds
 
+LAST_REPLY = "flwr-gossip.last-reply"
+"""The key of the array that carries ``LeaseReply.reply``. A proxy would refuse so large a value."""
+
 Ending = Literal["told", "uncalled", "silent", "cut"]
 """The ServerApp has ended a lease, has never reached the client, or has fallen silent later; or the
 client has had an error."""

@@ -21,6 +21,7 @@ from flwr.serverapp import Grid
 
 from ...server_free.support.patching import entered
 from .channel import Channel
+from .superlink import lowest_channel
 
 C = TypeVar("C", bound=Channel)
 
@@ -46,7 +47,7 @@ class GridPatch:
     """The layers and hooks of one grid. All calls of ``start`` on that grid share them."""
 
     def __init__(self, grid: Grid) -> None:
-        self.channel = Channel(grid, grid)
+        self.channel = lowest_channel(grid, grid)
         self._grid = grid
         self._is_ended = False
         self._below: list[Channel] = []  # the channels under the top one, lowest first
@@ -135,7 +136,7 @@ class GridPatch:
         grid, names = self._grid, [name for name in _METHODS if hasattr(self._grid, name)]
         self._own = SimpleNamespace(**{name: getattr(grid, name) for name in names})
         self._replaced = {name: vars(grid)[name] for name in names if name in vars(grid)}
-        self.channel = Channel(grid, self._own)
+        self.channel = lowest_channel(grid, self._own)
         vars(grid).update({name: getattr(self, name) for name in names})
 
     def _release(self) -> None:
@@ -199,7 +200,7 @@ def channel_of(grid: Grid | Channel) -> Channel:
     if isinstance(grid, Channel):
         return grid
     patch = patch_of(grid)
-    return patch.channel if patch else Channel(grid, grid)
+    return patch.channel if patch else lowest_channel(grid, grid)
 
 
 class Stopwatch:

@@ -12,12 +12,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from random import SystemRandom
 
-from flwr.app import ConfigRecord, Error, Message, MessageType, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Error, Message, MessageType, RecordDict
+from msgspec.structs import replace
 
 from ...server_free.errors import GossipError
 from ...server_free.files import to_json
 from ...server_free.flower_internals import ErrorCode, unavailable, unpack
-from ...server_free.lease_messages import LeaseReply, LeaseRequest
+from ...server_free.lease_messages import LAST_REPLY, LeaseReply, LeaseRequest
 from ...server_free.messages import INITIAL_RECORD, MAX_COUNT, MAX_SECONDS, RECORD, read
 from ...server_free.peers.orders.lines import Lines
 from ...server_free.peers.orders.ways import PeerAddress
@@ -270,7 +271,9 @@ def _ending(reply: Message) -> LeaseReply | Error:
     record = reply.content.get(RECORD)
     values = dict(record.items()) if isinstance(record, ConfigRecord) else {}
     try:
-        return read(LeaseReply, values, "the node")
+        ending = read(LeaseReply, values, "the node")
     except GossipError as error:
         # It may have taken any message, and none must run twice.
         return LeaseReply(ending="uncalled", reason=str(error), taken=MAX_COUNT)
+    arrays = reply.content.array_records.get(LAST_REPLY, ArrayRecord())
+    return replace(ending, reply=b"".join(array.data for array in arrays.values()))

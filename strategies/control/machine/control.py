@@ -40,6 +40,9 @@ from .terms import Terms
 REPEAT_S = 60.0
 """Seconds between two :class:`.AskWho` for a node."""
 
+OVERDUE_S = 60.0
+"""A lease that takes this much longer than usual to begin or end may have lost a message."""
+
 REFUSED = "Flower accepts no message for it: its SuperNode has left, or Flower's log says why"
 
 _SLOW_BYTES_PER_S = 1e6
@@ -255,10 +258,12 @@ class Control:
         if lease is None or lease.phase not in (Phase.ASKED, Phase.LIVE):
             return
         if isinstance(event, AtDesk):
+            calls = self._calls[event.node]
+            calls.start_s = min(calls.start_s or math.inf, self.now - lease.asked_at)
+            calls.failed_at = math.inf
             lease.phase = Phase.LIVE
             lease.changed_at = self.now
             lease.is_silent = False
-            self._calls[event.node].failed_at = math.inf
             self._advance()
         elif isinstance(event, Unanswered):  # before that, the client may not have started
             lease.is_silent = lease.phase is Phase.LIVE
@@ -423,12 +428,14 @@ class Control:
                 self._actions.append(AskWho(node_id, lease.number))
 
     def _may_be_lost(self, node_id: int, lease: Lease) -> bool:
-        """Return whether a reboot or an outage may have swallowed a lease's message or reply."""
+        """Return whether a lease's message or its reply may have been lost."""
         is_changing = lease.phase in (Phase.ASKED, Phase.ENDED)
         has_met_outage = is_changing and self.hearing.had_outage(since=lease.changed_at)
         # A line that returns may only deliver the last words of a client that has ended meanwhile.
         has_met_silence = lease.is_silent or (lease.was_silent and lease.phase is Phase.ENDED)
-        return (has_met_silence or has_met_outage) and self.hearing.has_supernode(self.now, node_id)
+        due_at = lease.changed_at + self._calls[node_id].start_s + OVERDUE_S
+        is_doubtful = has_met_silence or has_met_outage or (is_changing and self.now >= due_at)
+        return is_doubtful and self.hearing.has_supernode(self.now, node_id)
 
     def _after_error(self, node_id: int, lease: Lease, error: Error) -> Lease | None:
         """Answer the messages of a lease that Flower has ended, and return the next one."""
@@ -502,7 +509,10 @@ class Control:
         missing = [site.name for site in self.missing().values()]
         if missing and self.hearing.outage:
             return
-        step = gate.step(self.now - self.hearing.stood_s(self.now), len(begun), len(missing))
+        start_s = max((self._calls[node_id].start_s for node_id in gate.awaited), default=0.0)
+        step = gate.step(
+            self.now - self.hearing.stood_s(self.now), len(begun), len(missing), start_s
+        )
         if step is GateStep.RELEASE:
             text = (
                 f"No ClientApp has started yet on {listed(missing)}, which may work for another "

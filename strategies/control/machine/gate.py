@@ -2,7 +2,8 @@
 
 A SuperNode works for one run at a time. If each of two runs held half of the sites, their clients
 would wait for neighbours that never start. So a run sends nothing until all its leases have begun.
-If that takes long, it releases those that it has, and asks again after a random delay.
+If that takes much longer than the slowest start so far, it releases those that it has, and asks
+again after a random delay.
 
 After it has held the others for a quarter of ``timeout``, at least 2.5 minutes, it goes on without
 the missing sites. It does not wait for a SuperNode that is offline, nor, in a run without a relay,
@@ -51,8 +52,11 @@ class Gate:
     _held_s: float = 0.0
     _held_at: float | None = None  # the time of the previous step, if a lease had begun then
 
-    def step(self, now: float, num_begun: int, num_missing: int) -> GateStep:
-        """Return what to do, given how many of the awaited leases have begun."""
+    def step(self, now: float, num_begun: int, num_missing: int, start_s: float = 0.0) -> GateStep:
+        """Return what to do, given how many of the awaited leases have begun.
+
+        ``start_s`` is the longest time that one of their sites is known to need for its start.
+        """
         if not num_missing:
             return GateStep.OPEN
         if now >= self.deadline:
@@ -69,7 +73,8 @@ class Gate:
             self._release_at = now + self.transfer_s + patience_s
         if self._held_s >= self.longest_s:
             return GateStep.GIVE_UP
-        if now < self._release_at:
+        # The limit leaves time for a release if that start has in fact waited for another run.
+        if now < self._release_at + min(2 * start_s, self.longest_s / 2):
             return GateStep.WAIT
         self._release_at = None
         self._patience_s *= 2

@@ -144,6 +144,8 @@ class Calls:
     uncalled_at: float = 0.0
     is_cut: bool = False
     """True if its next message goes through Flower: if the peer is gone, it reports that sooner."""
+    start_s: float = 0.0
+    """The shortest start of its leases, or 0. A longer one may have waited for another run."""
 
     @property
     def allows_lease(self) -> bool:

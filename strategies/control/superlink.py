@@ -1,0 +1,57 @@
+"""The lowest channel of a grid of Flower's, in which a model travels as one array."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from flwr.app import ArrayRecord, ConfigRecord, Error, Message
+from flwr.serverapp import Grid
+
+from ...server_free.errors import WireError
+from ...server_free.flower_internals import ErrorCode, message_with
+from ...server_free.flower_internals.joined_arrays import JOINED, joined, separated
+from ...server_free.messages import RECORD
+from .channel import Channel, is_own_grid
+
+
+def lowest_channel(grid: Grid, methods: Any) -> Channel:
+    """Return the channel over the grid's own ``methods``."""
+    return Channel(grid, methods) if is_own_grid(grid) else SuperLinkChannel(grid, methods)
+
+
+class SuperLinkChannel(Channel):
+    """Joins the arrays in the run's messages and their replies; see :mod:`.joined_arrays`."""
+
+    def push_messages(self, messages: Iterable[Message]) -> list[Any]:
+        """Send messages, and return their ids; None for one that is refused."""
+        return super().push_messages(_outgoing(messages))
+
+    def pull_messages(self, *args: Any, **kwargs: Any) -> list[Message]:
+        """Return the replies that have arrived."""
+        return [_incoming(reply) for reply in super().pull_messages(*args, **kwargs)]
+
+
+def _outgoing(messages: Iterable[Message]) -> list[Message]:
+    known: dict[int, ArrayRecord] = {}
+    sent = []
+    for message in list(messages):  # the list keeps the records, and so their ids
+        if RECORD in message.content:
+            content = joined(message.content, known)
+            content[JOINED] = ConfigRecord()
+            # Both share their metadata, into which Flower writes the message's id.
+            sent.append(message_with(content, message.metadata))
+        else:
+            sent.append(message)
+    return sent
+
+
+def _incoming(reply: Message) -> Message:
+    if reply.has_error():
+        return reply
+    try:
+        reply.content = separated(reply.content)
+    except WireError as error:
+        failure = Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, str(error))
+        return Message(error=failure, metadata=reply.metadata)  # type: ignore[call-overload, no-any-return]
+    return reply
