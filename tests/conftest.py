@@ -115,11 +115,11 @@ def patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def impatient_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let Flower's messages take over soon from a lease that the ServerApp cannot call."""
-    from flwr_gossip.server_free.peers.orders.desk import Desk
+    from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
 
     # Not Terms.call_s, after which the ServerApp also takes a working line for silent.
-    wait_for_call = Desk.wait_for_call
-    monkeypatch.setattr(Desk, "wait_for_call", lambda desk, _: wait_for_call(desk, 0.3))
+    wait_for_call = OrderInbox.wait_for_call
+    monkeypatch.setattr(OrderInbox, "wait_for_call", lambda desk, _: wait_for_call(desk, 0.3))
 
 
 @pytest.fixture

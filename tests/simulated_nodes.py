@@ -14,12 +14,12 @@ from flwr.app import Error, RecordDict
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.lease_messages import LeaseReply
 from flwr_gossip.server_free.messages import JoinReply
-from flwr_gossip.server_free.peers.orders.events import AtDesk, DeskReport, Gone, Unanswered
+from flwr_gossip.server_free.peers.orders.events import ClientReport, Connected, Gone, Unanswered
 from flwr_gossip.server_free.quorum import PauseState, has_majority
 from flwr_gossip.strategies.control.machine import actions
 from flwr_gossip.strategies.control.machine.arbiter import OrderState
 from flwr_gossip.strategies.control.machine.control import REPEAT_S, Control
-from flwr_gossip.strategies.control.machine.hearing import LineState, Look
+from flwr_gossip.strategies.control.machine.failure_detector import HealthCheck, LineState
 from flwr_gossip.strategies.control.machine.terms import Terms
 
 TIMEOUT_S, PEER_TIMEOUT_S = 900.0, 10.0
@@ -187,7 +187,7 @@ class Deployment:
         if self.live and self.orders and node in self.orders[-1].failed:
             return False  # its reply to a join request takes longer
         is_free = site.client is None or site.client.order is None
-        return site.cut_at is None and is_free and not self.control.hearing.is_lost(node)
+        return site.cut_at is None and is_free and not self.control.detector.is_lost(node)
 
     def leased_sites(self):
         return {node: _lease_site(node) for node in sorted(self.live)}
@@ -196,7 +196,7 @@ class Deployment:
         began = self._without_outages()
         while self.control.is_starting:
             self._step()
-            if not self.control.hearing.outage:
+            if not self.control.detector.outage:
                 missing = self.control.worth_probing()
                 self.control.begin_without([node for node in missing if self.sites[node].is_dead])
         self.longest_wait_s = max(self.longest_wait_s, self._without_outages() - began)
@@ -222,7 +222,7 @@ class Deployment:
                 else:
                     order.replied.add(node)
             pauses = self._pauses(awaited)
-            deadline += step_s if pauses and not control.hearing.outage else 0.0
+            deadline += step_s if pauses and not control.detector.outage else 0.0
             self._arbitrate(order, set(awaited), pauses)
         for node in awaited:
             self._fail(node, "timeout")
@@ -258,11 +258,11 @@ class Deployment:
         self.orders[-1].failed[node] = reason
 
     def _without_outages(self):
-        return self.now - self.control.hearing.stood_s(self.now)
+        return self.now - self.control.detector.stood_s(self.now)
 
     def _stopwatch(self):
-        hearing = self.control.hearing
-        return hearing.heard_at(self.now) - hearing.stood_s(self.now)
+        detector = self.control.detector
+        return detector.heard_at(self.now) - detector.stood_s(self.now)
 
     # ----- the time
 
@@ -286,7 +286,9 @@ class Deployment:
             self._take_actions()
         self._pull()
         lines = {node: self._line_state(node) for node in self.control.with_line()}
-        self.control.tick(Look(self._online(), lines, self.lacks_relay, self.is_stopped, self.now))
+        self.control.tick(
+            HealthCheck(self._online(), lines, self.lacks_relay, self.is_stopped, self.now)
+        )
         self._take_actions()
         return step_s
 
@@ -340,14 +342,14 @@ class Deployment:
         site.client, site.pause = None, None
 
     def _pull(self):
-        hearing, replies = self.control.hearing, []
+        detector, replies = self.control.detector, []
         for node, site in enumerate(self.sites):
             while site.outbox and site.cut_at is None:
                 id, body = site.outbox.popleft()
                 if id in self.pending and not _swallows(site):
-                    hearing.add_reply(self.now, node)
+                    detector.add_reply(self.now, node)
                     replies.append((self.pending.pop(id), body))
-        present = hearing.awaited().union(self._online())
+        present = detector.awaited().union(self._online())
         for id, sent in list(self.pending.items()):
             node, action, _, sent_at = sent
             is_question = isinstance(action, actions.AskWho)
@@ -421,11 +423,11 @@ class Deployment:
             client.heard_at = self.now
             if not line.is_heard:
                 line.is_heard = True
-                self.control.add_event(AtDesk(node))
+                self.control.add_event(Connected(node))
         if client.order and self.now >= client.done_at and self._may_finish(node, line, client):
             client.unsent, client.order, site.pause = client.order.encode(), None, None
         if line and client.unsent:
-            self.control.add_event(DeskReport(node, client.taken, client.unsent, is_final=True))
+            self.control.add_event(ClientReport(node, client.taken, client.unsent, is_final=True))
             client.unsent = b""
         if client.order:
             return

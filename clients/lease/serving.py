@@ -27,13 +27,13 @@ from ...server_free.peers.client.spares import keep_connections
 from ...server_free.support.logs import log
 
 if TYPE_CHECKING:
-    from ...server_free.peers.orders.desk import Desk
+    from ...server_free.peers.orders.inbox import OrderInbox
 
 _LOOK_S = 0.5
 """Seconds between two looks at how long the ServerApp has been silent."""
 
-_in_work: dict[str, tuple[Desk, int]] = {}
-"""Message id -> the desk and the number of the messages of leases that this process is handling."""
+_in_work: dict[str, tuple[OrderInbox, int]] = {}
+"""Message id -> the inbox and the number of the messages of leases that this process handles."""
 
 
 _left_to_do: dict[str, Callable[[], None]] = {}
@@ -93,9 +93,9 @@ def send_interim(metadata: Metadata, content: RecordDict) -> bool:
     found = _in_work.get(metadata.message_id)
     if found is None:
         return False
-    desk, number = found
+    inbox, number = found
     try:
-        desk.report(number, b"".join(pack(message_with(content, metadata))), is_final=False)
+        inbox.report(number, b"".join(pack(message_with(content, metadata))), is_final=False)
     except PeerError:  # too much is waiting already
         return False
     return True
@@ -108,22 +108,25 @@ def serve_lease(
 
     The initial arrays are taken out of ``attached``, the content of the lease's own message.
     """
-    from ...server_free.peers.orders.desk import Desk  # runs in one process need no gRPC
+    from ...server_free.peers.orders.inbox import OrderInbox  # runs in one process need no gRPC
 
     info = describe(local, timeout_s=request.return_s)
     if (info.address, info.certificate) != (request.address, request.certificate):
         return LeaseReply(ending="cut", reason="its peer has another address or key now")
-    with Desk(local, request.invitation, return_s=request.return_s) as desk, keep_connections():
-        if not desk.wait_for_call(request.call_s):
-            desk.close(0.0)
+    with (
+        OrderInbox(local, request.invitation, return_s=request.return_s) as inbox,
+        keep_connections(),
+    ):
+        if not inbox.wait_for_call(request.call_s):
+            inbox.close(0.0)
             return LeaseReply(ending="uncalled")
         # The lifespan was entered for the lease's own message, and is still open.
-        return _Lease(desk, without_lifespan(app), ctxt, request, attached).serve()
+        return _Lease(inbox, without_lifespan(app), ctxt, request, attached).serve()
 
 
 @dataclass(slots=True)
 class _Lease:
-    desk: Desk
+    inbox: OrderInbox
     app: ClientApp
     ctxt: Context
     request: LeaseRequest
@@ -134,13 +137,13 @@ class _Lease:
     _paused_at: float = -math.inf
 
     def serve(self) -> LeaseReply:
-        from ...server_free.peers.orders.desk import LeaseEnded
+        from ...server_free.peers.orders.inbox import LeaseEnded
 
-        desk = self.desk
+        inbox = self.inbox
         ending: Ending
         try:
             while self._answer_next() or self._waits():
-                if desk.is_delivered:
+                if inbox.is_delivered:
                     self._reply = b""
             ending = "silent"
             reason = f"the ServerApp has been silent for {self._patience_s():g} s"
@@ -153,7 +156,7 @@ class _Lease:
         if reason:
             log(WARNING, "gossip_mod: the lease ends, since %s", reason)
         # Nobody listens any more, so a reply that is still on its way goes through Flower.
-        is_delivered = desk.close(0.0)
+        is_delivered = inbox.close(0.0)
         return LeaseReply(
             ending=ending,
             reason=reason,
@@ -163,7 +166,7 @@ class _Lease:
 
     def _waits(self) -> bool:
         """Do what was left for a silence, and return whether to wait for further messages."""
-        silent_s, patience_s = self.desk.silent_s, self._patience_s()
+        silent_s, patience_s = self.inbox.silent_s, self._patience_s()
         if time.monotonic() < self._paused_at + self.request.hung_up_s:
             return True
         if self._if_silent is None or silent_s < min(self.request.call_s, patience_s):
@@ -174,13 +177,13 @@ class _Lease:
 
     def _patience_s(self) -> float:
         request = self.request
-        if self.desk.is_hung_up:
+        if self.inbox.is_hung_up:
             return min(request.hung_up_s, request.silence_s)
         return request.silence_s
 
     def _answer_next(self) -> bool:
         """Answer a message if one comes soon, and return whether one did."""
-        order = self.desk.next(_LOOK_S)
+        order = self.inbox.next(_LOOK_S)
         if order is None:
             return False
         self._reply = b""  # the ServerApp sends a message only after the previous reply
@@ -190,14 +193,14 @@ class _Lease:
         if isinstance(message.content.get(INITIAL_RECORD), ConfigRecord):
             del message.content[INITIAL_RECORD]  # else Flower warns of the other type
             message.content[INITIAL_RECORD] = self.attached.pop(INITIAL_RECORD)
-        _in_work[message.metadata.message_id] = self.desk, number
+        _in_work[message.metadata.message_id] = self.inbox, number
         try:
             self._reply = b"".join(_reply_of(self.app, message, self.ctxt))
         finally:
             del _in_work[message.metadata.message_id]
             self._if_silent = _left_to_do.pop(message.metadata.message_id, None)
             self._paused_at = _paused_at.pop(message.metadata.message_id, -math.inf)
-        self.desk.report(number, self._reply)
+        self.inbox.report(number, self._reply)
         return True
 
 

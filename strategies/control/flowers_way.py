@@ -42,7 +42,7 @@ class FlowersWay(Channel):
         """Return the nodes from which a reply may still come."""
         online = self.online()
         with self._step() as control:
-            return list(control.hearing.awaited().union(online))
+            return list(control.detector.awaited().union(online))
 
     def push_messages(self, messages: Iterable[Message]) -> list[Any]:
         """Send messages, and return their ids."""
@@ -55,15 +55,15 @@ class FlowersWay(Channel):
         """Return the replies that have arrived."""
         online = self.online(age_s=0.0)
         with self._step() as control:
-            spared = control.hearing.awaited().difference(online)
-            spared |= control.hearing.may_go_offline(control.now)
+            spared = control.detector.awaited().difference(online)
+            spared |= control.detector.may_go_offline(control.now)
         wanted = [one for one in message_ids if self._nodes.get(one) not in spared]
         replies = super().pull_messages(wanted) if wanted else []
         for reply in replies:
             node_id = self._nodes.pop(reply.metadata.reply_to_message_id, None)
             if node_id is not None and is_from_node(reply):
                 with self._step() as control:
-                    control.hearing.add_reply(control.now, node_id)
+                    control.detector.add_reply(control.now, node_id)
         return replies
 
 

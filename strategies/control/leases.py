@@ -22,7 +22,7 @@ from ...server_free.support.logs import WaitLog, listed
 from ...server_free.support.platforms import machine_bytes
 from .channel import Channel, Heard
 from .grid import Stopwatch
-from .keeper import Keeper
+from .lease_manager import LeaseManager
 from .machine.actions import LeaseSite, PackedMessage
 from .machine.terms import Terms
 
@@ -47,7 +47,7 @@ class Leases(Channel):
     Attributes
     ----------
     step : callable
-        Opens a block in which the caller may use the state machine; see :meth:`.Keeper.step`.
+        Opens a block in which the caller may use the state machine; see :meth:`.LeaseManager.step`.
     stops : list
         The runs' functions that return whether the user has asked for a stop, which ends an outage.
     """
@@ -61,11 +61,11 @@ class Leases(Channel):
     ) -> None:
         # A reply is copied several times, and one node must not be able to use up the memory.
         lines = Lines(identity, tokens, terms.call_s, max_bytes=machine_bytes() // 4)
-        self._keeper = Keeper(below, lines, terms)
-        super().__init__(below.grid, self._keeper.flower)
-        self.step = self._keeper.step
-        self.stops = self._keeper.stops
-        self._box = self._keeper.box
+        self._manager = LeaseManager(below, lines, terms)
+        super().__init__(below.grid, self._manager.flower)
+        self.step = self._manager.step
+        self.stops = self._manager.stops
+        self._box = self._manager.box
         self._terms = terms
         self._direct: set[str] = set()  # the unanswered messages that Flower carries
         self._outage: Event | None = None  # as it was recorded, until its end is
@@ -74,7 +74,7 @@ class Leases(Channel):
         """Return the nodes that take messages now, or will when an outage is over."""
         online = self._below.online()
         with self.step() as control:
-            return control.hearing.offered(online)
+            return control.detector.offered(online)
 
     def push_messages(self, messages: Iterable[Message]) -> list[Any]:
         """Send messages, each over the lease of its node or else through Flower."""
@@ -113,7 +113,7 @@ class Leases(Channel):
         replies = super().pull_messages(direct) if direct else []
         self._direct.difference_update(one.metadata.reply_to_message_id for one in replies)
         ours = [one for one in wanted if one in leased]
-        with self.step() as control:  # the keeper's own look may hang in a call to Flower
+        with self.step() as control:  # the manager's own look may hang in a call to Flower
             control.expire_messages(ours)
         return replies + self._box.take(ours)
 
@@ -154,19 +154,19 @@ class Leases(Channel):
 
     def take_join_replies(self) -> list[Message]:
         """Return the replies of the nodes that were asked whether their leases still exist."""
-        return self._keeper.take_join_replies()
+        return self._manager.take_join_replies()
 
     def heard(self) -> Heard:
         """Return the times from which a deadline that stands still in outages follows."""
         with self.step() as control:
-            hearing = control.hearing
-            return Heard(hearing.heard_at(control.now), hearing.stood_s(control.now))
+            detector = control.detector
+            return Heard(detector.heard_at(control.now), detector.stood_s(control.now))
 
     @property
     def is_in_outage(self) -> bool:
         """True from the beginning of an outage until the nodes have had their time to return."""
         with self.step() as control:
-            return control.hearing.outage is not None
+            return control.detector.outage is not None
 
     def take_outages(self, round: int, is_last: bool = False) -> list[Event]:
         """Return the outages that have begun or ended since the last call, ahead of ``round``.
@@ -175,7 +175,7 @@ class Leases(Channel):
         the current outage ends with the run.
         """
         events = []
-        for news in self._keeper.take_outages():
+        for news in self._manager.take_outages():
             since_s = time.monotonic() - news.at
             if not news.is_over:
                 self._outage = Event.now("outage", round, cause=news.cause, since_s=since_s)
@@ -188,7 +188,7 @@ class Leases(Channel):
     def wait_for_turn(self) -> None:
         """Wait until the leases have begun, so that this time counts toward no order's timeout."""
         waiting = WaitLog()
-        while not self._keeper.wait_for(lambda control: not control.is_starting, _LOOK_S):
+        while not self._manager.wait_for(lambda control: not control.is_starting, _LOOK_S):
             self._box.check()
             with self.step() as control:
                 missing = control.missing()
@@ -209,7 +209,7 @@ class Leases(Channel):
         self.forget(self._box.ids() - self._box.ids_of_project())
         with self.step() as control:
             control.end()
-        self._keeper.finish(_END_S)
+        self._manager.finish(_END_S)
 
     @property
     def is_needed(self) -> bool:
@@ -221,7 +221,7 @@ class Leases(Channel):
         self.forget(self._box.ids())
         with self.step() as control:
             control.end()
-        self._keeper.stop(_END_S)
+        self._manager.stop(_END_S)
 
 
 def _packed(message: Message) -> PackedMessage:

@@ -35,7 +35,7 @@ class PauseWatch:
     def is_calm(self) -> bool:
         """True if no node pauses, and all live ones would take an order now."""
         with self.leases.step() as control:
-            unheard = map(self.roster.node_of, control.hearing.unheard())
+            unheard = map(self.roster.node_of, control.detector.unheard())
         return not self._events and self.roster.live.isdisjoint(unheard)
 
     def look(self, underway: Underway) -> list[Event]:

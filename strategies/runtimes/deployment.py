@@ -124,7 +124,7 @@ class Deployment(Runtime):
             return set()
         members = self._roster.members
         with self.leases.step() as control:
-            return {n for n in self._roster.live if control.hearing.is_lost(members[n].node_id)}
+            return {n for n in self._roster.live if control.detector.is_lost(members[n].node_id)}
 
     def prepare(self, member: Member) -> bool:
         """Start the ClientApp of a node that wants to enter; return False until that is over."""

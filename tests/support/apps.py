@@ -33,7 +33,7 @@ from numpy.typing import NDArray
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.flower_internals import ErrorCode, from_record
 from flwr_gossip.server_free.messages import JoinReply
-from flwr_gossip.server_free.peers.orders.desk import Desk
+from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
@@ -237,21 +237,24 @@ def by_flower() -> Iterator[None]:
 @contextmanager
 def unreachable_server(hosts: Sequence[PeerHost]) -> Iterator[None]:
     """Let the ServerApp get a refusal when it calls these peers. Their clients give up soon."""
-    address_of, wait_for_call = PeerAddress.of, Desk.wait_for_call
+    address_of, wait_for_call = PeerAddress.of, OrderInbox.wait_for_call
 
     def address(reply: JoinReply) -> PeerAddress:
         real = address_of(reply)
         is_cut_off = any(real.address == host.address for host in hosts)
         return replace(real, address=refusing) if is_cut_off else real
 
-    def wait(desk: Desk, timeout_s: float) -> bool:
+    def wait(desk: OrderInbox, timeout_s: float) -> bool:
         is_cut_off = any(desk._local == host.local_address for host in hosts)
         return wait_for_call(desk, 0.2 if is_cut_off else timeout_s)
 
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))  # nobody else can take the port, and nobody listens
         refusing = f"127.0.0.1:{bound.getsockname()[1]}"
-        with patch.object(PeerAddress, "of", address), patch.object(Desk, "wait_for_call", wait):
+        with (
+            patch.object(PeerAddress, "of", address),
+            patch.object(OrderInbox, "wait_for_call", wait),
+        ):
             yield
 
 

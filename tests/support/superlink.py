@@ -17,12 +17,12 @@ from flwr.clientapp import ClientApp
 from flwr_gossip.server_free.flower_internals import ErrorCode, unavailable
 from flwr_gossip.server_free.messages import RECORD, JoinReply
 from flwr_gossip.server_free.peers.orders import line, service, stream
-from flwr_gossip.server_free.peers.orders.desk import Desk
+from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies.control import keeper
-from flwr_gossip.strategies.control.machine import control, hearing, lease, terms
+from flwr_gossip.strategies.control import lease_manager
+from flwr_gossip.strategies.control.machine import control, failure_detector, lease, terms
 from support.apps import TIMEOUT_S, over_grpc
 from support.bad_lines import Line, Network
 
@@ -38,12 +38,12 @@ def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stream, "HEARTBEAT_S", 0.1)
     monkeypatch.setattr(service, "HEARTBEAT_S", 0.1)
     monkeypatch.setattr(line, "TICK_S", 0.1)
-    monkeypatch.setattr(keeper, "_SLOW_S", 0.1)
+    monkeypatch.setattr(lease_manager, "_SLOW_S", 0.1)
     monkeypatch.setattr(lease, "AGAIN_S", 0.05)
     monkeypatch.setattr(terms.Terms, "call_s", 1.0)
-    monkeypatch.setattr(hearing, "EARLIEST_S", 1.4)
-    monkeypatch.setattr(hearing, "LATEST_S", 1.8)
-    monkeypatch.setattr(hearing, "_MARGIN_S", 0.3)
+    monkeypatch.setattr(failure_detector, "EARLIEST_S", 1.4)
+    monkeypatch.setattr(failure_detector, "LATEST_S", 1.8)
+    monkeypatch.setattr(failure_detector, "_MARGIN_S", 0.3)
     monkeypatch.setattr(control, "REPEAT_S", 2.0)
 
 
@@ -183,12 +183,12 @@ def superlink(app: ClientApp, num_nodes: int, **peer: Any) -> Iterator[SuperLink
         network = stack.enter_context(Network())
         hosts = [stack.enter_context(PeerHost(**peer)) for _ in range(num_nodes)]
         lines = {host.address: network.line(int(host.address.split(":")[1])) for host in hosts}
-        address_of, wait_for_call = PeerAddress.of, Desk.wait_for_call
+        address_of, wait_for_call = PeerAddress.of, OrderInbox.wait_for_call
 
         def address(reply: JoinReply) -> PeerAddress:
             return replace(address_of(reply), address=lines[reply.peer].address)
 
-        def wait(desk: Desk, timeout_s: float) -> bool:
+        def wait(desk: OrderInbox, timeout_s: float) -> bool:
             """Give up only on a broken line: on a busy machine, a call may take any time."""
             (way,) = (lines[host.address] for host in hosts if host.local_address == desk._local)
             deadline = time.monotonic() + CALL_S
@@ -199,6 +199,6 @@ def superlink(app: ClientApp, num_nodes: int, **peer: Any) -> Iterator[SuperLink
 
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         patch.setattr(PeerAddress, "of", address)
-        patch.setattr(Desk, "wait_for_call", wait)
+        patch.setattr(OrderInbox, "wait_for_call", wait)
         nodes = [SuperNode(host, lines[host.address]) for host in hosts]
         yield stack.enter_context(SuperLink(app, nodes, network))

@@ -6,14 +6,14 @@ from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
-class AtDesk:
-    """The client is at its desk; also after each :class:`Unanswered`."""
+class Connected:
+    """The client has opened its inbox; also after each :class:`Unanswered`."""
 
     node: int
 
 
 @dataclass(frozen=True, slots=True)
-class DeskReport:
+class ClientReport:
     """A report on the order ``number``, or on none if that is 0."""
 
     node: int
@@ -32,11 +32,11 @@ class Unanswered:
 
 @dataclass(frozen=True, slots=True)
 class Gone:
-    """The last event of an invitation; ``crashed`` unless the client has closed its desk."""
+    """The last event of an invitation; ``crashed`` unless the client has closed its inbox."""
 
     node: int
     reason: str
     crashed: bool
 
 
-Event = AtDesk | DeskReport | Unanswered | Gone
+Event = Connected | ClientReport | Unanswered | Gone

@@ -1,4 +1,7 @@
-"""The invitation that lets a client open a desk, and the ServerApp's signed call to that desk."""
+"""The invitation that lets a client open an inbox, and the ServerApp's signed call to it.
+
+The messages between machines call an inbox a desk.
+"""
 
 from __future__ import annotations
 
@@ -51,5 +54,5 @@ class Invitation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def call_text(call: pb.DeskCall) -> bytes:
-    """Return what the ServerApp signs to be put through to a desk."""
+    """Return what the ServerApp signs to be put through to an inbox."""
     return ascii(("call", call.desk, call.attempt)).encode()

@@ -1,4 +1,4 @@
-"""The ServerApp's line to one desk: it calls the peer, and calls again when the line breaks."""
+"""The ServerApp's line to one inbox: it calls the peer, and calls again when the line breaks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ..peer_pb2_grpc import OrdersStub
 from ..server.local_service import CRASHED
 from ..tunnel.connection import race
 from ..types import WIRE_VERSION
-from .events import AtDesk, DeskReport, Event, Gone, Unanswered
+from .events import ClientReport, Connected, Event, Gone, Unanswered
 from .invitation import Invitation, call_text
 from .stream import Content, Parcel, Pieces, Stream
 from .ways import RETRY_S, PeerAddress, Ways, reason_of
@@ -31,7 +31,7 @@ END_S = 60.0
 _SHORT_S, _MOST_BREAKS = 2.0, 20
 """If so many calls in a row break so soon after an answer and get no chunk across, their answers
 no longer count. The line may be cut at the same place each time, and would never seem silent."""
-CLOSED = "its client has closed its desk"
+CLOSED = "its client has closed its inbox"
 
 
 class OrderLine:
@@ -98,7 +98,7 @@ class OrderLine:
 
     def release(self, event: Event) -> None:
         """Note that the program has taken an event."""
-        if isinstance(event, DeskReport):
+        if isinstance(event, ClientReport):
             self._stream.release(Parcel(Content.INTERIM, event.number, event.data))
 
     async def run(self, ways: Ways) -> None:
@@ -154,7 +154,7 @@ class OrderLine:
         self._patience_s = min(2 * self._patience_s, ATTEMPT_S) if is_young else REDIAL_S
 
     async def _call(self, channel: Any) -> None:
-        """Call the desk until it is open, and talk until the connection or the line ends."""
+        """Call the inbox until it is open, and talk until the connection or the line ends."""
         while True:
             self._attempts += 1
             hello = pb.DeskCall(protocol=WIRE_VERSION, desk=self._desk, attempt=self._attempts)
@@ -219,8 +219,8 @@ class OrderLine:
             self._num_breaks = 0
         if self._hear():
             self.problem = ""
-            if self._last_told is not DeskReport:
-                self._tell(AtDesk(self._node))
+            if self._last_told is not ClientReport:
+                self._tell(Connected(self._node))
         if self._last_told is Gone:
             return
         if self._ended_at is not None and self._stream.is_delivered:
@@ -232,13 +232,13 @@ class OrderLine:
         elif parcel:
             self._tell(self._checked(parcel))
 
-    def _checked(self, parcel: Parcel) -> DeskReport:
+    def _checked(self, parcel: Parcel) -> ClientReport:
         is_final = parcel.content == Content.FINAL
         if parcel.number not in self._open_orders and (parcel.number or is_final):
             raise WireError(f"it reports on order {parcel.number}, which is not open")
         if is_final:
             self._open_orders.remove(parcel.number)
-        return DeskReport(self._node, parcel.number, parcel.data, is_final)
+        return ClientReport(self._node, parcel.number, parcel.data, is_final)
 
     def _count_break(self) -> None:
         lasted_s, self._answered_at = time.monotonic() - self._answered_at, math.inf
@@ -265,7 +265,7 @@ class OrderLine:
 
     def _tell(self, event: Event) -> None:
         """Pass on a report or a change of the state, but nothing after ``Gone``."""
-        is_news = isinstance(event, DeskReport) or type(event) is not self._last_told
+        is_news = isinstance(event, ClientReport) or type(event) is not self._last_told
         if is_news and self._last_told is not Gone:
             self._last_told = type(event)
             self._on_event(self, event)

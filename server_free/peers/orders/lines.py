@@ -1,4 +1,4 @@
-"""The ServerApp's lines to the desks of its clients, for use from ordinary threads."""
+"""The ServerApp's lines to the inboxes of its clients, for use from ordinary threads."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Lines:
         suspend_during_forks(self._loop)
 
     def invite(self, node: int, peer: PeerAddress) -> bytes:
-        """Begin to call ``node``, and return the secret with which its client opens a desk.
+        """Begin to call ``node``, and return the secret with which its client opens an inbox.
 
         An earlier line to the node is ended.
         """
@@ -181,7 +181,7 @@ class Lines:
     def _new_line(
         self, node: int, seat: int, peer: PeerAddress, max_bytes: int, tickets: Sequence[Ticket]
     ) -> tuple[OrderLine, bytes]:
-        """Return a line that is not running yet, and the invitation to its desk."""
+        """Return a line that is not running yet, and the invitation to its inbox."""
         key, certificate = self._identity
         invitation = Invitation(
             desk=secrets.token_bytes(DESK_BYTES),
@@ -195,7 +195,7 @@ class Lines:
 
     def _send_stripe(self, node: int, main: OrderLine, stripe: Pieces) -> bytes:
         """Queue a stripe on a new line, whose events are dropped, and return the invitation."""
-        # No tickets: the relays reach all desks of the peer by the seat of the main one.
+        # No tickets: the relays reach all inboxes of the peer by the seat of the main one.
         line, invitation = self._new_line(node, main.seat, main.peer, sum(map(len, stripe)), ())
         line.send(stripe)
         self._stripes[line] = node

@@ -1,4 +1,4 @@
-"""The peer's part: it puts the ServerApp's call through to the call of a client at its desk.
+"""The peer's part: it puts the ServerApp's call through to the call of a client at its inbox.
 
 It cannot read what passes, and keeps only a few frames. Those for an end that is away are dropped:
 both ends are told when they are joined again, and then repeat them.
@@ -29,13 +29,13 @@ from ..types import WIRE_VERSION
 from .invitation import DESK_BYTES, call_text
 from .stream import HEARTBEAT_S
 
-MAX_DESKS = 1024
+MAX_INBOXES = 1024
 QUEUED_FRAMES = 4
 """Frames that wait for one end. Then nothing more is read from the other."""
 FORK_S = 60.0
 """A client that has left for a fork counts as crashed unless it is back by then."""
 LINGER_S = 30.0
-"""How long a closed desk is remembered, for a ServerApp that is dialling again just then."""
+"""How long a closed inbox is remembered, for a ServerApp that is dialling again just then."""
 
 
 class _End:
@@ -89,7 +89,7 @@ class _End:
 
 
 @dataclass(eq=False)
-class _Desk:
+class _Registration:
     server: str  # the ServerApp's certificate
     client_id: bytes
     site: Site
@@ -110,10 +110,10 @@ class _Desk:
 
 
 class Switchboard(OrdersServicer, DesksServicer):
-    """The desks at one peer. All methods but :meth:`certificates` belong to one event loop."""
+    """The inboxes at one peer. All methods but :meth:`certificates` belong to one event loop."""
 
     def __init__(self) -> None:
-        self._desks: dict[bytes, _Desk] = {}
+        self._inboxes: dict[bytes, _Registration] = {}
         self._own = HostPort("127.0.0.1", 0)
         self._tasks = Tasks()
         self._is_closed = False
@@ -124,128 +124,128 @@ class Switchboard(OrdersServicer, DesksServicer):
 
     def certificates(self) -> set[str]:
         """Return the certificates of the ServerApps that may call; for any thread."""
-        return {desk.server for desk in list(self._desks.values())}
+        return {inbox.server for inbox in list(self._inboxes.values())}
 
     async def Call(self, requests: AsyncIterator[pb.Envelope], context: Any) -> None:
-        """Put the ServerApp through to a desk, in place of its earlier call."""
+        """Put the ServerApp through to an inbox, in place of its earlier call."""
         call = (await anext(requests)).call
-        desk = self._admit(call)
-        desk.attempt = call.attempt
-        if desk.caller:
-            desk.caller.hang_up()
-        desk.caller = end = _End(context)
-        desk.announce()
+        inbox = self._admit(call)
+        inbox.attempt = call.attempt
+        if inbox.caller:
+            inbox.caller.hang_up()
+        inbox.caller = end = _End(context)
+        inbox.announce()
 
         async def read() -> None:
             async for envelope in requests:
-                if desk.client:
-                    await desk.client.pass_on(pb.Envelope(sealed=envelope.sealed))
+                if inbox.client:
+                    await inbox.client.pass_on(pb.Envelope(sealed=envelope.sealed))
 
         try:
             await race(read(), end.write(), end.hung_up.wait())
         finally:
             end.hang_up()
-            if desk.caller is end:
-                desk.caller = None
-                if desk.client:
-                    desk.client.tell(pb.LEFT)
+            if inbox.caller is end:
+                inbox.caller = None
+                if inbox.client:
+                    inbox.client.tell(pb.LEFT)
 
     async def Sit(self, requests: AsyncIterator[pb.Envelope], context: Any) -> None:
-        """Keep a client at its desk. If the call ends without a ``Leave``, it has crashed."""
+        """Keep a client at its inbox. If the call ends without a ``Leave``, it has crashed."""
         visit = (await anext(requests, pb.Envelope())).visit
-        desk = await self._open(visit)
-        if desk.client:
-            desk.client.hang_up()
-        desk.client = end = _End(context)
-        if desk.timer and visit.number > desk.excused:
-            desk.timer.cancel()
-        end.tell(pb.HEARTBEAT)  # the desk is open
-        desk.announce()
+        inbox = await self._open(visit)
+        if inbox.client:
+            inbox.client.hang_up()
+        inbox.client = end = _End(context)
+        if inbox.timer and visit.number > inbox.excused:
+            inbox.timer.cancel()
+        end.tell(pb.HEARTBEAT)  # the inbox is open
+        inbox.announce()
 
         async def read() -> None:
             async for envelope in requests:
-                if desk.caller:
-                    await desk.caller.pass_on(pb.Envelope(sealed=envelope.sealed))
+                if inbox.caller:
+                    await inbox.caller.pass_on(pb.Envelope(sealed=envelope.sealed))
 
         try:
             await race(read(), end.write(), end.hung_up.wait())
         finally:
             end.hang_up()
-            if desk.client is end:
-                desk.client = None
-                if visit.number > desk.excused:
+            if inbox.client is end:
+                inbox.client = None
+                if visit.number > inbox.excused:
                     self._end(visit.desk, pb.CRASHED)
 
     async def Leave(self, request: pb.LeaveRequest, context: Any) -> pb.LeaveReply:
         """Let a client go, for good or for the time of a fork."""
-        desk = self._desks.get(request.desk)
-        if desk and desk.client_id == request.client and desk.outcome is None:
-            desk.excused = request.visit
+        inbox = self._inboxes.get(request.desk)
+        if inbox and inbox.client_id == request.client and inbox.outcome is None:
+            inbox.excused = request.visit
             if request.for_good:
                 self._end(request.desk, pb.LEFT)
             else:
-                self._set_timer(desk, self._await_return(request.desk))
+                self._set_timer(inbox, self._await_return(request.desk))
         return pb.LeaveReply()
 
     async def close(self) -> None:
-        """Forget all desks. Their clients have not crashed, and may find a restarted peer."""
+        """Forget all inboxes. Their clients have not crashed, and may find a restarted peer."""
         self._is_closed = True
-        desks, self._desks = self._desks, {}
+        inboxes, self._inboxes = self._inboxes, {}
         await self._tasks.cancel()
-        for desk in desks.values():
-            await _clear(desk)
+        for inbox in inboxes.values():
+            await _clear(inbox)
 
-    def _admit(self, call: pb.DeskCall) -> _Desk:
-        """Return the desk that a call from the network may have; raises ``Refusal``."""
+    def _admit(self, call: pb.DeskCall) -> _Registration:
+        """Return the inbox that a call from the network may have; raises ``Refusal``."""
         if call.protocol != WIRE_VERSION:
             raise Refusal(
                 grpc.StatusCode.FAILED_PRECONDITION,
                 f"this peer uses protocol {WIRE_VERSION}, the caller protocol {call.protocol}; "
                 "install the same version",
             )
-        desk = self._desks.get(call.desk)
-        if desk is None:
+        inbox = self._inboxes.get(call.desk)
+        if inbox is None:
             raise Refusal(grpc.StatusCode.NOT_FOUND, "no client waits for these orders here")
-        if not has_signed(desk.server, call.signature, call_text(call)):
+        if not has_signed(inbox.server, call.signature, call_text(call)):
             reason = "the call is not from the ServerApp that has invited this client"
             raise Refusal(grpc.StatusCode.PERMISSION_DENIED, reason)
-        if call.attempt <= desk.attempt:
+        if call.attempt <= inbox.attempt:
             raise Refusal(grpc.StatusCode.PERMISSION_DENIED, "the call was made before")
-        return desk
+        return inbox
 
-    async def _open(self, visit: pb.DeskVisit) -> _Desk:
-        """Return the desk of a local client; its first visit opens it."""
+    async def _open(self, visit: pb.DeskVisit) -> _Registration:
+        """Return the inbox of a local client; its first visit opens it."""
         if self._is_closed:
             raise Refusal(grpc.StatusCode.UNAVAILABLE, "the peer is stopping")
-        if desk := self._desks.get(visit.desk):
-            if desk.client_id != visit.client or desk.outcome is not None:
-                raise PeerError("this invitation has been used; each one opens a desk only once")
-            return desk
+        if inbox := self._inboxes.get(visit.desk):
+            if inbox.client_id != visit.client or inbox.outcome is not None:
+                raise PeerError("this invitation has been used; each one opens an inbox only once")
+            return inbox
         if len(visit.desk) != DESK_BYTES:
-            raise ValueError(f"the name of a desk has {len(visit.desk)} bytes, not {DESK_BYTES}")
-        if sum(desk.outcome is None for desk in self._desks.values()) >= MAX_DESKS:
-            raise MailboxFull(f"{MAX_DESKS} clients already wait for orders at this peer")
+            raise ValueError(f"the name of an inbox has {len(visit.desk)} bytes, not {DESK_BYTES}")
+        if sum(inbox.outcome is None for inbox in self._inboxes.values()) >= MAX_INBOXES:
+            raise MailboxFull(f"{MAX_INBOXES} clients already wait for orders at this peer")
         try:
             name_of(visit.server)
         except ValueError as error:
             raise ValueError(f"the certificate of the ServerApp is not valid: {error}") from None
-        desk = _Desk(visit.server, visit.client, Site(self._own))
+        inbox = _Registration(visit.server, visit.client, Site(self._own))
         if visit.tickets:
-            await desk.site.join([Ticket.decode(ticket) for ticket in visit.tickets])
-        self._desks[visit.desk] = desk
-        return desk
+            await inbox.site.join([Ticket.decode(ticket) for ticket in visit.tickets])
+        self._inboxes[visit.desk] = inbox
+        return inbox
 
     def _end(self, name: bytes, outcome: pb.Notice) -> None:
-        desk = self._desks.get(name)
-        if desk and desk.outcome is None:
-            desk.outcome = outcome
-            desk.announce()
-            self._set_timer(desk, self._forget(name))
+        inbox = self._inboxes.get(name)
+        if inbox and inbox.outcome is None:
+            inbox.outcome = outcome
+            inbox.announce()
+            self._set_timer(inbox, self._forget(name))
 
-    def _set_timer(self, desk: _Desk, work: Any) -> None:
-        if desk.timer:
-            desk.timer.cancel()
-        desk.timer = self._tasks.start(work)
+    def _set_timer(self, inbox: _Registration, work: Any) -> None:
+        if inbox.timer:
+            inbox.timer.cancel()
+        inbox.timer = self._tasks.start(work)
 
     async def _await_return(self, name: bytes) -> None:
         await asyncio.sleep(FORK_S)
@@ -253,11 +253,11 @@ class Switchboard(OrdersServicer, DesksServicer):
 
     async def _forget(self, name: bytes) -> None:
         await asyncio.sleep(LINGER_S)
-        await _clear(self._desks.pop(name))
+        await _clear(self._inboxes.pop(name))
 
 
-async def _clear(desk: _Desk) -> None:
-    for end in (desk.client, desk.caller):
+async def _clear(inbox: _Registration) -> None:
+    for end in (inbox.client, inbox.caller):
         if end:
             end.hang_up()
-    await desk.site.close()
+    await inbox.site.close()

@@ -2,7 +2,7 @@
 
 A peer's port is open to strangers, so it takes only about 110 kB of a connection in a round trip.
 A larger window would let them fill its memory. So the order is replaced by invitations to further
-desks, each of which gets one stripe, with the same protection as any order.
+inboxes, each of which gets one stripe, with the same protection as any order.
 """
 
 from __future__ import annotations

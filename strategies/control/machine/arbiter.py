@@ -16,7 +16,7 @@ from ....server_free.lease_messages import Absences
 from ....server_free.quorum import Nodes, PauseState, Standstill, has_majority, side_to_go_on
 from ....server_free.support.logs import node_list, time_text
 from .actions import Action, Log, Tell
-from .hearing import Hearing
+from .failure_detector import FailureDetector
 
 SETTLE = 3.0
 """The pauses must stay the same for so many ``peer_timeout`` before a side is chosen."""
@@ -79,15 +79,15 @@ class Arbiter:
     _paused_at: float = math.inf  # so while no node pauses
     _decided_at: float = -math.inf
 
-    def look(self, now: float, order: OrderState, hearing: Hearing) -> Ruling:
+    def look(self, now: float, order: OrderState, detector: FailureDetector) -> Ruling:
         """Decide on the current pauses."""
         if not (order.pauses or self._paused_at < math.inf or self._left_out):
-            return Ruling({}, {}, {}, self._name_unheard(now, order, hearing))
+            return Ruling({}, {}, {}, self._name_unheard(now, order, detector))
         live = order.live.difference(self._left_out)
         pauses = {node: pause for node, pause in order.pauses.items() if node in live}
         self._paused_at = min(self._paused_at, now) if pauses else math.inf
-        voters = (live | order.numbers(hearing.in_doubt())) & order.voters
-        reached = voters.union(pauses) - order.numbers(hearing.unheard())
+        voters = (live | order.numbers(detector.in_doubt())) & order.voters
+        reached = voters.union(pauses) - order.numbers(detector.unheard())
         side = side_to_go_on(self._standstill(now, order, voters, reached, pauses))
         dismissed = self._not_resuming(now, pauses.keys() & (side or ()))
         actions: list[Action] = []
@@ -105,7 +105,7 @@ class Arbiter:
         if leaving.isdisjoint(order.awaited):
             actions += self._tell_to_go_on(order, order.live - leaving, pauses, side is not None)
         absent = {node: self._left_out[node] for node in sorted(leaving - order.awaited)}
-        return Ruling(pauses, dismissed, absent, actions + self._name_unheard(now, order, hearing))
+        return Ruling(pauses, dismissed, absent, actions + self._name_unheard(now, order, detector))
 
     def _standstill(
         self,
@@ -150,12 +150,14 @@ class Arbiter:
                 notes.append(self._note(order, node))
         return notes
 
-    def _name_unheard(self, now: float, order: OrderState, hearing: Hearing) -> list[Action]:
+    def _name_unheard(
+        self, now: float, order: OrderState, detector: FailureDetector
+    ) -> list[Action]:
         """Tell the nodes whom the ServerApp does not hear, so that their turns cost no wait."""
         if not order.has_turns or now < self._name_at:
             return []
         self._name_at = now + 0.5
-        unheard = order.numbers(hearing.quiet(max(QUIET_S, order.silence_s)))
+        unheard = order.numbers(detector.quiet(max(QUIET_S, order.silence_s)))
         if not has_majority(order.voters, order.voters - unheard):
             unheard = frozenset()
         if unheard == self._named:

@@ -14,7 +14,7 @@ from flwr.app import ArrayRecord, Error
 from ....server_free.flower_internals import ErrorCode
 from ....server_free.lease_messages import LeaseReply
 from ....server_free.messages import MAX_COUNT, MAX_TEXT
-from ....server_free.peers.orders.events import AtDesk, Event, Gone, Unanswered
+from ....server_free.peers.orders.events import Connected, Event, Gone, Unanswered
 from ....server_free.support.logs import brief, listed
 from .actions import (
     Action,
@@ -32,8 +32,8 @@ from .actions import (
     Send,
 )
 from .arbiter import Arbiter, OrderState, Ruling
+from .failure_detector import FailureDetector, HealthCheck
 from .gate import Gate, GateStep
-from .hearing import Hearing, Look
 from .lease import AHEAD_S, Calls, Lease, Phase
 from .terms import Terms
 
@@ -75,7 +75,7 @@ class Control:
 
     def __init__(self, terms: Terms, random: Random) -> None:
         self.now = 0.0
-        self.hearing = Hearing(terms.call_s)
+        self.detector = FailureDetector(terms.call_s)
         self._terms = terms
         self._random = random
         self._actions: deque[Action] = deque()
@@ -114,7 +114,7 @@ class Control:
         that was only cut off returns over it.
         """
         self._held = set(sites)
-        self.hearing.expect({node_id: site.name for node_id, site in sites.items()})
+        self.detector.expect({node_id: site.name for node_id, site in sites.items()})
         self._invited = {id: at for id, at in self._invited.items() if id not in sites}
         for node_id in self._leases.keys() - sites.keys() - self._entering():
             other = self._leases[node_id]
@@ -139,7 +139,7 @@ class Control:
     def invite(self, node_id: int, site: LeaseSite) -> bool:
         """Begin the lease of a site that wants to enter; return False while it is starting."""
         self._invited.setdefault(node_id, self.now)
-        self.hearing.follow(node_id, site.name)
+        self.detector.follow(node_id, site.name)
         self._provide(node_id, site)  # each time, since an earlier lease may just have ended
         return node_id not in self._entering() or self._leases[node_id].has_begun
 
@@ -149,7 +149,7 @@ class Control:
         If ``site`` is out of date, the node joins through Flower, and nothing is held against it.
         """
         if node_id not in self._leases and self._calls[node_id].allows_lease:
-            self.hearing.follow(node_id, site.name)
+            self.detector.follow(node_id, site.name)
             self._leases[node_id] = Lease(site, is_ahead=True)
             self._actions.append(Hurry())
 
@@ -198,9 +198,9 @@ class Control:
 
     def arbitrate(self, key: Hashable, order: OrderState) -> Ruling:
         """Decide on the pauses in the order with this ``key``."""
-        ruling = self._arbiters[key].look(self.now, order, self.hearing)
+        ruling = self._arbiters[key].look(self.now, order, self.detector)
         for node, reason in ruling.dismissed.items():
-            self.hearing.dismiss(order.node_ids[node], reason)
+            self.detector.dismiss(order.node_ids[node], reason)
         self._actions += ruling.actions
         return ruling
 
@@ -210,8 +210,8 @@ class Control:
 
     def replace_unheard(self, restarted: set[int]) -> None:
         """Stop waiting for the unheard ones among the nodes that are back under new ids."""
-        for node_id in restarted & self.hearing.unheard():
-            self.hearing.dismiss(node_id, "its SuperNode has a new Flower node id")
+        for node_id in restarted & self.detector.unheard():
+            self.detector.dismiss(node_id, "its SuperNode has a new Flower node id")
 
     def end(self) -> None:
         """End all leases. Messages that were not withdrawn are still answered."""
@@ -223,7 +223,7 @@ class Control:
 
     # ----- what happens
 
-    def tick(self, look: Look) -> None:
+    def tick(self, look: HealthCheck) -> None:
         """Act on silence and on the time that has passed. Only this sends through Flower.
 
         ``look`` has the lines of :meth:`with_line`. Raises ``NoNodesLeft`` if an outage has lasted
@@ -257,7 +257,7 @@ class Control:
         lease = self._leases.get(event.node)
         if lease is None or lease.phase not in (Phase.ASKED, Phase.LIVE):
             return
-        if isinstance(event, AtDesk):
+        if isinstance(event, Connected):
             calls = self._calls[event.node]
             calls.start_s = min(calls.start_s or math.inf, self.now - lease.asked_at)
             calls.failed_at = math.inf
@@ -272,7 +272,7 @@ class Control:
         elif isinstance(event, Gone):  # Flower's reply will say why
             if event.crashed:  # that may take a minute, in which further orders are written
                 self._crashed.add(event.node)
-                self.hearing.add_crash(event.node)
+                self.detector.add_crash(event.node)
             self._hang_up(event.node, lease)
         elif lease.running and event.number == lease.num_sent:
             message_id = lease.running.id
@@ -300,10 +300,10 @@ class Control:
             self._remove(node_id, self._after_error(node_id, lease, ending))
             return
         self.answer(lease.settle(ending))
-        calls, had_outage = self._calls[node_id], self.hearing.had_outage(since=lease.asked_at)
+        calls, had_outage = self._calls[node_id], self.detector.had_outage(since=lease.asked_at)
         # In an outage the sites need their network anyway, and Flower's way is slow.
         if ending.ending == "silent" and had_outage:
-            self._remove(node_id, lease.next_one(self.now), self.hearing.outage is not None)
+            self._remove(node_id, lease.next_one(self.now), self.detector.outage is not None)
         elif ending.ending == "told":
             self._remove(node_id, lease.successor)
         elif ending.ending != "uncalled":
@@ -358,7 +358,7 @@ class Control:
     def is_steady(self) -> bool:
         """True if all leases serve and are heard, so that their lines would tell of any change."""
         is_silent = any(lease.is_silent for lease in self._leases.values())
-        return not (self.is_changing or is_silent or self.hearing.outage)
+        return not (self.is_changing or is_silent or self.detector.outage)
 
     @property
     def left_s(self) -> float:
@@ -408,11 +408,11 @@ class Control:
 
     # ----- silence
 
-    def _lose_silent(self, look: Look) -> None:
+    def _lose_silent(self, look: HealthCheck) -> None:
         leases = {node_id: self._leases[node_id] for node_id in self.with_line()}
         lines = {id: look.lines[id]._replace(is_silent=one.is_silent) for id, one in leases.items()}
         busy = {node_id for node_id, lease in leases.items() if lease.is_dismissed}
-        lost, news = self.hearing.look(self.now, look._replace(lines=lines), busy)
+        lost, news = self.detector.look(self.now, look._replace(lines=lines), busy)
         self._actions += news
         for node_id in lost.keys() & leases.keys():
             self.answer(leases[node_id].give_up(lost[node_id]))
@@ -430,21 +430,21 @@ class Control:
     def _may_be_lost(self, node_id: int, lease: Lease) -> bool:
         """Return whether a lease's message or its reply may have been lost."""
         is_changing = lease.phase in (Phase.ASKED, Phase.ENDED)
-        has_met_outage = is_changing and self.hearing.had_outage(since=lease.changed_at)
+        has_met_outage = is_changing and self.detector.had_outage(since=lease.changed_at)
         # A line that returns may only deliver the last words of a client that has ended meanwhile.
         has_met_silence = lease.is_silent or (lease.was_silent and lease.phase is Phase.ENDED)
         due_at = lease.changed_at + self._calls[node_id].start_s + OVERDUE_S
         is_doubtful = has_met_silence or has_met_outage or (is_changing and self.now >= due_at)
-        return is_doubtful and self.hearing.has_supernode(self.now, node_id)
+        return is_doubtful and self.detector.has_supernode(self.now, node_id)
 
     def _after_error(self, node_id: int, lease: Lease, error: Error) -> Lease | None:
         """Answer the messages of a lease that Flower has ended, and return the next one."""
-        if _is_only_lost(error, self.hearing.is_lost(node_id)):
+        if _is_only_lost(error, self.detector.is_lost(node_id)):
             if lease.is_silent:  # its machine may have restarted
                 self._crashed.add(node_id)
             if lease.running:  # the node may have taken it, and none must run twice
                 self.answer([Answer(lease.running.id, error)])
-            return lease.next_one(self.now) if self.hearing.is_counted(node_id) else None
+            return lease.next_one(self.now) if self.detector.is_counted(node_id) else None
         self._crashed.add(node_id)
         if error.code == ErrorCode.CLIENT_APP_CRASHED and lease.has_answered:
             self._warn_once(_CRASHED, lease.site)
@@ -479,7 +479,7 @@ class Control:
         for node_id, lease in self._leases.items():
             # One that was asked for is still new, and a lost site returns over its own.
             is_new = lease.phase is Phase.ASKED or node_id in new
-            if not is_new and not self.hearing.is_lost(node_id):
+            if not is_new and not self.detector.is_lost(node_id):
                 lease.expire(None)
         for calls in self._calls.values():
             if self.now - calls.uncalled_at >= self._terms.lease_s:
@@ -491,7 +491,7 @@ class Control:
     def _gate_for(self, sites: Mapping[int, LeaseSite]) -> Gate:
         initial = next((site.initial for site in sites.values() if site.initial), ArrayRecord())
         transfer_s = sum(len(array.data) for array in initial.values()) / _SLOW_BYTES_PER_S
-        deadline = self.now - self.hearing.stood_s(self.now) + self._terms.turn_s
+        deadline = self.now - self.detector.stood_s(self.now) + self._terms.turn_s
         return Gate(set(sites), self._terms.longest_wait_s, deadline, self._random, transfer_s)
 
     def _awaited(self) -> dict[int, Lease]:
@@ -507,11 +507,11 @@ class Control:
     def _pass_gate(self, gate: Gate) -> None:
         begun = [lease for lease in self._awaited().values() if lease.has_begun]
         missing = [site.name for site in self.missing().values()]
-        if missing and self.hearing.outage:
+        if missing and self.detector.outage:
             return
         start_s = max((self._calls[node_id].start_s for node_id in gate.awaited), default=0.0)
         step = gate.step(
-            self.now - self.hearing.stood_s(self.now), len(begun), len(missing), start_s
+            self.now - self.detector.stood_s(self.now), len(begun), len(missing), start_s
         )
         if step is GateStep.RELEASE:
             text = (
@@ -552,7 +552,7 @@ class Control:
     def _remove(self, node_id: int, successor: Lease | None, is_unreached: bool = False) -> None:
         """Pass the waiting messages of a lease that is over on to the next one, or to Flower."""
         waiting = self._leases.pop(node_id).waiting
-        self.hearing.end_line(node_id, is_unreached and successor is not None)
+        self.detector.end_line(node_id, is_unreached and successor is not None)
         if successor is None:
             self._for_flower += waiting
         else:

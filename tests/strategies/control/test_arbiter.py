@@ -20,7 +20,7 @@ class Order:
         self.now, self.dismissed = 0.0, {}
         self.live, self.unheard, self.in_doubt = set(NODES), set(), set()
         self.arbiter = arbiter.Arbiter()
-        self.hearing = SimpleNamespace(
+        self.detector = SimpleNamespace(
             unheard=self.unheard.copy, in_doubt=self.in_doubt.copy, quiet=lambda _: self.unheard
         )
 
@@ -43,7 +43,7 @@ class Order:
             is_standing=False,
             has_turns=True,
         )
-        self.ruling = self.arbiter.look(self.now, order, self.hearing)
+        self.ruling = self.arbiter.look(self.now, order, self.detector)
         self.dismissed |= self.ruling.dismissed
         return sorted(self.dismissed)
 

@@ -28,12 +28,12 @@ from flwr_gossip.server_free.errors import ModError, RosterError
 from flwr_gossip.server_free.flower_internals import ErrorCode, pack
 from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD
 from flwr_gossip.server_free.peers.orders import lines
-from flwr_gossip.server_free.peers.orders.desk import Desk
+from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.control import leases, reply_box
-from flwr_gossip.strategies.control.keeper import Keeper
+from flwr_gossip.strategies.control.lease_manager import LeaseManager
 from flwr_gossip.strategies.control.machine import control, gate, terms
 from flwr_gossip.strategies.control.machine.actions import RecordOutage
 from flwr_gossip.strategies.nodes import known_peers
@@ -352,7 +352,7 @@ def test_unread_interim_replies_are_bounded_and_have_no_gap(monkeypatch) -> None
 def test_an_outage_that_lasts_until_a_run_is_complete_ends_with_it(monkeypatch, tmp_path) -> None:
     def begin_outage() -> None:
         news = [RecordOutage(time.monotonic(), "no node is heard")]
-        monkeypatch.setattr(Keeper, "take_outages", lambda _: [news.pop()] if news else [])
+        monkeypatch.setattr(LeaseManager, "take_outages", lambda _: [news.pop()] if news else [])
 
     with deployment(quadratic_app()) as grid:
         train(grid, 3, begin_outage, folder=tmp_path)
@@ -459,7 +459,7 @@ def test_a_segment_that_flower_carries_after_a_cut_has_the_timeout_of_all_its_ro
     def cut(round: int, arrays: ArrayRecord) -> None:
         if round == 2:
             with monkeypatch.context() as patch:
-                patch.setattr(Desk, "silent_s", math.inf)
+                patch.setattr(OrderInbox, "silent_s", math.inf)
                 wait_until(lambda: caplog.text.count("ended early: the ServerApp has been") == 2)
 
     monkeypatch.setattr(Interims, "deadline", noting)

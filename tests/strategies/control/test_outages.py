@@ -32,7 +32,7 @@ from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.strategies import Gossip, GossipResult, serverless
 from flwr_gossip.strategies.control import leases
 from flwr_gossip.strategies.control.grid import Stopwatch, patch_of
-from flwr_gossip.strategies.control.machine import hearing, terms
+from flwr_gossip.strategies.control.machine import failure_detector, terms
 from flwr_gossip.strategies.control.machine.control import Control
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from support.apps import TIMEOUT_S, Calls, initial, play, quadratic_app, to_vector
@@ -122,7 +122,9 @@ def is_in_outage(grid: SuperLink) -> bool:
 
 def is_long_offline(grid: SuperLink) -> Callable[[], bool]:
     """Return a condition: the ServerApp has had time to ask Flower for the replies."""
-    return lambda: all(time.monotonic() > one.cut_at + hearing.LATEST_S + 0.7 for one in grid.nodes)
+    return lambda: all(
+        time.monotonic() > one.cut_at + failure_detector.LATEST_S + 0.7 for one in grid.nodes
+    )
 
 
 def cut_at_order(monkeypatch: Any, cut: Any, is_it: Callable[[dict[str, Any]], Any]) -> None:
@@ -168,7 +170,7 @@ def test_an_outage_in_a_training_costs_nothing(
     assert caplog.text.count("The outage is over after ") == 1
     (event,) = (one for one in read_run(tmp_path).events if one.kind != "start")
     assert (event.kind, event.nodes) == ("outage", ())
-    assert event.ended - event.began > hearing.LATEST_S
+    assert event.ended - event.began > failure_detector.LATEST_S
 
 
 @pytest.mark.parametrize(
@@ -374,7 +376,7 @@ def test_the_others_go_on_without_a_site_until_it_is_back(
             if is_rebooted:
                 wait_until(lambda: not grid.nodes[2].is_busy)
                 grid.nodes[2].swallows = 1
-                wait_until(lambda: not switchboards[0]._desks)
+                wait_until(lambda: not switchboards[0]._inboxes)
                 grid._network.run(grid.nodes[2].line.set_mode("cut"))  # drops what is on its way
             grid.mend(flower=is_rebooted)
             wait_until(lambda: grid.ids[2] in grid.get_node_ids())

@@ -25,7 +25,7 @@ from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.peers.client.node_peers import NodePeers
 from flwr_gossip.server_free.peers.client.probe import NOT_INTRODUCED
-from flwr_gossip.server_free.peers.orders.desk import Desk
+from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
 from flwr_gossip.server_free.peers.pauses import fetches
 from flwr_gossip.server_free.peers.pauses.headcount import HeadCounter
 from flwr_gossip.server_free.reachability import Unreachable
@@ -277,15 +277,15 @@ def test_a_site_keeps_its_lease_if_the_server_app_calls_again_after_its_long_pau
     shortened: Event, monkeypatch: Any, caplog: Any
 ) -> None:
     """The site finds its neighbours first, and is then idle with a lease that is long silent."""
-    looks, silent_s, is_uncalled = [], Desk.silent_s, Event()
+    looks, silent_s, is_uncalled = [], OrderInbox.silent_s, Event()
 
-    def for_hours(desk: Desk) -> float:
+    def for_hours(desk: OrderInbox) -> float:
         if not is_uncalled.is_set():
             return silent_s.fget(desk)
         looks.append(desk)
         return 1e4
 
-    monkeypatch.setattr(Desk, "silent_s", property(for_hours))
+    monkeypatch.setattr(OrderInbox, "silent_s", property(for_hours))
     monkeypatch.setattr(Terms, "hung_up_s", PATIENCE_S)
     with falling_apart(Gossip("complete", **QUICK), 4, {0, 1, 2, SERVER}, holds=[7]) as trial:
         wait_until(lambda: trial.held >= {(0, 7), (1, 7), (2, 7)})

@@ -18,8 +18,8 @@ from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers import peer_pb2_grpc as services
 from flwr_gossip.server_free.peers.client.channels import open_channel
 from flwr_gossip.server_free.peers.event_loop import LoopThread
-from flwr_gossip.server_free.peers.orders.desk import Desk
-from flwr_gossip.server_free.peers.orders.events import AtDesk, DeskReport
+from flwr_gossip.server_free.peers.orders.events import ClientReport, Connected
+from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
 from flwr_gossip.server_free.peers.orders.lines import Lines
 from flwr_gossip.server_free.peers.orders.stream import Content, Parcel, Stream
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
@@ -177,15 +177,15 @@ def problems_with(behaviour: str, seed: int) -> list[str]:
     reports = []
     for number, data in orders:
         reports += [
-            DeskReport(NODE, number, data[:99], False),
-            DeskReport(NODE, number, data[::-1], True),
+            ClientReport(NODE, number, data[:99], False),
+            ClientReport(NODE, number, data[::-1], True),
         ]
     with ExitStack() as stack:
         host = stack.enter_context(PeerHost())
         attacker = Middleman(host.address, *MIDDLEMEN[behaviour], seed)
         address = stack.enter_context(attacker.listening())
         lines = stack.enter_context(Lines(make_key(), silence_s=WAIT_S))
-        desk = stack.enter_context(Desk(host.local_address, lines.invite(NODE, address)))
+        desk = stack.enter_context(OrderInbox(host.local_address, lines.invite(NODE, address)))
         taken = []
         events = [lines.receive(WAIT_S)]
         for number, data in orders:
@@ -199,7 +199,7 @@ def problems_with(behaviour: str, seed: int) -> list[str]:
     secrets = [report.data[:32] for report in reports if len(report.data) >= 32]
     checks = {
         "the client got other orders": taken != orders,
-        "the ServerApp got other reports": events != [AtDesk(NODE), *reports],
+        "the ServerApp got other reports": events != [Connected(NODE), *reports],
         "something arrived that nobody had sent": has_more,
         "the attacker could read along": any(secret in heard for secret in secrets),
         "the attack did not take place": attacker.num_tampered < len(orders),

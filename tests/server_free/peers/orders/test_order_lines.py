@@ -25,8 +25,8 @@ from flwr_gossip.server_free.peers.addresses import HostPort
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.orders import line, service, stream, stripes, ways
-from flwr_gossip.server_free.peers.orders.desk import Desk, LeaseEnded
-from flwr_gossip.server_free.peers.orders.events import AtDesk, DeskReport, Gone, Unanswered
+from flwr_gossip.server_free.peers.orders.events import ClientReport, Connected, Gone, Unanswered
+from flwr_gossip.server_free.peers.orders.inbox import LeaseEnded, OrderInbox
 from flwr_gossip.server_free.peers.orders.invitation import Invitation, call_text
 from flwr_gossip.server_free.peers.orders.lines import Lines
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
@@ -100,23 +100,27 @@ def address_of(host: PeerHost) -> PeerAddress:
     return PeerAddress(info.address, info.certificate, info.tls, info.closed, info.authority)
 
 
-def open_line(stack: ExitStack, host: PeerHost, at: str = "", **options: Any) -> tuple[Lines, Desk]:
+def open_line(
+    stack: ExitStack, host: PeerHost, at: str = "", **options: Any
+) -> tuple[Lines, OrderInbox]:
     lines = stack.enter_context(Lines(make_key(), **{"silence_s": LONGEST_S, **options}))
     invitation = lines.invite(NODE, replace(address_of(host), address=at or host.address))
-    desk = stack.enter_context(Desk(host.local_address, invitation, return_s=LONGEST_S))
-    assert lines.receive(LONGEST_S) == AtDesk(NODE)
+    desk = stack.enter_context(OrderInbox(host.local_address, invitation, return_s=LONGEST_S))
+    assert lines.receive(LONGEST_S) == Connected(NODE)
     return lines, desk
 
 
-def exchange(lines: Lines, desk: Desk, data: bytes, between: Callable[[], Any] = bool) -> None:
+def exchange(
+    lines: Lines, desk: OrderInbox, data: bytes, between: Callable[[], Any] = bool
+) -> None:
     number = lines.send(NODE, data)
     between()
     assert desk.next(LONGEST_S) == (number, data)
     desk.report(number, b"", is_final=False)
     desk.report(number, data[::-1])
     between()
-    assert lines.receive(LONGEST_S) == DeskReport(NODE, number, b"", False)
-    assert lines.receive(LONGEST_S) == DeskReport(NODE, number, data[::-1], True)
+    assert lines.receive(LONGEST_S) == ClientReport(NODE, number, b"", False)
+    assert lines.receive(LONGEST_S) == ClientReport(NODE, number, data[::-1], True)
 
 
 @pytest.mark.slow
@@ -131,7 +135,7 @@ def test_orders_and_reports_travel(stack: ExitStack, tmp_path: Path, keys: str) 
     assert (desk.next(0), lines.receive(0), lines.problem(NODE)) == (None, None, "")
     desk.report(0, b"last words", is_final=False)
     assert desk.close()
-    assert lines.receive(LONGEST_S) == DeskReport(NODE, 0, b"last words", False)
+    assert lines.receive(LONGEST_S) == ClientReport(NODE, 0, b"last words", False)
     assert lines.receive(LONGEST_S) == Gone(NODE, "its client has closed its desk", crashed=False)
 
 
@@ -152,7 +156,7 @@ def test_a_note_and_a_dismissal_reach_a_busy_client_and_are_no_orders(stack: Exi
 def test_a_client_tells_a_closed_connection_from_one_that_has_timed_out(
     stack: ExitStack, monkeypatch: pytest.MonkeyPatch, was_silent: bool
 ) -> None:
-    monkeypatch.setattr(f"{Desk.__module__}._HANG_UP_S", 0.0 if was_silent else LONGEST_S)
+    monkeypatch.setattr(f"{OrderInbox.__module__}._HANG_UP_S", 0.0 if was_silent else LONGEST_S)
     has_left, tell = threading.Event(), service._End.tell
 
     def noting(end: Any, notice: Any) -> None:
@@ -185,9 +189,9 @@ def test_a_lease_ends_after_its_orders_and_the_next_one_counts_anew(stack: ExitS
         desk.next(LONGEST_S)
     desk.report(1, b"too late")
     desk.close()
-    with Desk(host.local_address, invitation) as second:
+    with OrderInbox(host.local_address, invitation) as second:
         assert second.next(LONGEST_S) == (1, b"early")
-        assert lines.receive(LONGEST_S) == AtDesk(NODE)
+        assert lines.receive(LONGEST_S) == Connected(NODE)
         lines.close()
         with pytest.raises(LeaseEnded):
             second.next(LONGEST_S)
@@ -322,12 +326,12 @@ def test_a_client_learns_that_its_peer_is_gone(stack: ExitStack) -> None:
     host = stack.enter_context(PeerHost())
     lines = stack.enter_context(Lines(make_key()))
     invitation = lines.invite(NODE, address_of(host))
-    desk = stack.enter_context(Desk(host.local_address, invitation, return_s=0.1))
+    desk = stack.enter_context(OrderInbox(host.local_address, invitation, return_s=0.1))
     host.stop()
     with pytest.raises(PeerUnreachable, match=r"own peer at .* does not answer"):
         desk.next(LONGEST_S)
     with pytest.raises(PeerUnreachable, match=r"own peer at .* does not answer"):
-        Desk(host.local_address, invitation, timeout_s=0.1)
+        OrderInbox(host.local_address, invitation, timeout_s=0.1)
 
 
 @pytest.mark.usefixtures("hasty")
@@ -344,7 +348,7 @@ def test_the_serverapp_says_why_it_cannot_call(stack: ExitStack, wrong: str, why
     }
     lines = stack.enter_context(Lines(make_key(), silence_s=0.1))
     invitation = lines.invite(NODE, replace(address_of(host), **changes[wrong]))
-    desk = stack.enter_context(Desk(host.local_address, invitation))
+    desk = stack.enter_context(OrderInbox(host.local_address, invitation))
     assert isinstance(lines.receive(LONGEST_S), Unanswered)
     for _ in range(int(LONGEST_S / 0.05)):
         if why in lines.problem(NODE) or desk.wait_for_call(0.05):
@@ -358,7 +362,7 @@ def test_a_line_on_which_all_reports_are_withheld_is_unanswered(stack: ExitStack
     host = stack.enter_context(PeerHost())
     address = stack.enter_context(Middleman(host.address, lambda tap: [], False).listening())
     lines = stack.enter_context(Lines(make_key(), silence_s=0.3))
-    desk = Desk(host.local_address, lines.invite(NODE, address))
+    desk = OrderInbox(host.local_address, lines.invite(NODE, address))
     assert desk.wait_for_call(LONGEST_S)
     desk.report(0, b"", is_final=False)
     assert isinstance(lines.receive(LONGEST_S), Unanswered)
@@ -391,13 +395,13 @@ def test_only_the_serverapp_is_put_through_and_no_call_twice(stack: ExitStack) -
 def test_an_invitation_opens_one_desk(stack: ExitStack) -> None:
     host = stack.enter_context(PeerHost())
     invitation = stack.enter_context(Lines(make_key())).invite(NODE, address_of(host))
-    stack.enter_context(Desk(host.local_address, invitation))
+    stack.enter_context(OrderInbox(host.local_address, invitation))
     with pytest.raises(PeerError, match="has been used"):
-        Desk(host.local_address, invitation)
+        OrderInbox(host.local_address, invitation)
     with pytest.raises(WireError, match="invitation is malformed"):
-        Desk(host.local_address, invitation[:-1])
+        OrderInbox(host.local_address, invitation[:-1])
     with pytest.raises(PeerError, match="certificate of the ServerApp is not valid"):
-        Desk(host.local_address, Invitation(bytes(16), bytes(32), "a CA", 1).encode())
+        OrderInbox(host.local_address, Invitation(bytes(16), bytes(32), "a CA", 1).encode())
 
 
 @pytest.mark.parametrize("numbers", [[2], [0], [1, 1]])
@@ -407,7 +411,7 @@ def test_a_report_on_no_open_order_ends_the_line(stack: ExitStack, numbers: list
     for number in numbers:
         desk.report(number, b"")
     *reports, last = (lines.receive(LONGEST_S) for _ in numbers)
-    assert reports == [DeskReport(NODE, 1, b"", True)] * (len(numbers) - 1)
+    assert reports == [ClientReport(NODE, 1, b"", True)] * (len(numbers) - 1)
     assert last.crashed and f"order {numbers[-1]}, which is not open" in last.reason
     desk.close(timeout_s=0)
 
@@ -422,7 +426,7 @@ def test_under_a_ca_the_serverapp_gets_no_model(stack: ExitStack, tmp_path: Path
     link = stack.enter_context(connect(host.local_address, holder))
     link.publish(ModelId(1, 0, 0), {"w": np.ones(3)}, [1])
     lines = stack.enter_context(Lines(identity))
-    stack.enter_context(Desk(host.local_address, lines.invite(NODE, address_of(host))))
+    stack.enter_context(OrderInbox(host.local_address, lines.invite(NODE, address_of(host))))
     credentials = grpc.ssl_channel_credentials(host.info.authority.encode(), *identity)
     options = [("grpc.enable_http_proxy", 0)]
     channel = stack.enter_context(grpc.secure_channel(host.address, credentials, options))
@@ -441,8 +445,8 @@ def test_under_a_ca_the_serverapp_gets_no_model(stack: ExitStack, tmp_path: Path
 
 FORKING_CLIENT = """
 import multiprocessing, sys, threading
-from flwr_gossip.server_free.peers.orders.desk import Desk
-desk = Desk(sys.argv[1], bytes.fromhex(sys.argv[2]))
+from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
+desk = OrderInbox(sys.argv[1], bytes.fromhex(sys.argv[2]))
 def answer():
     while True:
         number, data = desk.next()
@@ -464,13 +468,13 @@ def test_a_fork_is_no_crash_but_a_crash_is_noticed(stack: ExitStack) -> None:
     client = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     stack.enter_context(client)
     stack.callback(client.kill)
-    assert lines.receive(LONGEST_S) == AtDesk(NODE)
+    assert lines.receive(LONGEST_S) == Connected(NODE)
     num_forks = 0
     while num_forks < 10:
         number = lines.send(NODE, LARGE)
-        while (event := lines.receive(LONGEST_S)) == DeskReport(NODE, 0, b"forked", False):
+        while (event := lines.receive(LONGEST_S)) == ClientReport(NODE, 0, b"forked", False):
             num_forks += 1
-        assert event == DeskReport(NODE, number, LARGE, True)
+        assert event == ClientReport(NODE, number, LARGE, True)
     client.kill()
     gone = lines.receive(LONGEST_S)
     assert gone.crashed and "crashed or was killed" in gone.reason
@@ -479,18 +483,18 @@ def test_a_fork_is_no_crash_but_a_crash_is_noticed(stack: ExitStack) -> None:
 
 FORKING_SERVER = """
 import multiprocessing, sys
-from flwr_gossip.server_free.peers.orders.events import AtDesk, DeskReport
+from flwr_gossip.server_free.peers.orders.events import Connected, ClientReport
 from flwr_gossip.server_free.peers.orders.lines import Lines
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.own_keys import make_key
 with Lines(make_key(), silence_s=100) as lines:
     print(lines.invite(0, PeerAddress(*sys.argv[1:])).hex(), flush=True)
-    assert lines.receive(100) == AtDesk(0)
+    assert lines.receive(100) == Connected(0)
     for _ in range(5):
         number = lines.send(0, b"order")
         with multiprocessing.get_context("fork").Pool(2) as pool:
             assert pool.map_async(abs, [-1, -2]).get(100) == [1, 2]
-        assert lines.receive(100) == DeskReport(0, number, b"report", True)
+        assert lines.receive(100) == ClientReport(0, number, b"report", True)
 """
 
 
@@ -501,7 +505,7 @@ def test_the_serverapp_may_fork(stack: ExitStack) -> None:
     app = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     stack.enter_context(app)
     stack.callback(app.kill)
-    desk = stack.enter_context(Desk(host.local_address, bytes.fromhex(app.stdout.readline())))
+    desk = stack.enter_context(OrderInbox(host.local_address, bytes.fromhex(app.stdout.readline())))
     for number in range(1, 6):
         assert desk.next(LONGEST_S) == (number, b"order")
         desk.report(number, b"report")

@@ -30,7 +30,7 @@ from .flowers_way import FlowersWay, is_from_node
 from .machine import actions
 from .machine import control as rules
 from .machine.control import Control
-from .machine.hearing import LineState, Look
+from .machine.failure_detector import HealthCheck, LineState
 from .machine.terms import Terms
 from .reply_box import ReplyBox
 
@@ -43,7 +43,7 @@ _STEADY_S = 2.0
 _LOST = "its SuperNode was restarted, or Flower has lost a message"
 
 
-class Keeper:
+class LeaseManager:
     """Runs until :meth:`stop`, or after :meth:`finish` until nothing is left to do.
 
     Any thread may call its methods.
@@ -189,12 +189,12 @@ class Keeper:
                 most = _CHANGING_S if control.is_changing or is_forwarding else _SLOW_S
             pause = _FAST_S if self._urgent.wait(pause) else min(most, pause * 1.5)
 
-    def _look(self, control: Control, online: set[int]) -> Look:
+    def _look(self, control: Control, online: set[int]) -> HealthCheck:
         lines = self._lines
         states = {id: LineState(*lines.signs(id), lines.problem(id)) for id in control.with_line()}
         # It only matters in an outage, and may read a file.
-        is_stopped = bool(control.hearing.outage) and any(one() for one in list(self.stops))
-        return Look(online, states, lines.lacks_relay, is_stopped, time.time())
+        is_stopped = bool(control.detector.outage) and any(one() for one in list(self.stops))
+        return HealthCheck(online, states, lines.lacks_relay, is_stopped, time.time())
 
     def _push(self) -> None:
         with self._stepped:

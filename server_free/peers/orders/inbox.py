@@ -1,4 +1,4 @@
-"""A client's desk at its own peer, where it takes the ServerApp's orders and leaves its reports."""
+"""A client's inbox at its own peer, where it takes the ServerApp's orders and leaves reports."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ _HANG_UP_S = 3.0
 
 
 class LeaseEnded(PeerError):
-    """The ServerApp sends no more orders to this desk."""
+    """The ServerApp sends no more orders to this inbox."""
 
 
-class Desk:
+class OrderInbox:
     """The client's end of a line. One thread takes its orders, and any may report or fork.
 
     Parameters
@@ -97,10 +97,10 @@ class Desk:
 
     @property
     def silent_s(self) -> float:
-        """Seconds since the ServerApp was last heard, or else since the desk was opened."""
+        """Seconds since the ServerApp was last heard, or else since the inbox was opened."""
         striped = self._striped
-        desks = [self, *striped.desks] if striped else [self]
-        return time.monotonic() - max(desk._heard_at for desk in desks)
+        inboxes = [self, *striped.inboxes] if striped else [self]
+        return time.monotonic() - max(inbox._heard_at for inbox in inboxes)
 
     def notes(self, number: int) -> list[bytes]:
         """Return what the ServerApp has said since it gave an order, oldest first."""
@@ -117,7 +117,7 @@ class Desk:
         return self._stream.is_delivered
 
     def wait_for_call(self, timeout_s: float) -> bool:
-        """Return whether the ServerApp has reached this desk, or does so in time."""
+        """Return whether the ServerApp has reached this inbox, or does so in time."""
         with self._changed:
             self._changed.wait_for(lambda: self._is_called or self._error, timeout_s)
             return self._is_called
@@ -143,11 +143,11 @@ class Desk:
     def report(self, number: int, data: bytes, is_final: bool = True) -> None:
         """Queue a report on an order. An interim one with ``number`` 0 belongs to no order."""
         if self._loop.is_closed:
-            raise PeerError("this desk is closed")
+            raise PeerError("this inbox is closed")
         self._stream.put(Parcel(Content.FINAL if is_final else Content.INTERIM, number, data))
 
     def close(self, timeout_s: float = 30.0) -> bool:
-        """Leave the desk, and return whether the ServerApp has all reports.
+        """Leave the inbox, and return whether the ServerApp has all reports.
 
         Waits for that until none of their chunks has got through for ``timeout_s``.
         """
@@ -166,7 +166,7 @@ class Desk:
                 return is_complete or stream.is_delivered
         finally:
             self._loop.close(partial(self._leave, for_good=True))
-            self._fail(PeerError("this desk is closed"))
+            self._fail(PeerError("this inbox is closed"))
             if self._striped:
                 self._striped.close()
 
@@ -200,7 +200,7 @@ class Desk:
         self._tasks.start(self._stay(within_s))
 
     async def _stay(self, within_s: float) -> None:
-        """Stay at the desk, and open it again if the peer was restarted."""
+        """Stay at the inbox, and open it again if the peer was restarted."""
         ends = time.monotonic() + within_s
         with suppress(asyncio.CancelledError):  # its traceback would keep gRPC alive during a fork
             while True:
@@ -290,15 +290,17 @@ class Desk:
 
 
 class _StripedOrder:
-    """The desks at which the stripes of one order arrive, all at the same time."""
+    """The inboxes at which the stripes of one order arrive, all at the same time."""
 
     def __init__(self, order: Parcel, local: str, return_s: float) -> None:
         self._number = order.number
-        self._stripes: dict[Desk, bytes] = {}
-        self.desks: list[Desk] = []
+        self._stripes: dict[OrderInbox, bytes] = {}
+        self.inboxes: list[OrderInbox] = []
         try:
             for invitation in decode_stripes(order.data):
-                self.desks.append(Desk(local, invitation, timeout_s=return_s, return_s=return_s))
+                self.inboxes.append(
+                    OrderInbox(local, invitation, timeout_s=return_s, return_s=return_s)
+                )
         except BaseException:
             self.close()
             raise
@@ -307,23 +309,23 @@ class _StripedOrder:
         """Return the whole order, or None if it is not complete in time."""
         ends = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
         while True:
-            missing = [desk for desk in self.desks if desk not in self._stripes]
+            missing = [inbox for inbox in self.inboxes if inbox not in self._stripes]
             if not missing:
-                return self._number, b"".join(self._stripes[desk] for desk in self.desks)
+                return self._number, b"".join(self._stripes[inbox] for inbox in self.inboxes)
             # In any order: if a proxy limits the connections, the first may wait for the others.
             wait_s = min(_SWEEP_S, ends - time.monotonic())
-            for desk in missing:
-                stripe = desk._next_parcel(wait_s if desk is missing[0] else 0.0)
+            for inbox in missing:
+                stripe = inbox._next_parcel(wait_s if inbox is missing[0] else 0.0)
                 if stripe is not None:
-                    self._stripes[desk] = stripe.data
-                    desk.close(0.0)  # its peer tells the ServerApp
-            if time.monotonic() >= ends and len(self._stripes) < len(self.desks):
+                    self._stripes[inbox] = stripe.data
+                    inbox.close(0.0)  # its peer tells the ServerApp
+            if time.monotonic() >= ends and len(self._stripes) < len(self.inboxes):
                 return None
 
     def close(self) -> None:
-        """Leave all desks."""
-        for desk in self.desks:
-            desk.close(0.0)
+        """Leave all inboxes."""
+        for inbox in self.inboxes:
+            inbox.close(0.0)
 
 
 async def _expire(answered: asyncio.Event, within_s: float) -> None:

@@ -9,7 +9,11 @@ import pytest
 
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.strategies.control.machine.actions import Log, RecordOutage
-from flwr_gossip.strategies.control.machine.hearing import Hearing, LineState, Look
+from flwr_gossip.strategies.control.machine.failure_detector import (
+    FailureDetector,
+    HealthCheck,
+    LineState,
+)
 
 SILENCE_S = 10.0
 NODES = [3, 0, 2, 1]
@@ -26,8 +30,8 @@ class Run:
         self.refusing: Collection[int] = ()
         self.lacks_relay = False
         self.is_stopped = False
-        self.hearing = Hearing(SILENCE_S)
-        self.hearing.expect({node: f"node {node}" for node in NODES})
+        self.detector = FailureDetector(SILENCE_S)
+        self.detector.expect({node: f"node {node}" for node in NODES})
         self.actions: list[Any] = []
         self.lost_at: dict[int, float] = {}
 
@@ -37,18 +41,18 @@ class Run:
             self.now += step_s
             online = [node for node in NODES if self.now < self.offline.get(node, 1e9)]
             lines = {node: self._line(node) for node in self.leased}
-            look = Look(online, lines, self.lacks_relay, self.is_stopped)
-            lost, news = self.hearing.look(self.now, look, ())
+            look = HealthCheck(online, lines, self.lacks_relay, self.is_stopped)
+            lost, news = self.detector.look(self.now, look, ())
             self.actions += news
             self.lost_at = dict.fromkeys(lost, self.now) | self.lost_at
-            assert self.hearing.offered(online) == [node for node in NODES if node not in lost]
+            assert self.detector.offered(online) == [node for node in NODES if node not in lost]
 
     @property
     def is_in_outage(self) -> bool:
-        return self.hearing.outage is not None
+        return self.detector.outage is not None
 
     def without_outages(self) -> float:
-        return self.hearing.heard_at(self.now) - self.hearing.stood_s(self.now)
+        return self.detector.heard_at(self.now) - self.detector.stood_s(self.now)
 
     def _line(self, node: int) -> LineState:
         heard_at = min(self.now, self.cut.get(node, 1e9))
@@ -68,7 +72,7 @@ def test_an_outage_loses_nobody_although_nodes_go_and_return_one_by_one(run: Run
     run.offline = {0: 134.0, 1: 150.0, 2: 159.0, 3: 160.0}
     run.until(400.0)
     assert run.is_in_outage
-    assert run.hearing.awaited() == set(NODES)
+    assert run.detector.awaited() == set(NODES)
     for node, back_at in enumerate([405.0, 410.0, 480.0, 520.0]):
         run.until(back_at)
         del run.cut[node], run.offline[node]
@@ -93,7 +97,7 @@ def test_with_half_of_the_nodes_heard_the_others_are_lost_at_once(run: Run, sile
     run.cut = dict.fromkeys(silent, 5.0)
     run.until(100.0)
     assert run.lost_at == dict.fromkeys(silent, 15.0)
-    assert (run.hearing.stood_s(run.now), run.hearing.awaited()) == (0.0, set(NODES))
+    assert (run.detector.stood_s(run.now), run.detector.awaited()) == (0.0, set(NODES))
 
 
 @pytest.mark.parametrize("gap_s", [4.0, 8.0, 9.5, 10.0, 15.0])
@@ -107,9 +111,9 @@ def test_the_last_node_to_return_after_a_common_gap_has_its_full_time(
     run.until(5.0 + gap_s)
     run.cut, run.lacks_relay = {1: 5.0}, False
     run.until(run.now + SILENCE_S - 1.0)
-    assert (run.lost_at, run.hearing.quiet(SILENCE_S)) == ({}, set())
+    assert (run.lost_at, run.detector.quiet(SILENCE_S)) == ({}, set())
     run.until(100.0)
-    assert run.lost_at.keys() == run.hearing.quiet(SILENCE_S) == {1}
+    assert run.lost_at.keys() == run.detector.quiet(SILENCE_S) == {1}
 
 
 def test_a_node_that_misses_the_time_between_two_restarts_of_the_relay_stays(run: Run) -> None:
@@ -135,7 +139,7 @@ def test_nodes_that_fall_silent_one_by_one_may_be_a_majority(run: Run) -> None:
     run.cut = {1: 5.0, 2: 25.0, 3: 45.0}
     run.until(600.0)
     assert (run.lost_at, run.is_in_outage) == ({1: 15.0, 2: 35.0}, True)
-    assert run.hearing.in_doubt() == {1, 2}
+    assert run.detector.in_doubt() == {1, 2}
     del run.cut[3]
     run.until(600.5)
     assert not run.is_in_outage
@@ -147,15 +151,15 @@ def test_a_lost_node_that_cannot_train_on_is_not_counted(run: Run, how: str) -> 
     run.refusing = [1, 2] if how == "refused" else []
     run.until(40.0)
     if how == "next order":
-        run.hearing.expect({0: "node 0", 3: "node 3"})
+        run.detector.expect({0: "node 0", 3: "node 3"})
     run.until(600.0)
-    assert (run.lost_at, run.hearing.stood_s(run.now)) == ({1: 15.0, 2: 35.0, 3: 55.0}, 0.0)
+    assert (run.lost_at, run.detector.stood_s(run.now)) == ({1: 15.0, 2: 35.0, 3: 55.0}, 0.0)
 
 
 def test_a_node_without_a_line_is_lost_when_flower_misses_it(run: Run) -> None:
     run.leased, run.offline = [0, 1, 2], {3: 50.0}
     run.until(60.0)
-    assert (run.lost_at, run.hearing.awaited()) == ({3: 50.0}, {0, 1, 2})
+    assert (run.lost_at, run.detector.awaited()) == ({3: 50.0}, {0, 1, 2})
 
 
 def test_half_of_the_nodes_are_waited_for_while_no_relay_answers(run: Run) -> None:
@@ -182,14 +186,14 @@ def test_nodes_that_have_ended_are_no_outage(run: Run, has_said_goodbye: bool) -
     else:
         run.refusing = NODES
     run.until(20.0)
-    assert (run.lost_at, run.hearing.stood_s(run.now)) == (dict.fromkeys(NODES, 15.0), 0.0)
+    assert (run.lost_at, run.detector.stood_s(run.now)) == (dict.fromkeys(NODES, 15.0), 0.0)
 
 
 def test_flower_is_not_asked_while_it_may_miss_a_node_at_any_moment(run: Run) -> None:
     run.cut = {1: 5.0}
     for end, spared in [(25.0, set()), (38.0, {1}), (65.0, {1}), (71.0, set())]:
         run.until(end)
-        assert run.hearing.may_go_offline(run.now) == spared
+        assert run.detector.may_go_offline(run.now) == spared
 
 
 def test_only_a_supernode_that_flower_has_heard_again_is_called(run: Run) -> None:
@@ -198,7 +202,7 @@ def test_only_a_supernode_that_flower_has_heard_again_is_called(run: Run) -> Non
     for end, called in [(45.0, []), (55.0, []), (56.0, [1]), (71.0, [1, 2])]:
         run.offline = {} if end > 55.0 else run.offline
         run.until(end)
-        assert [node for node in (1, 2) if run.hearing.has_supernode(run.now, node)] == called
+        assert [node for node in (1, 2) if run.detector.has_supernode(run.now, node)] == called
 
 
 @pytest.mark.parametrize(

@@ -55,7 +55,7 @@ class LineState(NamedTuple):
     is_silent: bool = False
 
 
-class Look(NamedTuple):
+class HealthCheck(NamedTuple):
     """All that the ServerApp sees when it looks around, a few times in each second."""
 
     online: Collection[int]
@@ -69,7 +69,7 @@ class Look(NamedTuple):
     """Seconds since 1970, for the log."""
 
 
-class Standing(Enum):
+class MemberStatus(Enum):
     """A node goes from the first to a later one, and back when it is heard and idle."""
 
     AWAITED = auto()
@@ -85,7 +85,7 @@ class Presence:
 
     name: str
     is_member: bool = False
-    standing: Standing = Standing.AWAITED
+    status: MemberStatus = MemberStatus.AWAITED
     dismissal: str = ""  # the reason, until the next look
     line: LineState | None = None
     word_at: float = -math.inf  # of its client, over a line or in a reply
@@ -116,26 +116,26 @@ class Presence:
             self.has_said_goodbye = False
 
     def review(self, is_busy: bool) -> None:
-        """Change its standing as far as that does not depend on the other nodes.
+        """Change its status as far as that does not depend on the other nodes.
 
         It ``is_busy`` while it works on an order that was given up, and stays lost until its end.
         """
         if self.dismissal:
-            self.standing = Standing.DISMISSED
+            self.status = MemberStatus.DISMISSED
         elif not (self.is_silent or is_busy):
-            self.standing = Standing.AWAITED
+            self.status = MemberStatus.AWAITED
         if self.has_ended or not self.is_member:
             self.lose_if_silent()
 
     def lose_if_silent(self) -> None:
         """Stop waiting for it, unless it is heard."""
         if self.is_silent and not self.is_lost:
-            self.standing = Standing.LOST
+            self.status = MemberStatus.LOST
 
     @property
     def is_lost(self) -> bool:
         """True if the run does not wait for it."""
-        return self.standing is not Standing.AWAITED
+        return self.status is not MemberStatus.AWAITED
 
     @property
     def is_counted(self) -> bool:
@@ -146,7 +146,7 @@ class Presence:
     def is_in_doubt(self) -> bool:
         """True if it has the current order and is lost, but may train on unheard."""
         may_train = self.is_silent and not self.has_ended
-        return self.is_member and self.standing is Standing.LOST and may_train
+        return self.is_member and self.status is MemberStatus.LOST and may_train
 
     @property
     def is_silent(self) -> bool:
@@ -187,7 +187,7 @@ class Presence:
         return self.word_at + silence_s / 2
 
 
-class Hearing:
+class FailureDetector:
     """The nodes that the ServerApp hears, by Flower node id; a line is silent after ``silence_s``.
 
     Attributes
@@ -242,7 +242,7 @@ class Hearing:
         node.is_unreached = is_unreached
 
     def look(
-        self, now: float, look: Look, busy: Collection[int]
+        self, now: float, look: HealthCheck, busy: Collection[int]
     ) -> tuple[dict[int, str], list[Action]]:
         """Return node -> reason for the nodes that are lost now, and the news of an outage.
 
@@ -268,7 +268,9 @@ class Hearing:
             node.dismissal = ""
         return lost, news
 
-    def _follow_outage(self, now: float, counted: Sequence[Presence], look: Look) -> list[Action]:
+    def _follow_outage(
+        self, now: float, counted: Sequence[Presence], look: HealthCheck
+    ) -> list[Action]:
         outage = self.outage
         unheard = {node.name: node.reason for node in counted if not node.is_heard}
         num_heard = len(counted) - len(unheard)
