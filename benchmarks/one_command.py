@@ -1,6 +1,6 @@
 """Deploy with one command on each machine, as a user who is not root, from a wheel.
 
-    sudo python benchmarks/one_command.py
+    sudo python benchmarks/one_command.py [--resnet]
 
 A coordinator and four sites run in network namespaces: two open ones, one behind a NAT and one
 behind an HTTP proxy. The app is that of ``flwr-gossip new`` with Teleportation. The script checks:
@@ -12,6 +12,8 @@ behind an HTTP proxy. The app is that of ``flwr-gossip new`` with Teleportation.
 4. With four open sites, no model passes the relay.
 5. A site that is revoked during a run cannot return, and the next run does without it.
 
+With ``--resnet``, it only makes the first check, with Gossip on a ResNet-50.
+
 It needs iproute2, nftables, tinyproxy, nginx and the package index, and takes about 12 minutes.
 """
 
@@ -20,6 +22,7 @@ from __future__ import annotations
 import argparse
 import os
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -42,13 +45,15 @@ LONG = ("--run-config", "num-server-rounds=60 pause=1.0")
 FEATURES = 25_000  # for a model of 2 MB
 
 
-def install(folder: Path) -> Path:
+def install(folder: Path, packages: list[str]) -> Path:
     """Build a wheel, install it into a new environment, and return that one's programs."""
     pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
     subprocess.run([*pip, "wheel", "--no-deps", "-w", folder, ROOT], check=True)
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder / "venv"], check=True)
     into = [*pip, "--python", folder / "venv/bin/python", "install"]
-    subprocess.run([*into, "-c", ROOT / "constraints.txt", *folder.glob("*.whl")], check=True)
+    subprocess.run(
+        [*into, "-c", ROOT / "constraints.txt", *packages, *folder.glob("*.whl")], check=True
+    )
     return folder / "venv" / "bin"
 
 
@@ -71,11 +76,11 @@ def write_app(operator: Operator) -> None:
 class Trial:
     """The machines and their commands, which exist until ``stack`` ends."""
 
-    def __init__(self, stack: ExitStack) -> None:
+    def __init__(self, stack: ExitStack, has_resnet: bool) -> None:
         self.stack, self.failures = stack, 0
         self.folder = folder = stack.enter_context(private_folder())
         folder.chmod(0o755)
-        self.programs = install(folder)
+        self.programs = install(folder, ["torch"] if has_resnet else [])
         first, spare, *self.routers = stack.enter_context(machines(["hub", "spare", *KINDS])).all
         self.host = first.address
         self.hub = Operator(folder / "hub", first, {}, [str(self.programs / "flwr-gossip")], NOBODY)
@@ -85,7 +90,11 @@ class Trial:
             machine, variables, self.options[name] = place_site(kind, router, folder, stack)
             own = {"folder": folder / name, "machine": machine, "variables": variables}
             self.sites[name] = replace(self.hub, **own)
-        write_app(self.hub)
+        if has_resnet:
+            app = shutil.copytree(ROOT / "benchmarks/common/resnet_app", self.hub.folder / "my-app")
+            os.chown(app, NOBODY, NOBODY)
+        else:
+            write_app(self.hub)
 
     def check(self, claim: str, holds: object, evidence: str) -> None:
         """Print a result."""
@@ -117,6 +126,8 @@ class Trial:
         ours, theirs = (re.findall(r"has the digest (\w+)", one) for one in (log, simulated))
         holds = code == 0 and ours == theirs != []
         self.check("the digest is the simulation's", holds, f"{ours}, {theirs}; {seconds}")
+        if not holds:
+            print(log, simulated)
 
     def strangers(self) -> None:
         """Try to get in with a key of one's own, with a copied invitation, and to start a run."""
@@ -216,16 +227,19 @@ class Trial:
 
 def main() -> int:
     """Run all checks, and return the number of failed ones."""
-    argparse.ArgumentParser(description=__doc__).parse_args()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--resnet", action="store_true")
+    has_resnet = parser.parse_args().resnet
     if reason := firewalls.why_not():
         raise NoNamespaces(reason)
     with ExitStack() as stack:
-        trial = Trial(stack)
+        trial = Trial(stack, has_resnet)
         trial.six_commands()
-        trial.strangers()
-        trial.crashes()
-        trial.all_open()
-        trial.revocation()
+        if not has_resnet:
+            trial.strangers()
+            trial.crashes()
+            trial.all_open()
+            trial.revocation()
     print(f"Load {os.getloadavg()[1]:.1f}.")
     return trial.failures
 
