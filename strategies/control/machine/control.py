@@ -41,7 +41,10 @@ REPEAT_S = 60.0
 """Seconds between two :class:`.AskWho` for a node."""
 
 OVERDUE_S = 60.0
-"""A lease that takes this much longer than usual to begin or end may have lost a message."""
+"""A lease may have lost a message if it changes for this long, beyond twice the slowest start."""
+
+_SLOW_START_S = 120.0
+"""Stands in for the slowest start until one has been measured."""
 
 REFUSED = "Flower accepts no message for it: its SuperNode has left, or Flower's log says why"
 
@@ -420,20 +423,24 @@ class Control:
                 self._actions.append(Dismiss(node_id))
 
     def _ask_who(self) -> None:
-        doubtful = {id: one for id, one in self._leases.items() if self._may_be_lost(id, one)}
+        # A needless question may cost a slow site another start of its ClientApp.
+        overdue_s = OVERDUE_S + 2 * (self._start_s(self._leases) or _SLOW_START_S)
+        doubtful = {
+            id: one for id, one in self._leases.items() if self._may_be_lost(id, one, overdue_s)
+        }
         self._asked_who = {id: at for id, at in self._asked_who.items() if id in doubtful}
         for node_id, lease in doubtful.items():
             if self.now >= self._asked_who.get(node_id, -math.inf) + REPEAT_S:
                 self._asked_who[node_id] = self.now
                 self._actions.append(AskWho(node_id, lease.number))
 
-    def _may_be_lost(self, node_id: int, lease: Lease) -> bool:
+    def _may_be_lost(self, node_id: int, lease: Lease, overdue_s: float) -> bool:
         """Return whether a lease's message or its reply may have been lost."""
         is_changing = lease.phase in (Phase.ASKED, Phase.ENDED)
         has_met_outage = is_changing and self.detector.had_outage(since=lease.changed_at)
         # A line that returns may only deliver the last words of a client that has ended meanwhile.
         has_met_silence = lease.is_silent or (lease.was_silent and lease.phase is Phase.ENDED)
-        due_at = lease.changed_at + self._calls[node_id].start_s + OVERDUE_S
+        due_at = lease.changed_at + overdue_s
         is_doubtful = has_met_silence or has_met_outage or (is_changing and self.now >= due_at)
         return is_doubtful and self.detector.has_supernode(self.now, node_id)
 
@@ -494,6 +501,10 @@ class Control:
         deadline = self.now - self.detector.stood_s(self.now) + self._terms.turn_s
         return Gate(set(sites), self._terms.longest_wait_s, deadline, self._random, transfer_s)
 
+    def _start_s(self, node_ids: Iterable[int]) -> float:
+        """Return the seconds that the slowest of these nodes needs to start; 0 if none is known."""
+        return max((self._calls[node_id].start_s for node_id in node_ids), default=0.0)
+
     def _awaited(self) -> dict[int, Lease]:
         awaited = self._gate.awaited if self._gate else set()
         return {node_id: self._leases[node_id] for node_id in awaited & self._leases.keys()}
@@ -509,7 +520,7 @@ class Control:
         missing = [site.name for site in self.missing().values()]
         if missing and self.detector.outage:
             return
-        start_s = max((self._calls[node_id].start_s for node_id in gate.awaited), default=0.0)
+        start_s = self._start_s(gate.awaited)
         step = gate.step(
             self.now - self.detector.stood_s(self.now), len(begun), len(missing), start_s
         )
