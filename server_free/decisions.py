@@ -25,12 +25,14 @@ _ROUNDING = 1e-12
 class Decision(msgspec.Struct, frozen=True, array_like=True, dict=True):
     """The holders of the slots in a round and, unless W is the planned one, its ``rows``.
 
-    Each slot has a row, and these name only slots with a holder.
+    Each slot has a row, and these name only slots with a holder. ``is_fitted`` marks rows that no
+    user has written: those of the topology, fitted to these slots.
     """
 
     round: int
     active: tuple[int, ...]
     rows: tuple[Weights, ...] = ()
+    is_fitted: bool = False
 
     def check(self, num_nodes: int, num_slots: int) -> None:
         """Raise ``PlanError`` unless a run can have made this decision."""
@@ -46,7 +48,7 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, dict=True):
         """Return the decision with the slots of later nodes, which start from the last held one."""
         more = num_slots - len(self.active)
         rows = self.rows and self.rows + ({held_in(self.active)[-1]: 1.0},) * more
-        return Decision(self.round, self.active + (VACANT,) * more, rows)
+        return Decision(self.round, self.active + (VACANT,) * more, rows, self.is_fitted)
 
     @cached_property
     def topology(self) -> Topology:

@@ -235,7 +235,9 @@ class Plan:
         """True if all slots give all models the same weight, so that one row serves them all."""
         cache = self._cache
         if cache.is_complete is None:
-            cache.is_complete = self._has_complete_graph and not self._has_decided_rows
+            cache.is_complete = self._has_complete_graph and not any(
+                one.rows for one in self.decided
+            )
         return cache.is_complete
 
     @property
@@ -286,8 +288,8 @@ class Plan:
 
     @property
     def _has_decided_rows(self) -> bool:
-        """True if ``configure_round`` has changed W in any round."""
-        return not self.is_known_ahead and any(one.rows for one in self.decided)
+        """True if ``configure_round`` has written weights in any round."""
+        return any(one.rows and not one.is_fitted for one in self.decided)
 
     def _decision(self, round: int) -> Decision | None:
         """Return the change that the user's code has made to a round, if any."""

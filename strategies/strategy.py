@@ -373,6 +373,8 @@ class Decentralized(SegmentStrategy):
     def _whole_plan(self, num_nodes: int, num_rounds: int) -> Plan:
         """Return the result of :meth:`plan` with all rules of the user, ready to be sent."""
         plan = as_data(self.plan(num_nodes, num_rounds), self._chooses_nodes)
+        if plan.decided and plan.is_known_ahead:  # the hooks of this run say who rests
+            plan = replace(plan, decided=())
         if plan.decided or plan.mixer not in (None, self.settings._mixer_spec):
             raise PlanError(
                 "plan() returns the rules of another run. Give the strategy that run's mixer=, and "

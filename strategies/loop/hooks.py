@@ -41,6 +41,7 @@ from flwr.app import ArrayRecord, ConfigRecord, MessageType, RecordDict
 
 from ...server_free.errors import PlanError
 from ...server_free.support.logs import warn_once
+from ..planning.resting import refilled
 from ..values.order import EvaluationOrder, SegmentOrder, UserRecords
 from .contract import SegmentStrategy, overrides, reads_trainings
 from .start_arguments import StartArguments
@@ -171,6 +172,8 @@ class Hooks:
         kinds = {one.metadata.message_type.removesuffix(".default") for one in messages}
         has_actions = not kinds <= {MessageType.TRAIN, MessageType.EVALUATE}
         unasked = (written.keys() & roster.live) - types.keys()
+        if unasked and name == "configure_train":
+            unasked -= set(refilled(self.run.state.plan, round, written.keys()))
         if has_actions or unasked or len(written) < len(messages):
             self._warn(f"%s.{name} {_UNSENT}")
         key = self.strategy.settings.arrayrecord_key

@@ -15,6 +15,7 @@ from msgspec import structs
 from ...server_free.algorithms.registry import warn_of_bias
 from ...server_free.errors import CheckpointError, NoNodesLeft, PeerUnreachable
 from ...server_free.messages import FROM_SCRATCH, MIXER_FAILED
+from ...server_free.plans import holders
 from ...server_free.runs.verdict import Verdict
 from ...server_free.support.logs import listed, log, warn_once
 from ..nodes.interims import EndedRounds
@@ -22,10 +23,10 @@ from ..nodes.messenger import Answers
 from ..planning.cutting import next_cutting
 from ..planning.initial_model import is_needed_after
 from ..planning.mean_model import held_slots, is_shared
-from ..planning.resting import with_only
+from ..planning.resting import warn_of_resting, with_only
 from ..records.provenance import Provenance
 from ..results import METRICS
-from ..values.order import Policy, SegmentOrder, UserRecords
+from ..values.order import Policy, SegmentOrder, Task, UserRecords
 from ..values.outcome import (
     CostChange,
     MetricChange,
@@ -195,9 +196,10 @@ class SegmentLoop:
         unfinished = run.checkpointer.unfinished
         if unfinished and not policy.by_round:  # its length came from a measured time
             order = unfinished.with_all()
-        records = configure(order)  # what the user's code writes for each node
+        records = configure(self._with_all_holders(order))  # the user's, for each node
         if records.by_node is not None:
             order = self._plan_around(order, set(records.by_node)).only(records.by_node)
+        warn_of_resting(run.state.plan, order.first, self._warned)
         order = structs.replace(order, from_stored=can_start_from_stored(run))
         metrics = SegmentMetrics(self.strategy, run, order)
         answers = self.carry_out(order, records, partial(self._add_rounds, metrics))
@@ -210,11 +212,17 @@ class SegmentLoop:
         self.check_exchange()
         return evaluations
 
+    def _with_all_holders(self, order: SegmentOrder) -> SegmentOrder:
+        """Add the simulated nodes that go offline in the round, which a new plan may change."""
+        if not self.policy.by_round:
+            return order
+        nodes = sorted(holders(self.run.state.plan, order.first))
+        return structs.replace(order, tasks=dict.fromkeys(nodes, Task()) | order.tasks)
+
     def _plan_around(self, order: SegmentOrder, written: set[int]) -> SegmentOrder:
         """Return the order for a round in which only the nodes with ``written`` messages train."""
         run, before = self.run, self.run.state.plan
-        # The user's code was not asked about nodes that fail or go offline in this round.
-        unasked = set(before.active(order.first)) - (order.tasks.keys() & run.roster.live)
+        unasked = set(before.active(order.first)) - run.roster.live
         plan = before
         if run.spec.has_common_model:
             plan = with_only(before, order.first, written | unasked)

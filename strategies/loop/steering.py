@@ -52,7 +52,6 @@ class Steering:
     run: TrainingRun
     configure: ConfigureRound
     _warned: set[str] = field(default_factory=set)
-    _has_written: bool = False  # weights of its own
 
     def next_plan(self) -> Plan:
         """Return the plan with the next round as the user wants it, or raise ``PlanError``."""
@@ -72,14 +71,14 @@ class Steering:
         active = checked_active(given.active, plan.num_nodes, plan.num_slots, where)
         _check_nodes(active, set(nodes), isinstance(plan.schedule, AllActive), where)
         rows = _rows(plan, round, Round(active, given.weights), planned, where)
-        if rows and given.weights != planned.weights:
-            self._has_written = True
+        is_fitted = bool(rows) and given.weights == planned.weights
+        if rows and not is_fitted:
             self._warn_of_resting(Round(active, given.weights), planned, round)
         if rows:
             self._check_shares(rows, active, round, where)
         elif active == planned.active:
             return plan
-        return replace(plan, decided=(*plan.decided, Decision(round, active, rows)))
+        return replace(plan, decided=(*plan.decided, Decision(round, active, rows, is_fitted)))
 
     def statuses(self, answers: Answers) -> NodeChange:
         """Return the statuses of the nodes that were active in the round of these answers."""
@@ -106,7 +105,7 @@ class Steering:
         plan, last = self.run.state.plan, self.run.state.last
         late = [one for one in plan.decided if one.rows and last // 2 < one.round <= last]
         # Few rounds of a sparse topology leave groups by themselves.
-        if not self._has_written:
+        if not plan._has_decided_rows:
             return
         if len(late) < last - last // 2 or not (late and is_shared(self.run.spec, plan)):
             return

@@ -21,13 +21,27 @@ from types import MappingProxyType
 from ...server_free.decisions import Decision, held_in, over_held
 from ...server_free.plans import VACANT, Plan
 from ...server_free.schedules import Teleport
+from ...server_free.support.logs import warn_once
 from ...server_free.support.rng import sample
 from ...server_free.support.validation import as_int
-from ...server_free.topologies import num_parts, restricted
+from ...server_free.topologies import num_parts, resized, restricted
 from ...server_free.topologies.base import Weights
 
 _LASTING = 10
 """Nodes that have rested for this many rounds in a row may never mend a cut in the graph."""
+
+_UNPROTECTED = (
+    "Nodes rest in round %d. One that returns has no model of its own to compare others with, so "
+    "robust does not protect it from a liar. Let all nodes train, or leave them out for good."
+)
+_EMPTY = (
+    "Only %d of %d slots train in round %d, since your code has a message for no other node. To "
+    "fill them, write a message to each node that may train."
+)
+_CUT = (
+    "Since round %d, resting nodes cut the topology %s into parts that exchange no models. Use a "
+    "denser one, or one-peer-exponential, which is built anew in each round."
+)
 
 
 class PlannedWeights(Mapping[int, Mapping[int, float]]):
@@ -73,17 +87,38 @@ def with_only(plan: Plan, round: int, allowed: Set[int]) -> Plan:
     before, active = plan.active(round), refilled(plan, round, allowed)
     if active == before or not held_in(active):
         return plan
-    decision = plan._decision(round)
-    base = replace(plan, decided=plan.decided[:-1]) if decision else plan
-    rows = decision.rows if decision else ()
+    earlier = plan._decision(round) or Decision(round, before)
+    base, rows = _undecided(plan, round), earlier.rows
     if held_in(active) != held_in(before) and not plan._averages(round):
-        if fewer := _fewer_rows(base, Decision(round, before, rows), active):
+        if fewer := _fewer_rows(base, earlier, active):
             rows = fewer
         else:
             active = tuple(before[slot] if n == VACANT else n for slot, n in enumerate(active))
     if active == before:
         return plan
-    return replace(base, decided=(*base.decided, Decision(round, active, rows)))
+    decision = Decision(round, active, rows, earlier.is_fitted or not earlier.rows)
+    return replace(base, decided=(*base.decided, decision))
+
+
+def _undecided(plan: Plan, round: int) -> Plan:
+    return replace(plan, decided=plan.decided[:-1]) if plan._decision(round) else plan
+
+
+def warn_of_resting(plan: Plan, round: int, warned: set[str]) -> None:
+    """Warn, once of each, of what the resting nodes of the next ``round`` cost the run."""
+    decision = plan._decision(round)
+    if not (decision and decision.is_fitted):
+        return
+    held = held_in(decision.active)
+    if plan.robust:
+        warn_once(warned, _UNPROTECTED, _UNPROTECTED, round)
+    if plan.is_known_ahead and plan.has_idle_nodes and held != held_in(plan._scheduled(round)):
+        warn_once(warned, _EMPTY, _EMPTY, len(held), plan.num_slots, round)
+    lasting = min(_LASTING, plan.num_rounds)
+    is_kept = plan.topology.symmetric and lasting < _LASTING
+    may_stay = is_kept or resized(plan.topology, len(held)) is None
+    if decision.rows and may_stay and _stays_cut(_undecided(plan, round), round, held, lasting):
+        warn_once(warned, _CUT, _CUT, round - lasting + 1, plan.topology.spec)
 
 
 def _fewer_rows(plan: Plan, before: Decision, active: Sequence[int]) -> tuple[Weights, ...]:
@@ -91,7 +126,7 @@ def _fewer_rows(plan: Plan, before: Decision, active: Sequence[int]) -> tuple[We
     passes_on = plan.algorithm.mixed or plan.algorithm.needs_same_node
     if passes_on or (plan._has_complete_graph and not before.rows):
         return ()
-    if before.rows and before.rows != rows_around(plan, before.round, before.active):
+    if before.rows and not before.is_fitted:
         rows = own_rows(plan, before.round, dict(enumerate(before.rows)), active)
     else:
         rows = rows_around(plan, before.round, active)
@@ -105,7 +140,13 @@ def rows_around(plan: Plan, round: int, active: Sequence[int]) -> tuple[Weights,
     if is_fair and not _stays_cut(plan, round, held):
         return own_rows(plan, round, {slot: dict(row) for slot, row in planned.items()}, active)
     rebuilt = restricted(plan.topology, held)
-    return tuple(rebuilt.weights(slot, round) for slot in planned)
+    like = {}
+    if resized(plan.topology, len(held)):
+        # Resting slots share out the rows of the others. With the nearest ones instead, only the
+        # edge of a group would be read when another group takes its turn.
+        for place, slot in enumerate(sorted(set(planned) - set(held))):
+            like[slot] = held[(place + round) % len(held)]
+    return tuple(rebuilt.weights(like.get(slot, slot), round) for slot in planned)
 
 
 def own_rows(
@@ -120,11 +161,11 @@ def own_rows(
     return tuple(row or rebuilt.weights(slot, round) for slot, row in enumerate(rows))
 
 
-def _stays_cut(plan: Plan, round: int, held: Sequence[int]) -> bool:
+def _stays_cut(plan: Plan, round: int, held: Sequence[int], lasting: int = _LASTING) -> bool:
     """Return whether the slots that were held in recent rounds do not all reach each other."""
-    if round < _LASTING or plan._has_complete_graph:
+    if round < lasting or plan._has_complete_graph:
         return False
-    earlier = (held_in(plan.active(round - back)) for back in range(1, _LASTING))
+    earlier = (held_in(plan.active(round - back)) for back in range(1, lasting))
     live = held_in(plan.active(round))
     used = sorted(set(held).union(*earlier).intersection(live))
     topology, _ = plan.topology_in(round)

@@ -198,6 +198,26 @@ def test_the_nodes_that_train_have_equal_shares(way, options):
     np.testing.assert_allclose(shares, [1, 1, 1, 1, 0, 0, 1, 0], atol=1e-9)
 
 
+@pytest.mark.parametrize("way", ["configure_round", "filter"])
+def test_groups_that_take_turns_have_equal_shares(way):
+    result, _ = run(way, lambda t: set(range(4) if t % 2 else range(4, 8)), 4, update=counting)
+    np.testing.assert_allclose((model_of(result) - X0)[:NODES], 0.5)
+    assert result.verdict.uneven_nodes == ()
+
+
+@pytest.mark.parametrize(
+    ("way", "options", "warning"),
+    [
+        ("configure_round", {"topology": "ring"}, "resting nodes cut the topology ring"),
+        ("configure_train", {"robust": 1}, "robust does not protect it"),
+        ("filter", {"kind": Teleportation}, "of 4 slots train in round"),
+    ],
+)
+def test_the_costs_of_resting_are_warned_of_once(way, options, warning, caplog):
+    run(way, lambda round: {1, 2, 5, 6}, 3, **options)
+    assert caplog.text.count(warning) == 1
+
+
 def test_a_ring_keeps_its_weights_until_it_stays_cut():
     result, _ = run("filter", lambda round: {1, 2, 3, 5, 6, 7}, 10, topology="ring")
     assert {one.slot: one.weight for one in result.plan.row(3, 9)} == pytest.approx(
