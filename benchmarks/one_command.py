@@ -213,7 +213,7 @@ class Trial:
             run = self.run_until_round_10(pool)
             self.hub.call("remove", "berlin", "--revoke", on_line=str)
             code, log = run.result()
-        removal = "".join(re.findall(r"node 1 .* is removed.*", log))
+        removal = "".join(re.findall(r"berlin is removed from the run.*", log))
         self.check("the run goes on without a revoked site", not code and removal, removal or log)
         ended = self.joins["berlin"].process.wait(120)
         last = read(self.joins["berlin"].log).splitlines()[-1]

@@ -104,7 +104,12 @@ def interim_report(rounds: Sequence[RoundOutcome], usage: Usage, with_names: boo
     published = [one.published for one in rounds if one.published]
     report = Report(
         reached=rounds[-1].round,
-        traffic=TrafficFacts(bytes_fetched=usage.traffic.bytes_fetched),
+        trainings=TrainFacts(call_s=rounds[-1].training.call_s),
+        traffic=TrafficFacts(
+            bytes_fetched=usage.traffic.bytes_fetched,
+            relayed=dict(usage.traffic.relayed),
+            indirect=usage.traffic.indirect,
+        ),
         mixings=MixFacts(missing_models=missing_to_table(usage.missing)),
         model=ModelFacts(
             published=published[-1].sizes if published else (0, 0),

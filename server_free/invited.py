@@ -1,12 +1,15 @@
 """The record of ``flwr-gossip coordinator``: its addresses, and the sites that it has invited.
 
 The ServerApps of its SuperLink read it, so that an app needs no edit. They take its relay, number
-the nodes as a simulation does, and neither wait for a revoked site nor keep it in a run.
+the nodes as a simulation does, and neither wait for a revoked site nor keep it in a run. Beside
+the record, they leave the status of each site for ``flwr-gossip sites``.
 """
 
 from __future__ import annotations
 
 import os
+import time
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -14,6 +17,8 @@ import msgspec
 from .errors import RunError
 from .files import to_json, write_whole
 from .migrations.formats import COORDINATOR
+from .support.logs import brief
+from .support.names import identity_of, with_names
 
 RECORD_VARIABLE = "FLWR_GOSSIP_COORDINATOR"
 """Has the path of the record, in the environment of the SuperLink."""
@@ -63,9 +68,44 @@ def invited_sites() -> dict[str, InvitedSite]:
     return record.sites if record else {}
 
 
-def identity_of(name: str) -> str:
-    """Return the site with this name as a roster and a run folder name it."""
-    return f"peer-name {name!r}"
+def invited_name(node_id: int) -> str:
+    """Return the name of the invited site with this Flower node id, or ""."""
+    return next((name for name, site in invited_sites().items() if site.node_id == node_id), "")
+
+
+class SiteStatus(msgspec.Struct, frozen=True):
+    """The latest news of a site from any run. ``error_at`` is in seconds since 1970."""
+
+    version: str = ""
+    route: str = ""
+    update_s: float | None = None
+    error: str = ""
+    error_at: float = 0.0
+
+
+def _status_file(record: Path, node_id: int) -> Path:
+    return record.with_name(f"status-{node_id}.json")
+
+
+def read_status(record: Path, node_id: int) -> SiteStatus:
+    """Return the status of a site of the coordinator with this ``record``, or an empty one."""
+    try:
+        return msgspec.json.decode(_status_file(record, node_id).read_bytes(), type=SiteStatus)
+    except (OSError, ValueError, msgspec.DecodeError, RecursionError):
+        return SiteStatus()
+
+
+def note_status(node_id: int, **news: object) -> None:
+    """Change fields of a site's status, if a coordinator has started this process."""
+    if record := os.environ.get(RECORD_VARIABLE):
+        status = msgspec.structs.replace(read_status(Path(record), node_id), **news)
+        with suppress(OSError):  # a full disk must not end the run
+            write_whole(_status_file(Path(record), node_id), [to_json(status)])
+
+
+def note_error(node_id: int, error: str) -> None:
+    """Make this the last error in a site's status."""
+    note_status(node_id, error=brief(with_names(error), 500), error_at=time.time())
 
 
 def revoked_identities() -> set[str]:

@@ -24,6 +24,7 @@ from .errors import PlanError
 from .plans import Plan
 from .schedules import AllActive
 from .support.logs import size_text
+from .support.names import node_name, short_name, with_names
 from .support.rng import sample
 
 KINDS = (
@@ -123,7 +124,8 @@ class Unreachable:
             raise PlanError(f"Unreachable.kind is {self.kind!r}, allowed is one of {KINDS}.")
 
     def __str__(self) -> str:
-        return f"node {self.reader} cannot reach node {self.holder} at {self.address}: {self.why}"
+        reader, holder = node_name(self.reader), node_name(self.holder)
+        return f"{reader} cannot reach {holder} at {self.address}: {self.why}"
 
     @property
     def why(self) -> str:
@@ -206,7 +208,7 @@ def choose_relays(
 
 def pair_list(pairs: Collection[tuple[int, int]]) -> str:
     """Return the first of the pairs (reader, holder) as text."""
-    texts = [f"node {holder} to {reader}" for reader, holder in sorted(pairs)]
+    texts = [f"{node_name(holder)} to {short_name(reader)}" for reader, holder in sorted(pairs)]
     return _listed(texts)
 
 
@@ -228,9 +230,9 @@ def pairs_table(pairs: Collection[Unreachable], num_probed: int) -> list[str]:
         return [f"All {num_probed} probed pairs can connect."]
     rows = [("reader", "holder", "address", "why", "instead", "reason")]
     for one in sorted(pairs):
-        instead = f"through node {one.relay}" if one.relay >= 0 else "-"
-        reader, holder = str(one.reader), str(one.holder)
-        rows.append((reader, holder, one.address, one.kind, instead, one.reason))
+        instead = f"through {node_name(one.relay)}" if one.relay >= 0 else "-"
+        reader, holder = short_name(one.reader), short_name(one.holder)
+        rows.append((reader, holder, one.address, one.kind, instead, with_names(one.reason)))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = [
         "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()

@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from .reachability import Unreachable, relayed_text
 from .support.logs import brief, counted, size_text, time_text
+from .support.names import capitalized, name_in, names_in, naming, node_name, with_names
 
 Pair = tuple[int, int]
 """(reader, holder)"""
@@ -127,13 +128,17 @@ class Forecast:
 
     def __str__(self) -> str:
         """Return one line for each result, the most important first, and a table of the sites."""
+        with naming(names_in(site.name for site in self.sites)):
+            return with_names(self._text())
+
+    def _text(self) -> str:
         lines = [
             f"The run will take about {time_text(self.seconds)}: "
             f"{counted(self.num_rounds, 'round')}, in "
             f"{counted(self.num_messages, 'Flower message')} to each node."
         ]
         lines += [
-            f"Node {node} ({self.sites[node].name}) failed: {brief(reason, 200)}"
+            f"{capitalized(node_name(node, self.sites[node].name))} failed: {brief(reason, 200)}"
             for node, reason in self.failures.items()
         ]
         lines += [f"No connection: {one}" for one in self.unreachable]
@@ -143,20 +148,21 @@ class Forecast:
             site = self.sites[node]
             ends = datetime.fromtimestamp(site.certificate_ends, UTC)
             lines.append(
-                f"The certificate of node {node} ({site.name}) expires on {ends:%Y-%m-%d at %H:%M} "
-                "UTC, before the end of the run. Renew it; the peer needs no restart."
+                f"The certificate of {node_name(node, site.name)} expires on "
+                f"{ends:%Y-%m-%d at %H:%M} UTC, before the end of the run. "
+                "Renew it; the peer needs no restart."
             )
         if self.slowest_site:
             node, times = self.slowest_site
             lines.append(
-                f"Slowest site: node {node} ({self.sites[node].name}) needs "
+                f"Slowest site: {node_name(node, self.sites[node].name)} needs "
                 f"{time_text(self.sites[node].round_s)} to train a round, {times:.1f} times "
                 "the median."
             )
         if self.slowest_link:
             (reader, holder), times = self.slowest_link
             lines.append(
-                f"Slowest link: a model from node {holder} to node {reader} takes "
+                f"Slowest link: a model from {node_name(holder)} to {node_name(reader)} takes "
                 f"{time_text(self.links[reader, holder])}, {times:.1f} times the median."
             )
         for option, share in sorted(self.savings.items(), key=lambda item: -item[1]):
@@ -183,10 +189,9 @@ class Forecast:
         ]
         for node in shown:
             site = self.sites[node]
+            name = name_in(site.name) or site.name
             sizes = site.bytes_received, site.bytes_sent, site.client_memory, site.peer_memory
-            rows.append(
-                (str(node), *(size_text(size) if size else "-" for size in sizes), site.name)
-            )
+            rows.append((str(node), *(size_text(size) if size else "-" for size in sizes), name))
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         return [
             "  ".join(cell.rjust(width) for cell, width in zip(row[:-1], widths, strict=False))

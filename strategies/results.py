@@ -24,6 +24,14 @@ from ..server_free.runs.lateness import Lateness, by_node
 from ..server_free.runs.rows import Metrics
 from ..server_free.runs.verdict import Verdict
 from ..server_free.support.logs import brief, listed, node_list
+from ..server_free.support.names import (
+    capitalized,
+    current_names,
+    naming,
+    node_name,
+    short_name,
+    with_names,
+)
 
 METRICS = (
     "train_metrics_clientapp",
@@ -245,24 +253,34 @@ class GossipResult(Result, OldResult):
             f"through the server: {self.traffic.bytes_through_server / 1e6:.2f} MB",
         ]
         if self.relayed:
-            lines.append(relayed_text(self.relayed))
+            with naming(dict(self.verdict._names)):
+                lines.append(relayed_text(self.relayed))
         if self.epsilon:
             lines.append(f"Largest epsilon of a node: {epsilon_text(self.epsilon)}")
         return "\n".join([*lines, *self.problems()]) + "\n"
 
     def problems(self) -> list[str]:
         """Return a line for each kind of failure that the run has had, and last the verdict."""
+        with naming(dict(self.verdict._names) or current_names()):
+            return [capitalized(with_names(line)) for line in self._problems()]
+
+    def _problems(self) -> list[str]:
         lines = []
         for node, reasons in list(self.failures.items())[:_MAX_FAILED]:
             times = f" {len(reasons)} times, the last time" if len(reasons) > 1 else ""
-            lines.append(f"Node {node} failed{times}: {brief(reasons[-1], _MAX_REASON)}")
+            lines.append(f"{node_name(node)} failed{times}: {brief(reasons[-1], _MAX_REASON)}")
         if len(self.failures) > _MAX_FAILED:
             lines.append(f"{len(self.failures)} nodes failed in all: {node_list(self.failures)}")
         # A training that failed is named above, and has no model that could have arrived.
         if count := sum(one.kind != "failed" for one in self.missing_models):
             lines.append(f"Models that did not arrive: {count}")
         if self.unreachable:
-            pairs = listed([f"{one.reader} to {one.holder}" for one in self.unreachable])
+            pairs = listed(
+                [
+                    f"{short_name(one.reader)} to {short_name(one.holder)}"
+                    for one in self.unreachable
+                ]
+            )
             lines.append(f"Pairs of nodes that cannot connect: {len(self.unreachable)} ({pairs})")
         outliers = self.outliers(self.plan, self.plan.num_rounds) if self.plan else {}
         lines += [outlier_text(node, *counts) for node, counts in outliers.items()]

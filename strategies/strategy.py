@@ -30,6 +30,7 @@ from ..server_free.own_plans import as_data, check_graph, warn_of_dropped
 from ..server_free.plans import Plan, auto_period
 from ..server_free.schedules import Chosen
 from ..server_free.support.logs import log
+from ..server_free.support.names import naming
 from ..server_free.support.tracebacks import is_of_project
 from ..server_free.support.validation import check_int
 from ..server_free.topologies.specs import warn_of_seed
@@ -262,6 +263,7 @@ class Decentralized(SegmentStrategy):
         recording = Recording(type(self).__name__, settings)
         try:
             with (
+                naming({}),  # the roster adds the names
                 without_server_clock(grid),
                 closing(recording),
                 open_resuming(grid, settings, recording, self._why_not_resumable) as resuming,

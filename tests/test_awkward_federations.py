@@ -246,6 +246,10 @@ def test_secure_over_real_peers(seed, run, tmp_path):
         assert_same_or_named(run(federation), run(federation, hosts=hosts, secure=True), EXTREMES)
 
 
+def largest_site(federation):
+    return federation.names[federation.sizes.argmax()]
+
+
 def largest_node(federation):
     return sorted(federation.names).index(federation.names[federation.sizes.argmax()])
 
@@ -272,7 +276,7 @@ def test_wait_for_names_the_share_of_a_site_that_is_too_slow(seed, run):
     federation = replace(draw(seed), failures=frozenset())
     hasty = run(federation, 45, network=with_slow_site(federation, 40), wait_for=0.7)
     share = federation.sizes.max() / federation.sizes.sum()
-    says = rf"wait_for has lost {100 * share:.3g} % .* node {largest_node(federation)}\b"
+    says = rf"wait_for has lost {100 * share:.3g} % .* {largest_site(federation)}\b"
     assert any(re.search(says, one) for one in hasty.warnings)
     assert not any("has 0 % of the training" in one for one in hasty.warnings)  # of a guessed size
 
@@ -282,7 +286,7 @@ def test_wait_for_says_that_a_slow_large_site_needs_more_rounds(run, caplog):
     caplog.set_level(logging.INFO, "flwr")
     federation = replace(draw(0), failures=frozenset())
     run(federation, 20, network=with_slow_site(federation, 8), wait_for=0.7)
-    assert re.search(rf"older models of node {largest_node(federation)} .* plan more", caplog.text)
+    assert re.search(rf"older models of {largest_site(federation)} .* plan more", caplog.text)
 
 
 @pytest.mark.slow
@@ -290,7 +294,7 @@ def test_wait_for_names_the_statistics_that_lack_a_large_site(run):
     federation = draw(0)
     options = {"wait_for": 0.7, "roles": {"columns": "statistics"}}
     hasty = run(federation, network=with_slow_site(federation, 3), **options)
-    says = rf"without the late node {largest_node(federation)}, .*: columns"
+    says = rf"without the late {largest_site(federation)}, .*: columns"
     assert any(re.search(says, one) for one in hasty.warnings)
 
 

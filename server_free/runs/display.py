@@ -18,7 +18,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TextIO
 
-from ..support.logs import counted, printable, size_text, time_text
+from ..support.logs import counted, node_list, printable, size_text, time_text
+from ..support.names import capitalized, names_in, naming, node_name, with_names
 from .events import Event
 from .log_table import MAIN, find_metric, metric_text, metric_texts, weighted
 from .metric_names import is_loss
@@ -77,9 +78,12 @@ class RunProgress:
     missing_models: int = 0
     epsilon: Mapping[str, Mapping[int, float]] = field(default_factory=dict)
     end: EndRow | None = None
+    slow: tuple[int, ...] = ()
+    _names: dict[int, str] = field(init=False)
 
     def __post_init__(self) -> None:
         self.round = self.config.resumed_after
+        self._names = names_in(self.config.nodes)
         self.live, self.active = self.config.num_nodes, self.config.num_slots
 
     def update(self, rows: Iterable[Row]) -> None:
@@ -120,6 +124,7 @@ class RunProgress:
         if event.kind in ("absence", "removal"):
             self.away.update(event.nodes)
         elif event.kind in ("return", "join"):
+            self._names |= dict(event.names)
             self.away.difference_update(event.nodes)
             self.missing = {n: why for n, why in self.missing.items() if n not in event.nodes}
             self._grow_to(max(event.nodes, default=0) + 1)
@@ -136,6 +141,7 @@ class RunProgress:
     def _segment(self, row: SegmentRow) -> None:
         self.round, self.seconds = row.last, row.seconds
         self.live = row.live
+        self.slow = row._slow or ()
         self._grow_to(row.live)
         self.active = min(row.live, self.config.num_slots) if row.active is None else row.active
         self.missing, self.epsilon = row.missing, row.epsilon
@@ -169,6 +175,10 @@ class RunProgress:
 
     def lines(self) -> list[tuple[str, str]]:
         """Return (label, value) for each known metric, as text."""
+        with naming(self._names):
+            return self._lines()
+
+    def _lines(self) -> list[tuple[str, str]]:
         found = [("active", self._nodes())]
         if name := find_metric(self.train, ["loss"]):
             # Many apps begin the name with "train" already.
@@ -190,7 +200,9 @@ class RunProgress:
         if self.epsilon:
             found.append(("largest epsilon", epsilon_text(self.epsilon)))
         if self.missing or self.missing_models:
-            found.append(("missing", self._missing()))
+            found.append(("missing", with_names(self._missing())))
+        if self.slow:
+            found.append(("slow", node_list(self.slow)))
         if self.simulated_seconds is not None:
             found.append(("simulated time", time_text(self.simulated_seconds)))
         if self.seconds:
@@ -211,7 +223,7 @@ class RunProgress:
         if self.missing_models:
             return counted(self.missing_models, "model")
         shown = [
-            f"node {node} ({_SIMULATED_REASONS.get(why, why)})"
+            f"{node_name(node)} ({_SIMULATED_REASONS.get(why, why)})"
             for node, why in self.missing.items()
         ]
         more = len(shown) - _MAX_MISSING
@@ -240,8 +252,8 @@ def _spread(metrics: Mapping[str, Any], name: str) -> str:
 def outlier_text(node: int, clipped: int, sent: int) -> str:
     """Return the warning about a node whose models were mostly clipped."""
     return (
-        f"Node {node} differs from its neighbours: they clipped {clipped} of the {sent} models "
-        "that it sent. Check its data and its code."
+        f"{capitalized(node_name(node))} differs from its neighbours: they clipped {clipped} of "
+        f"the {sent} models that it sent. Check its data and its code."
     )
 
 

@@ -9,6 +9,7 @@ from typing import Literal, get_args
 import msgspec
 
 from ..support.logs import brief
+from ..support.names import current_names
 
 OfSum = Literal["group", "retry", "skip", "evaluation skip"]
 Kind = Literal["start", "resume", "outage", "pause", "absence", "return", "join", "removal"] | OfSum
@@ -42,6 +43,8 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         The reason, as a clause without a full stop.
     is_unreachable : bool
         True for an absence of nodes that fell silent, so the network may be at fault.
+    names : tuple of (int, str)
+        The names of the nodes after a join, for those who have read the configuration before.
     """
 
     kind: Kind
@@ -51,6 +54,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ended: float | None = None
     cause: str = ""
     is_unreachable: bool = False
+    names: tuple[tuple[int, str], ...] = ()
 
     @staticmethod
     def now(
@@ -63,6 +67,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             nodes=tuple(sorted(nodes)),
             began=time.time() - since_s,
             cause=brief(" ".join(cause.split()), _MAX_CAUSE) if cause else "",
+            names=tuple(current_names().items()) if kind == "join" else (),
         )
 
     def over(self, since_s: float = 0.0) -> Event:

@@ -8,6 +8,7 @@ from typing import Annotated
 import msgspec
 
 from ..support.logs import counted, node_list
+from ..support.names import capitalized
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
@@ -63,7 +64,7 @@ def by_node(entries: Iterable[tuple[int, Lateness]]) -> dict[int, Lateness]:
 def lateness_text(nodes: Mapping[int, Lateness]) -> str:
     """Return the log's sentence about the nodes that were late, of which there must be some."""
     (total,) = by_node((0, one) for one in nodes.values()).values()
-    who = node_list(nodes).capitalize()
+    who = capitalized(node_list(nodes))
     text = f"{who} came too late for a round {counted(total.rounds, 'time')}"
     if not total.reused:
         return f"{text}, and no earlier update stood in."

@@ -74,7 +74,7 @@ class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", t
     node_bytes : dict of int to (int, int)
         Node -> bytes (fetched, published) in this segment.
     node_seconds : dict of int to float
-        Node -> wall time of its rounds in this segment.
+        Node -> wall time of its rounds in this segment, with the wait for other nodes.
     epsilon : dict of str to dict
         Mechanism, such as "LocalDpMod" -> node -> its epsilon since the start of the run.
     outliers : dict of int to (int, int)
@@ -104,6 +104,8 @@ class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", t
     simulated_seconds: float | None = None
     active: int | None = None
     mixer_metrics: dict[int, dict[str, Number]] = {}
+    # The sites with far slower local updates than the others; None if that was not recorded.
+    _slow: tuple[int, ...] | None = msgspec.field(default=None, name="slow")
 
 
 class EvaluationRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="evaluation"):

@@ -27,6 +27,7 @@ from numpy.typing import NDArray
 
 from ..plans import Plan
 from ..support.logs import counted, node_list, numbered
+from ..support.names import capitalized, naming, node_name
 
 FEW_ROUNDS = 3
 """So many rounds may lack a model without a word in the verdict, unless they are most of a run."""
@@ -96,6 +97,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_secure: bool = False
     skipped_rounds: tuple[int, ...] = ()
     few_trainers: tuple[int, ...] = ()
+    _names: tuple[tuple[int, str], ...] = msgspec.field(default=(), name="names")
 
     @property
     def has_gaps(self) -> bool:
@@ -104,6 +106,10 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def __str__(self) -> str:
         """Return a sentence for each reason to distrust the final model."""
+        with naming(dict(self._names)):
+            return self._text()
+
+    def _text(self) -> str:
         if self.no_exchange:
             return "No model was exchanged, so there is no common model."
         if self.is_untrained:
@@ -124,13 +130,13 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.older_round:
             texts.append(f"The final model is that of round {self.older_round}, not of the last.")
         if self.without_final_model:
-            nodes = node_list(self.without_final_model).capitalize()
+            nodes = capitalized(node_list(self.without_final_model))
             texts.append(f"{nodes} did not get the final model.")
         return " ".join(texts)
 
     def _trainers_text(self) -> str:
         if len(self.few_trainers) == 1:
-            return f"Node {self.few_trainers[0]} has trained the final model alone."
+            return f"{capitalized(node_list(self.few_trainers))} has trained the final model alone."
         return f"Only {len(self.few_trainers):,} of the nodes have trained the final model."
 
     def _skipped_text(self) -> str:
@@ -157,13 +163,13 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         for node in nodes[:_MOST_SHARES]:
             real, intended = map(share_text, pairs[node])
             whole = "" if texts else " of the training"
-            texts.append(f"node {node} has {real}{whole} instead of {intended}")
+            texts.append(f"{node_name(node)} has {real}{whole} instead of {intended}")
         if rest := nodes[_MOST_SHARES:]:
-            subject = f"{len(rest):,} more nodes have" if rest[1:] else f"node {rest[0]} has"
+            subject = f"{len(rest):,} more nodes have" if rest[1:] else f"{node_list(rest)} has"
             texts.append(f"{subject} too {'little' if below else 'much'} as well")
         if texts[1:]:
             texts[-1] = f"and {texts[-1]}"
-        return f"{', '.join(texts).capitalize()}." if texts else ""
+        return f"{capitalized(', '.join(texts))}." if texts else ""
 
 
 def few_trainers(trained: Collection[int], plan: Plan) -> tuple[int, ...]:

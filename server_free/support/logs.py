@@ -13,6 +13,8 @@ import time
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 
+from .names import current_names, node_name, with_names
+
 LOGGER = "flwr"
 LINES, PER_S = 20, 60.0
 WAIT_S = 30.0
@@ -42,9 +44,8 @@ def log(level: int, text: str, *args: object, exc_info: BaseException | None = N
     """Write to Flower's log, as in ``log(logging.INFO, "%d nodes", 8)``; see :func:`printable`."""
     logger = logging.getLogger(LOGGER)
     if logger.isEnabledFor(level):
-        logger.log(
-            level, printable(text % args if args else text, "\n\t"), exc_info=exc_info, stacklevel=2
-        )
+        line = printable(with_names(text % args if args else text), "\n\t")
+        logger.log(level, line, exc_info=exc_info, stacklevel=2)
 
 
 def is_from_packages(record: logging.LogRecord) -> bool:
@@ -81,7 +82,9 @@ def rounds_text(first: int, last: int) -> str:
 
 
 def node_list(nodes: Iterable[int]) -> str:
-    """Return node indices as text: "node 3", "nodes 0 to 7", "nodes 0, 2 and 5 to 9"."""
+    """Return nodes as text: "berlin and oslo", or else "node 3" or "nodes 0, 2 and 5 to 9"."""
+    if current_names():
+        return listed([node_name(node) for node in sorted(set(nodes))], _MAX_RANGES)
     return numbered("node", nodes)
 
 

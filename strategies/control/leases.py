@@ -198,7 +198,8 @@ class Leases(Channel):
                 continue
             names = listed([site.name for site in missing.values()])
             waiting.update(
-                f"the SuperNodes may be down or work for another run: still waiting for {names}"
+                f"still waiting for {names} to start the ClientApp and receive the model (or to "
+                "finish another run's turn)"
             )
             down = _down_among(doubtful, self._terms.peer_timeout_s)
             with self.step() as control:

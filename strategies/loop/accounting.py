@@ -50,7 +50,9 @@ class Accounting:
         """Return what the answers change in a run with this ``state``."""
         outcome = self.runtime.add_answers(state, order, answers)
         failures = self.roster.take_failures()
-        outcome.append(NodeChange(failures=failures))
+        health = self.roster.health
+        health.review(self.roster.members, at_once=answers.last >= state.plan.num_rounds)
+        outcome.append(NodeChange(failures=failures, slow=tuple(health.slow)))
         outcome.append(NewEvents(absences(self.roster, failures, answers.missing, state.last + 1)))
         if answers.shapes:  # the segment begins again
             return outcome

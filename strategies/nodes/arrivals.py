@@ -62,7 +62,8 @@ from ...server_free.errors import GossipError, RosterError
 from ...server_free.invited import revoked_identities
 from ...server_free.plans import Plan
 from ...server_free.runs.reader import REMOVED
-from ...server_free.support.logs import WaitLog, brief, log, node_list, warn_once
+from ...server_free.support.logs import WaitLog, log, node_list, warn_once
+from ...server_free.support.names import node_name
 from .joining import (
     Member,
     check_keys,
@@ -215,7 +216,7 @@ class Arrivals:
         if has_all and not (removed or self._arrived or self.requests.messages):
             return RosterChange(plan, set(), [], set())
         for one in sorted(removed):
-            log(INFO, "node %d (%s) is removed from the run.", one, roster.members[one].identity)
+            log(INFO, "%s is removed from the run.", roster.name(one))
         roster.remove(removed)
         returned: list[int] = []
         moved: set[int] = set()
@@ -293,9 +294,11 @@ class Arrivals:
         roster, before = self.roster, self.roster.members[node]
         if node in roster.removed:
             self._ignored.add(member.node_id)
-            raise RosterError(f"Ignored {member.identity}, which was removed from this run.")
+            raise RosterError(f"Ignored {member.name}, which was removed from this run.")
         if before.join_reply.peer and not member.join_reply.peer:
-            raise RosterError(f"node {node} is back without a gossip-peer in its node-config.")
+            raise RosterError(
+                f"{node_name(node)} is back without a gossip-peer in its node-config."
+            )
         if node in roster.live and before.node_id == member.node_id:
             return False
         if node in roster.live and before.node_id in self.requests.channel.get_node_ids():
@@ -311,7 +314,7 @@ class Arrivals:
         if not self.admits:
             self._ignored.add(member.node_id)
             raise RosterError(
-                f"Ignored {member.identity}, which is not in the roster of this run. New nodes "
+                f"Ignored {member.name}, which is not in the roster of this run. New nodes "
                 "join a run that has admit_new_nodes=True."
             )
         check_newcomer(member, self.roster.members[0])
@@ -319,21 +322,21 @@ class Arrivals:
         self._check_peer(node, member)
         plan = plan.with_newcomers([first])
         self.roster.enter(node, member)
-        log(INFO, "node %d (%s) joins in round %d.", node, brief(member.identity), first)
+        log(INFO, "%s joins in round %d.", self.roster.name(node), first)
         return plan
 
     def _check_peer(self, node: int, member: Member) -> None:
         """Raise ``RosterError`` if the other peers must not or cannot accept that of ``member``."""
         members, key = self.roster.members, member.join_reply.certificate
         if key and any(members[one].join_reply.certificate == key for one in self.roster.removed):
-            raise RosterError(f"Ignored {member.identity}, which has the key of a removed site.")
+            raise RosterError(f"Ignored {member.name}, which has the key of a removed site.")
         together = {other: members[other] for other in sorted(self.roster.live)} | {node: member}
         try:
             self.check(together)
             check_keys(together)
             check_routes(self.relays, together)
         except GossipError as error:
-            raise RosterError(f"Ignored {member.identity} as node {node}: {error}") from None
+            raise RosterError(f"Ignored {member.name} as node {node}: {error}") from None
 
     def _ask(self, skipped: Collection[int] = ()) -> None:
         """Ask the SuperNodes that take no part, and again at doubling intervals if they are silent.

@@ -19,6 +19,7 @@ _MAX_REASON = 400
 _WRAPPED = re.compile(r"<class '(?:[\w.]+\.)?(\w+)'>:<'(.*)'>", re.DOTALL)
 _RAISED = re.compile(r"(?:[a-z_]\w*\.)*[A-Z]\w*(?::.*)?$")
 _NO_EVALUATE = re.compile(r"No evaluate function registered|not implement `evaluate`")
+_NO_RECORD = re.compile(r"(KeyError|Message): '(arrays|config|fitins\.\w+)'")
 _CAUSE = "\nThe above exception was the direct cause"
 
 NO_MOD = (
@@ -43,21 +44,25 @@ def reason_of(error: Error) -> str:
     return brief(" ".join(text.split()), _MAX_REASON)
 
 
-def at_first_contact(node: str, error: Error) -> ModError:
-    """Return the error for a node that failed on its first message, with advice for its owner."""
+def at_first_contact(node: str, error: Error, is_loaded: bool = False) -> ModError:
+    """Return the error for a node that failed on its first message.
+
+    It has advice only if the cause is evident. The mod answers that message itself, so an app that
+    ``is_loaded``, or that has looked for a model in the message, lacks the mod.
+    """
     reason = reason_of(error)
+    advice = "See the log of its SuperNode."
     if error.code in (ErrorCode.LOAD_CLIENT_APP_EXCEPTION, ErrorCode.CLIENT_APP_CRASHED):
-        return ModError(
-            f"{node} could not start its ClientApp: {reason}. See the log of its SuperNode; "
-            "often a package is not installed there. Install flwr-gossip from a clone of its "
-            "repository: pip install ./flwr-gossip"
-        )
-    advice = why_unsupported(reason) or NO_MOD
+        return ModError(f"{node} could not start its ClientApp: {reason}. {advice}")
     if "No module named" in reason:
         advice = "Install that package there; on a cluster, on every machine."
-    if "No train function registered" in reason:
+    elif "No train function registered" in reason:
         advice = "Its ClientApp needs a train function: write @app.train() above it."
-    return ModError(f"{node} failed at first contact: {reason}. {advice}")
+    elif is_loaded or _NO_RECORD.search(reason):
+        advice = NO_MOD
+    return ModError(
+        f"{node} failed at first contact: {reason}. {why_unsupported(reason) or advice}"
+    )
 
 
 def lacks_evaluate(reason: str) -> bool:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from ...server_free.messages import MAX_TEXT
 from ...server_free.reports import Report
 from ...server_free.support.logs import brief, warn_once
+from ...server_free.support.names import node_name
 from .joining import Member
 
 _STORE = (
@@ -35,4 +36,6 @@ class DiskLog:
                 self._warn(node, members[node], "model", brief(report.disk.about_saving, MAX_TEXT))
 
     def _warn(self, node: int, member: Member, topic: str, text: str) -> None:
-        warn_once(self._logged, f"{topic} {node}", "node %d (%s): %s.", node, member.identity, text)
+        warn_once(
+            self._logged, f"{topic} {node}", "%s: %s.", node_name(node, member.identity), text
+        )

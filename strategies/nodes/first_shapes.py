@@ -15,6 +15,7 @@ from ...server_free.errors import ModelError
 from ...server_free.reports import Report
 from ...server_free.requests import SegmentRequest, WorkRequest
 from ...server_free.support.logs import brief, listed, node_list
+from ...server_free.support.names import node_name
 
 _MOST_GROUPS = 4
 
@@ -38,7 +39,7 @@ def agreed_shapes(reports: Mapping[int, Report]) -> Signature:
     for node, specs in shapes.items():
         if all(spec.dtype == "uint8" and len(spec.shape) == 1 for spec in specs):
             raise ModelError(
-                f"the training of node {node} returns only bytes (dtype uint8): a serialized "
+                f"the training of {node_name(node)} returns only bytes (dtype uint8): a serialized "
                 "model, such as XGBoost's or a pickle, which cannot be averaged. Return the "
                 "parameters as arrays, or use one of Flower's own strategies."
             )

@@ -24,6 +24,7 @@ from ...server_free.quorum import PauseState
 from ...server_free.reports import PauseReport, Report
 from ...server_free.requests import WorkRequest
 from ...server_free.sections.secure_sums import SumReport
+from ...server_free.support.names import node_name
 from .replies import Asked, ByRound, Reported, asked_in, read_reply, records_by_round
 
 T = TypeVar("T")
@@ -76,6 +77,7 @@ class Interims:
         self._late_from = math.inf  # the time from which a report of a late node is believed
         # Node -> its latest round, for the nodes whose later rounds may still count.
         self._reached = dict.fromkeys(requests, self._ended)
+        self._heard_at: dict[int, float] = {}
         self._asked: dict[int, Asked] = {}
         self._distrusted: set[int] = set()
         self._replies: dict[int, Message] = {}
@@ -115,11 +117,12 @@ class Interims:
         """
         if node not in self._reached or node in self._distrusted:
             return None
+        self._heard_at[node] = time.monotonic()
         self._distrusted.add(node)
         self._end_pause(node)
         record = reply.content.config_records.get(RECORD)
         if record is not None and record.get("kind") == PauseReport.KIND:
-            self._add_pause(node, read(PauseReport, dict(record.items()), f"node {node}").pause)
+            self._add_pause(node, read(PauseReport, dict(record.items()), node_name(node)).pause)
             self._distrusted.remove(node)
             return None
         reported = self._read(node, reply)
@@ -169,6 +172,8 @@ class Interims:
             self._ended += 1
         if self._ended < first:
             return None
+        if self._plan.has_idle_nodes:  # their silence meant nothing so far
+            self._heard_at |= dict.fromkeys(self._reached, time.monotonic())
         rounds, before = range(first, self._ended + 1), range(first - 1, self._ended)
         bytes_fetched = {}
         for round in rounds:
@@ -185,6 +190,18 @@ class Interims:
             sums=_popped(self._sums, rounds),
             missed=frozenset(self._missed),
         )
+
+    def heard_at(self, nodes: Collection[int]) -> dict[int, float]:
+        """Return node -> the time since which it owes a report, on the monotonic clock."""
+        if len(self._rounds) > 1 and not self.has_begun:
+            return {}  # without leases, a node is silent for many rounds
+        return {node: self._heard_at.get(node, self._began_at) for node in nodes}
+
+    def behind(self, silent: Collection[int]) -> Collection[int]:
+        """Return those of the ``silent`` nodes that the current round waits for, or else all."""
+        active = self._plan.active(self._ended + 1) if self.has_begun else ()
+        due = [n for n in active if n in silent and self._reached.get(n, 0) <= self._ended]
+        return due or silent
 
     def deadline(self, timeout_s: float, last: int, silent: Collection[int]) -> float:
         """Return the time until which to wait for the ``silent`` nodes, on the monotonic clock.
@@ -213,7 +230,7 @@ class Interims:
         named = pause.awaited | pause.heard | pause.down
         is_known = all(0 <= one < self._plan.num_nodes for one in named)
         if not (is_known and pause.awaited and node in pause.heard and pause.round >= 0):
-            raise PlanError(f"node {node} reports an impossible pause: {pause!r:.100}")
+            raise PlanError(f"{node_name(node)} reports an impossible pause: {pause!r:.100}")
         self._pauses[node] = pause
         self._paused_at = min(self._paused_at, time.monotonic())
 
@@ -231,7 +248,7 @@ class Interims:
         rounds = [*report.rounds, *(t for t in report.secure_sums if t not in report.rounds)]
         if report.reached not in turns or not all(round in turns for round in rounds):
             raise PlanError(
-                f"node {node} reports rounds {rounds!r:.100} up to {report.reached}, "
+                f"{node_name(node)} reports rounds {rounds!r:.100} up to {report.reached}, "
                 f"allowed are those after {before} and before {request.last}"
             )
         return reported

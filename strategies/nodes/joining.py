@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from logging import INFO, WARNING
 
 from flwr.app import ConfigRecord, Message, MessageType, RecordDict
@@ -17,11 +18,12 @@ from flwr.serverapp import Grid
 
 from ...server_free.errors import GossipError, ModError, RosterError
 from ...server_free.flower_internals import ErrorCode, is_simulation
-from ...server_free.invited import identity_of, invited_sites
+from ...server_free.invited import invited_name, invited_sites, note_error, note_status
 from ...server_free.messages import RECORD, JoinReply, JoinRequest, read
 from ...server_free.peers.addresses import parse_host_port
 from ...server_free.peers.own_keys import name_of
 from ...server_free.support.logs import WaitLog, brief, listed, log, node_list
+from ...server_free.support.names import identity_of, name_in
 from ..control.channel import is_own_grid
 from ..control.machine.terms import LEASE_S
 from .client_errors import NO_MOD, at_first_contact
@@ -55,6 +57,11 @@ class Member:
             return identity_of(reply.name)
         return f"partition-id {reply.partition}" if reply.partition >= 0 else _NAMELESS
 
+    @property
+    def name(self) -> str:
+        """The peer-name, or else the identity, for a node that may have no number yet."""
+        return name_in(self.identity) or self.identity
+
 
 def join_request(
     node_id: int, tickets: Iterable[bytes] = (), ttl_s: float | None = None
@@ -76,37 +83,48 @@ def send_join_requests(
     pending.push([join_request(node_id) for node_id in new[:most]])
 
 
-def read_join_reply(reply: Message) -> Member | None:
+def read_join_reply(reply: Message, is_loaded: bool = False) -> Member | None:
     """Return the node that sent the reply to :func:`join_request`, or None if it is offline.
 
-    Raises ``ModError`` or ``RosterError``, which say what the node's owner has to do.
+    Raises ``ModError`` or ``RosterError``, which say what the node's owner has to do. ``is_loaded``
+    is True if the node's app is known to have been imported.
     """
-    node = f"Flower node {reply.metadata.src_node_id}"
+    try:
+        return _member_in(reply, is_loaded)
+    except GossipError as error:
+        note_error(reply.metadata.src_node_id, str(error))
+        raise
+
+
+def _member_in(reply: Message, is_loaded: bool) -> Member | None:
+    node_id = reply.metadata.src_node_id
+    node = invited_name(node_id) or f"Flower node {node_id}"
     if reply.has_error():
         if reply.error.code in OFFLINE:
             return None
-        raise at_first_contact(node, reply.error)
+        raise at_first_contact(node, reply.error, is_loaded)
     record = reply.content.get(RECORD)
     answer = dict(record.items()) if isinstance(record, ConfigRecord) else {}
     # Without the mod there is no reply record, or the app sends our own request back.
     if answer.get("kind", JoinRequest.KIND) == JoinRequest.KIND:
         raise ModError(f"{node} answered without gossip_mod. {NO_MOD}")
-    member = Member(reply.metadata.src_node_id, read(JoinReply, answer, _site(node, answer)))
+    note_status(node_id, version=brief(str(answer.get("version", "?"))))
+    site = _site(node, answer)
+    member = Member(node_id, read(JoinReply, answer, site))
     if member.join_reply.peer:  # other nodes will connect to it
         try:
-            parse_host_port(member.join_reply.peer, f"the peer address of {node}")
+            parse_host_port(
+                member.join_reply.peer, f"the peer address of {name_in(member.identity) or node}"
+            )
         except ValueError as error:
             raise RosterError(f"{error}.") from None
     if member.join_reply.certificate:  # other nodes will trust it
         try:
             name_of(member.join_reply.certificate)
         except ValueError as error:
-            raise RosterError(
-                f"the certificate of {_site(node, answer)} is not valid: {error}."
-            ) from None
+            raise RosterError(f"the certificate of {site} is not valid: {error}.") from None
     if member.join_reply.failure:
-        known = "" if member.identity == _NAMELESS else f" ({member.identity})"
-        raise RosterError(f"{node}{known} cannot take part: {member.join_reply.failure}")
+        raise RosterError(f"{site} cannot take part: {member.join_reply.failure}")
     return member
 
 
@@ -114,7 +132,9 @@ def read_join_reply(reply: Message) -> Member | None:
 class FailedJoins:
     """The nodes whose latest reply to a join request was a failure, by Flower node id."""
 
-    reasons: dict[int, str] = field(default_factory=dict)
+    sequel: str = ""
+    """Follows a failure in the log."""
+    reasons: dict[int, GossipError] = field(default_factory=dict)
     _retry_at: dict[int, float] = field(default_factory=dict)
 
     def read(self, reply: Message) -> Member | None:
@@ -124,8 +144,8 @@ class FailedJoins:
             member = read_join_reply(reply)
         except GossipError as error:
             if node_id not in self.reasons:
-                log(WARNING, "%s. It is asked again.", str(error).rstrip("."))
-            self.reasons[node_id] = str(error)
+                log(WARNING, "%s.%s", str(error).rstrip("."), self.sequel)
+            self.reasons[node_id] = error
             self._retry_at[node_id] = time.monotonic() + _RETRY_S
             return None
         if member:
@@ -143,9 +163,9 @@ class FailedJoins:
 
 
 def _site(node: str, answer: Mapping[str, object]) -> str:
-    """Return ``node`` with the identity in its reply, which may have any version's protocol."""
+    """Return the name in a reply of any version's protocol, or ``node`` with its partition-id."""
     if name := answer.get("name"):
-        return f"{node} (peer-name {brief(str(name))!r})"
+        return brief(str(name))
     partition = answer.get("partition")
     is_known = isinstance(partition, int) and partition >= 0
     return f"{node} (partition-id {partition})" if is_known else node
@@ -160,21 +180,35 @@ def assemble(
     else 2. ``usual`` stands in for a ``num-partitions`` that no node has, and revoked sites do not
     count. Raises ``RosterError`` if there are too few nodes after ``timeout_s`` seconds, or earlier
     if no more can connect, and if identities are missing, duplicate or not contiguous. Raises
-    ``ModError`` for a client without the mod.
+    ``ModError`` for a client without the mod. A deployment begins without the sites that fail, if
+    the others can make up a given ``minimum``.
     """
-    revoked = [site.partition for site in invited_sites().values() if site.is_revoked]
+    invited = invited_sites().values()
+    revoked = [site.partition for site in invited if site.is_revoked]
+    failed = FailedJoins()
 
     def required(members: Collection[Member]) -> int:
         announced = max((m.join_reply.num_partitions for m in members), default=-1)
         announced -= sum(partition < announced for partition in revoked)
         return minimum or max(announced if announced > 0 else usual, least) or _DEFAULT_MINIMUM
 
-    members, silent = _gather(grid, timeout_s, lambda found: required(found) - len(found))
+    def num_missing(members: Collection[Member]) -> int:
+        needed = required(members)
+        if failed.reasons and len(members) < needed:
+            announced = (member.join_reply.num_partitions for member in members)
+            total = max(len(invited) - len(revoked), len(list(grid.get_node_ids())), *announced)
+            if total - len(failed.reasons) < needed:
+                raise next(iter(failed.reasons.values()))
+        return needed - len(members)
+
+    # In a simulation all nodes run the same app, so a failure is a mistake in it.
+    is_tolerant = minimum and (invited or not _is_local(grid))
+    members, silent = _gather(grid, timeout_s, num_missing, failed=failed if is_tolerant else None)
     needed = required(members)
     if len(members) >= needed:
         if missing := _missing_sites(members):
             log(INFO, "The run begins with %d sites%s.", len(members), missing)
-        return ordered(members)
+        return ordered(members, len(failed.reasons))
     if len(members) == _num_simulated(grid, members):
         raise RosterError(
             f"{len(members)} of the grid's {len(members)} node(s) are ready and no more can come, "
@@ -186,7 +220,7 @@ def assemble(
         f"{len(members)} node(s) were ready after join_timeout={timeout_s:g} s, {needed} are "
         f"needed (min_available_nodes); connected but silent: {_describe_silent(silent)}"
         f"{_missing_sites(members)}. Start more SuperNodes, lower min_available_nodes or raise "
-        "join_timeout."
+        f"join_timeout.{failed.text()}"
     )
 
 
@@ -222,7 +256,7 @@ def reassemble(
     def is_patient(members: Collection[Member]) -> bool:
         return waits_on({nodes[one.identity] for one in members if one.identity in nodes})
 
-    failed = FailedJoins()
+    failed = FailedJoins(" It is asked again.")
     # Without peers it is a simulation, in which a failure is a mistake that no wait corrects.
     tolerated = failed if roster[0].peer else None
     members, silent = _gather(grid, timeout_s, num_missing, is_patient, tolerated)
@@ -230,15 +264,19 @@ def reassemble(
     found = {nodes.get(member.identity, -1): member for member in members}
     unknown = found.pop(-1, None)
     if unknown is not None:
-        log(INFO, "Ignored %s, which is not in the roster of this run.", unknown.identity)
+        log(INFO, "Ignored %s, which is not in the roster of this run.", unknown.name)
     if not found:
         raise RosterError(
             f"none of the {len(roster)} nodes of the earlier run was ready after "
-            f"join_timeout={timeout_s:g} s: {identities}; connected but silent: "
-            f"{_describe_silent(silent)}. Start their SuperNodes, or raise join_timeout."
-            f"{failed.text()}"
+            f"join_timeout={timeout_s:g} s: {[name_in(one) or one for one in identities]}; "
+            f"connected but silent: {_describe_silent(silent)}. Start their SuperNodes, or raise "
+            f"join_timeout.{failed.text()}"
         )
     return dict(sorted(found.items())), failed
+
+
+def _is_local(grid: Grid) -> bool:
+    return is_own_grid(grid) or is_simulation(grid)
 
 
 def _gather(
@@ -256,7 +294,7 @@ def _gather(
     """
     members: dict[int, Member] = {}
     pending, waiting = PendingMessages(grid), WaitLog()
-    is_local = is_own_grid(grid) or is_simulation(grid)
+    is_local = _is_local(grid)
     # SuperNodes that another run has leased answer when that lease ends.
     longest_s = timeout_s if is_local else timeout_s + min(2 * timeout_s, LEASE_S)
     began, limit_s = time.monotonic(), timeout_s
@@ -267,7 +305,7 @@ def _gather(
     def silent_nodes() -> list[int]:
         return sorted(pending.node_ids.difference(failed.reasons if failed else ()))
 
-    read_reply = failed.read if failed else read_join_reply
+    read_reply = failed.read if failed else partial(read_join_reply, is_loaded=is_own_grid(grid))
     for replies in pending.poll_until(deadline):
         for member in filter(None, map(read_reply, replies)):
             members[member.node_id] = member
@@ -287,7 +325,9 @@ def _gather(
             began = time.monotonic()
         limit_s = longest_s if 0 < missing <= len(silent) else timeout_s
         names = _missing_sites(members.values())
-        if silent:
+        if starting := _invited_among(silent):
+            names += f"; the app is starting at {starting}, which may work for another run first"
+        elif silent:
             names += f"; Flower node(s) {silent[:8]} are starting, or may work for another run"
         required = len(members) + max(missing, len(silent))
         waiting.update(f"{len(members)} of {required} nodes are ready{names}: still waiting")
@@ -296,7 +336,13 @@ def _gather(
 
 def _describe_silent(node_ids: Collection[int]) -> str:
     """Describe the connected nodes that did not reply, for an error message."""
-    return f"{list(node_ids)}{_WHY_SILENT}" if node_ids else "none"
+    return f"{_invited_among(node_ids) or list(node_ids)}{_WHY_SILENT}" if node_ids else "none"
+
+
+def _invited_among(node_ids: Collection[int]) -> str:
+    """Name these Flower nodes; return "" if the run has no invited sites."""
+    names = {site.node_id: name for name, site in invited_sites().items()}
+    return listed([names.get(id, f"Flower node {id}") for id in node_ids]) if names else ""
 
 
 def _missing_sites(members: Iterable[Member]) -> str:
@@ -313,7 +359,7 @@ def _num_simulated(grid: Grid, members: Iterable[Member]) -> int | None:
     return getattr(grid, "num_nodes", max(sizes, default=None))
 
 
-def ordered(members: Sequence[Member]) -> list[Member]:
+def ordered(members: Sequence[Member], num_failed: int = 0) -> list[Member]:
     """Return the members sorted by identity; raise ``RosterError`` for invalid identities."""
     named = [member for member in members if member.join_reply.name]
     if named and len(named) < len(members):
@@ -335,12 +381,12 @@ def ordered(members: Sequence[Member]) -> list[Member]:
         )
     by_id = {member.join_reply.partition: member for member in members}
     gaps = sorted(set(range(len(members))) - by_id.keys())
-    if gaps:
+    if gaps and max(by_id) >= len(members) + num_failed:
         raise RosterError(
             f"partition-id {gaps[0]} is missing among {len(members)} nodes, which have "
             f"{sorted(by_id)}; allowed is 0..{len(members) - 1} without gaps."
         )
-    return [by_id[index] for index in range(len(members))]
+    return [by_id[index] for index in sorted(by_id)]
 
 
 def check_newcomer(new: Member, member: Member) -> None:
@@ -367,7 +413,7 @@ def check_keys(members: Mapping[int, Member]) -> None:
         kind = "issued certificates (--ssl-...)" if member.join_reply.tls else "--insecure"
         kinds.setdefault("self-made keys" if node in own else kind, []).append(node)
     groups = [
-        f"{kind} on {node_list(nodes)} ({members[nodes[0]].identity}{', ...' if nodes[1:] else ''})"
+        f"{kind} on {node_list(nodes)} ({members[nodes[0]].name}{', ...' if nodes[1:] else ''})"
         for kind, nodes in kinds.items()
     ]
     raise RosterError(

@@ -7,6 +7,7 @@ from flwr.app import RecordDict
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import content_bytes
 from ...server_free.support.logs import size_text, warn_once
+from ...server_free.support.names import node_name
 from .messenger import Answers
 from .replies import Reported, records_by_round
 
@@ -14,7 +15,7 @@ _LEAST_BYTES = 20_000
 """Ordinary metrics may be larger than a very small model, but not larger than this."""
 
 _WARNING = (
-    "The train function of node %d returns %s of metrics and other records, beside a model of %s. "
+    "The train function of %s returns %s of metrics and other records, beside a model of %s. "
     "These go to the server. If they hold the model or its update, the server still sees it, and "
     "has as much traffic as before: return those numbers as the reply's arrays."
 )
@@ -29,7 +30,7 @@ def warn_of_large_records(answers: Answers, model_bytes: int, warned: set[str]) 
         num_bytes = _largest_records(reported, answers.replies[node].content)
         if num_bytes >= limit:
             sizes = size_text(num_bytes), size_text(model_bytes)
-            warn_once(warned, "large records", _WARNING, node, *sizes)
+            warn_once(warned, "large records", _WARNING, node_name(node), *sizes)
             return
 
 

@@ -25,6 +25,7 @@ from ...server_free.reports import Report
 from ...server_free.requests import EvaluationRequest, SegmentRequest, WorkRequest
 from ...server_free.sections.early_close import Closing, StillWorking
 from ...server_free.support.logs import WaitLog, brief, log, node_list
+from ...server_free.support.names import node_name
 from ..control.grid import Stopwatch
 from .client_errors import lacks_evaluate, reason_of
 from .first_shapes import agreed_shapes, may_change_shapes
@@ -195,6 +196,7 @@ class Messenger:
                 roster.record_failure(node, reason)
             else:
                 roster.mark_absent(node, reason)
+        roster.date_absences(interims.heard_at(asked.keys() - inbox.reports.keys()))
         roster.log_exchange()
         rest = interims.take(inbox.last)
         return Answers(
@@ -245,6 +247,7 @@ class Messenger:
                 return
             underway = inbox.underway()
             if underway.ended:
+                self.roster.health.review(self.roster.members)
                 waiting.restart()
             last = meanwhile(underway)
             if last is not None:
@@ -260,7 +263,8 @@ class Messenger:
                 waiting.restart()
             if time.monotonic() >= give_up_at:
                 return
-            waiting.update(f"{inbox.subject}: still waiting for {node_list(silent)}")
+            behind = node_list(inbox.interims.behind(silent))
+            waiting.update(f"{inbox.subject}: still waiting for {behind}")
 
     def metrics_by_round(
         self, answers: Answers, replies: Iterable[Message], evaluating: bool = False
@@ -279,7 +283,7 @@ class Messenger:
             try:
                 by_round = records_by_round(answers.reports[node], reply.content, evaluating)
             except PlanError as error:
-                self.roster.record_failure(node, f"metrics of node {node}: {error}")
+                self.roster.record_failure(node, f"metrics of {node_name(node)}: {error}")
                 continue
             for round, records in by_round.items():
                 found.setdefault(round if node in asked else answers.last, {})[node] = records
@@ -341,6 +345,7 @@ class _Inbox:
         if report is None:
             return
         self._roster.add_trainings(node, report.rounds)
+        self._roster.add_health(node, report)
         if report.model.returned is not None:
             self._holds_back = False
             self._accept_held()
@@ -402,6 +407,7 @@ class _Inbox:
             self._known.update(new)
             self._roster.add_report(node, new, reported.report.traffic.probed)
             self._roster.record_examples(reported)
+            self._roster.add_health(node, reported.report)
             evaluating = isinstance(reported.request, EvaluationRequest)
             self._add_failures(node, reported.report, evaluating)
             self._roster.add_trainings(node, reported.report.rounds)

@@ -12,6 +12,7 @@ from ...server_free.quorum import PauseState
 from ...server_free.requests import SegmentRequest, WorkRequest
 from ...server_free.runs.events import Event
 from ...server_free.support.logs import log, node_list, time_text
+from ...server_free.support.names import node_name
 from ..control.machine.arbiter import OrderState
 from .messenger import Underway
 from .roster import Roster
@@ -72,8 +73,8 @@ class PauseWatch:
         if pauses and not self._events:
             self._paused_at = now
             node, pause = min(pauses.items())
-            text = "Pausing until the connections are back: node %d gets no model from %s, and %s."
-            log(WARNING, text, node, node_list(pause.awaited), pause.cause)
+            text = "Pausing until the connections are back: %s gets no model from %s, and %s."
+            log(WARNING, text, node_name(node), node_list(pause.awaited), pause.cause)
         elif self._events and not pauses:
             log(INFO, "The pause has ended after %s.", time_text(now - self._paused_at))
         events = [self._events.pop(node).over() for node in self._events.keys() - pauses.keys()]

@@ -96,6 +96,7 @@ class Relays:
         ids = {node: roster.members[node].node_id for node in sorted(roster.live)}
         pending.push([join_request(id, self._tickets(run, node)) for node, id in ids.items()])
         failed: dict[int, str] = {}
+        waiting = WaitLog()
         for replies in pending.poll(CHECK_S):
             for reply in replies:
                 # Other errors of a node show with its first segment.
@@ -104,6 +105,8 @@ class Relays:
                     failed[roster.node_of(reply.metadata.src_node_id)] = str(failure)
             if not pending.messages:
                 break
+            silent = node_list(map(roster.node_of, pending.node_ids))
+            waiting.update(f"still waiting for {silent} to test the connection to the relay")
         return failed
 
     def add_reports(self, reports: Mapping[int, Report]) -> None:

@@ -39,6 +39,7 @@ from ...server_free.reports import OddMetrics, Report
 from ...server_free.requests import RunSetup, SegmentRequest, WorkRequest
 from ...server_free.sections.secure_sums import SumReport
 from ...server_free.support.logs import brief, log
+from ...server_free.support.names import node_name
 from ...server_free.support.platforms import machine_bytes
 
 _MOST_LINES, _MOST_CHARACTERS = 12, 300
@@ -109,7 +110,7 @@ def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = 
             "ClientApp(mods=[gossip_mod]), not only @app.train(mods=[gossip_mod])"
         )
     node, num_nodes = request.node, request.run.plan_content.num_nodes
-    report = read(Report, dict(record.items()), f"node {node}")
+    report = read(Report, dict(record.items()), node_name(node))
     asked = asked or asked_in(request)
     name, model = "", None
     try:  # ``name`` is the field that is read next, for the error message
@@ -155,7 +156,7 @@ def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = 
             name = request.run.arrays_key
             model = _model(content.get(name), request.run)
     except (GossipError, ValueError, IndexError, TypeError) as error:
-        raise PlanError(f"field {name!r} in the report of node {node}: {error}") from error
+        raise PlanError(f"field {name!r} in the report of {node_name(node)}: {error}") from error
     lines = report.traceback.splitlines()[:_MOST_LINES]
     report.traceback = "\n".join(brief(line.expandtabs(4), _MOST_CHARACTERS) for line in lines)
     sizes = _sizes(content, request.run.options.weighted_by)
@@ -232,7 +233,7 @@ def _plausible(missing: list[MissingModel], request: WorkRequest) -> tuple[Missi
     found = tuple(one for one in missing if one.fits(request.last, plan.num_nodes, num_slots))
     if len(found) < len(missing):
         skipped = len(missing) - len(found)
-        log(WARNING, "Skipped %d invalid entries in node %d's missing models.", skipped, node)
+        log(WARNING, "Skipped %d invalid entries in %s's missing models.", skipped, node_name(node))
     return found
 
 

@@ -43,6 +43,7 @@ from ...server_free.backoff import PATIENCE, Backoff
 from ...server_free.plans import Plan
 from ...server_free.reports import Report
 from ...server_free.support.logs import log, node_list
+from ...server_free.support.names import node_name
 from .messenger import Answers
 from .roster import Roster
 
@@ -94,7 +95,7 @@ class Retries:
             if rounds:
                 failing.pop(node, None)
                 if self._logged.pop(node, 0):
-                    log(INFO, "node %d trains again.", node)
+                    log(INFO, "%s trains again.", node_name(node))
             for round in failures:
                 if not rounds or round > rounds[-1]:
                     before = failing.get(node, Backoff())

@@ -7,6 +7,7 @@ that were live in each segment.
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
@@ -15,13 +16,17 @@ from typing import NoReturn
 from flwr.serverapp import Grid
 
 from ...server_free.errors import NoNodesLeft
+from ...server_free.invited import note_error
 from ...server_free.messages import MissingModel
 from ...server_free.peers.types import FAILED
 from ...server_free.reachability import Probed
+from ...server_free.reports import Report
 from ...server_free.requests import SegmentRequest
 from ...server_free.sections.secure_sums import LEFT_OUT
 from ...server_free.support.logs import brief, log, node_list
+from ...server_free.support.names import introduce, node_name, with_names
 from .connections import Connections
+from .health import SiteHealth
 from .joining import Member
 from .replies import Reported
 
@@ -67,6 +72,9 @@ class Roster:
     """The models that the nodes newly report as missing in the current exchange of messages."""
     examples: dict[int, float] = field(default_factory=dict)
     """Node -> the weight of its latest training, even if that came too late to count."""
+    left_at: dict[int, float] = field(default_factory=dict)
+    """Node -> the start of its latest absence, on the monotonic clock."""
+    health: SiteHealth = field(default_factory=SiteHealth)
     _first_read: int = 0  # the first round whose models are read in this exchange
     _new_failures: list[tuple[int, str]] = field(default_factory=list)
     _named: dict[str, set[int]] = field(default_factory=dict)  # failure -> nodes in the log
@@ -82,6 +90,12 @@ class Roster:
         self.live = set(range(len(self.members)))
         self.evaluating = {n for n in self.live if self.members[n].join_reply.evaluates}
         self.numbers = {member.node_id: node for node, member in enumerate(self.members)}
+        for node, member in enumerate(self.members):
+            introduce(node, member.identity)
+
+    def name(self, node: int) -> str:
+        """Return the name of a node, or else its number with its identity."""
+        return node_name(node, self.members[node].identity)
 
     def node_of(self, node_id: int) -> int:
         """Return the number of the node with a Flower node id, or -1 if it is not in the roster."""
@@ -100,8 +114,15 @@ class Roster:
     def mark_absent(self, node: int, reason: str, traceback: str = "") -> None:
         """Remove ``node`` from the live nodes and record the reason."""
         self.record_failure(node, reason, traceback)
+        if node in self.live:
+            self.left_at[node] = time.monotonic()
         self.live.discard(node)
         self._logged_absent.add(node)
+
+    def date_absences(self, heard_at: Mapping[int, float]) -> None:
+        """Date the absences of these nodes from when they fell silent, not from their detection."""
+        for node in heard_at.keys() - self.live:
+            self.left_at[node] = heard_at[node]
 
     def mark_cut_off(self, node: int, reason: str) -> None:
         """Do :meth:`mark_absent` for a node that cannot be reached, and may well be healthy."""
@@ -126,6 +147,7 @@ class Roster:
         """
         self.failures.setdefault(node, []).append(reason)
         self._new_failures.append((node, reason))
+        note_error(self.members[node].node_id, reason)
         kind = _NUMBER.sub("#", reason)  # similar failures differ in rounds, sizes, ...
         if kind in self._named:
             if node not in self._named[kind]:
@@ -133,7 +155,7 @@ class Roster:
             return
         self._named[kind] = {node}
         text = f"{reason}\n{traceback}" if traceback else reason
-        log(WARNING, "node %d (%s) failed: %s", node, self.members[node].identity, text)
+        log(WARNING, "%s failed: %s", self.name(node), text)
 
     def absent(self) -> dict[int, str]:
         """Return node -> last failure for the nodes that are not live."""
@@ -175,7 +197,7 @@ class Roster:
             nodes.setdefault(reasons[place], []).append(node)
         if self.removed:
             nodes["removed by the operator"] = sorted(self.removed)
-        lines = [f"{node_list(group)}: {reason}" for reason, group in nodes.items()]
+        lines = [f"{node_list(group)}: {with_names(reason)}" for reason, group in nodes.items()]
         between = "\n  " if len(lines) > 1 else " "
         raise NoNodesLeft(f"no node is left in the run:{between}{between.join(lines[:20])}")
 
@@ -186,6 +208,7 @@ class Roster:
         self.former_ids.update(one.node_id for one in self.members[node : node + 1])
         self.members[node : node + 1] = [member]
         self.numbers[member.node_id] = node
+        introduce(node, member.identity)
         self.former_ids -= self.numbers.keys()
         self.live.add(node)
         self.cut_off.discard(node)
@@ -229,6 +252,11 @@ class Roster:
             if node in self._logged_absent:
                 self._log_back(node)
 
+    def add_health(self, node: int, report: Report) -> None:
+        """Note the times and routes in a report, unless its node is a simulated one."""
+        if self.members[node].join_reply.peer:
+            self.health.add(node, report)
+
     def reported_dead(self) -> dict[int, str]:
         """Return node -> reason for the nodes that others report as dead in this exchange."""
         silent = {one.holder: one.reason for one in self.missing if self._means_dead(one)}
@@ -270,14 +298,14 @@ class Roster:
             if one.kind != FAILED and not one.reason.endswith(LEFT_OUT)
         }
         for holder in sorted(missing.keys() - self._logged_absent - self._unserved.keys()):
-            log(WARNING, "models of node %d are missing: %s", holder, missing[holder].reason)
+            log(WARNING, "models of %s are missing: %s", node_name(holder), missing[holder].reason)
         self._logged_absent |= missing.keys()
         for node in sorted((self._logged_absent & self._replied & self.live) - missing.keys()):
             self._log_back(node)
         self.connections.log_changes(self.live)
 
     def _log_back(self, node: int) -> None:
-        log(INFO, "node %d (%s) is back.", node, self.members[node].identity)
+        log(INFO, "%s is back.", self.name(node))
         self._logged_absent.remove(node)
         for nodes in self._named.values():
             nodes.discard(node)

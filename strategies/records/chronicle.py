@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
@@ -41,10 +42,12 @@ def absences(
             round -= 1
         is_unreachable = node in roster.cut_off or (node, round) in unanswered
         groups.setdefault((round, cause, is_unreachable), []).append(node)
-    return tuple(
-        replace(Event.now("absence", round, nodes, cause), is_unreachable=is_unreachable)
-        for (round, cause, is_unreachable), nodes in groups.items()
-    )
+    events, now = [], time.monotonic()
+    for (round, cause, is_unreachable), nodes in groups.items():
+        since_s = now - min(roster.left_at.get(node, now) for node in nodes)
+        event = Event.now("absence", round, nodes, cause, since_s)
+        events.append(replace(event, is_unreachable=is_unreachable))
+    return tuple(events)
 
 
 def roster_changes(change: RosterChange, num_nodes: int, first: int) -> tuple[Event, ...]:

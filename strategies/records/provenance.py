@@ -16,6 +16,7 @@ from ...server_free.messages import MAX_TEXT, SITS_OUT
 from ...server_free.plans import VACANT
 from ...server_free.runs.verdict import MissingTally, Verdict, few_trainers, with_shares
 from ...server_free.support.logs import brief
+from ...server_free.support.names import capitalized, current_names, node_name, with_names
 from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
@@ -109,8 +110,8 @@ class Provenance:
         if spec.settings._relays:
             check = "that the option relay has the relay's address, and that the sites can reach it"
         return (
-            f"Node {one.reader} got none from node {one.holder}: {brief(one.reason, MAX_TEXT)}. "
-            f"Check {check}."
+            f"{capitalized(node_name(one.reader))} got none from {node_name(one.holder)}: "
+            f"{with_names(brief(one.reason, MAX_TEXT))}. Check {check}."
         )
 
     def verdict(self, spec: RunSpec, state: RunState, final: Answers, num_compared: int) -> Verdict:
@@ -157,7 +158,7 @@ class Provenance:
         untrained = {} if spec.orders_models else history.skipped
         tally = _missing_rounds(state, untrained, failed, set(skipped))
         verdict = replace(verdict, is_secure=spec.settings.secure, skipped_rounds=skipped)
-        return tally.added_to(verdict, state.last)
+        return replace(tally.added_to(verdict, state.last), _names=tuple(current_names().items()))
 
     def _new_sizes(
         self, reported: Iterable[tuple[int, int, object]]

@@ -340,6 +340,7 @@ def _segment_row(
         live=end.num_live,
         missing=dict(sorted(missing.items())),
         returned=nodes.returned,
+        _slow=tuple(sorted(set(nodes.slow))),
         bytes_between_clients=totals.result.traffic.bytes_between_clients,
         bytes_through_server=totals.result.traffic.bytes_through_server,
         consensus_distances=mixing.consensus_distance,

@@ -39,6 +39,7 @@ from ...server_free.runs.log_table import (
     training_cells,
 )
 from ...server_free.support.logs import counted, log, size_text
+from ...server_free.support.names import current_names, naming
 from ..results import GossipResult, SearchResult, lateness, storable
 from ..values.outcome import Change, ClockChange, CostChange, Outcome, ProgressChange, merged
 from ..values.state import RunState
@@ -92,6 +93,7 @@ class RunLog:
         self._shows_evaluations = True
         self._counts_idle = False
         self._resumed = 0
+        self._names: dict[int, str] = {}
         self._state: RunState  # that of the current run
 
     def start(self, shapes: Signature, every: int | None) -> None:
@@ -125,6 +127,7 @@ class RunLog:
             self._table, self._last = LogTable(self.num_rounds), 0
         self._shows_evaluations = shows_evaluations
         self._counts_idle = counts_idle
+        self._names = current_names()  # the result is logged after the run's block has ended
         self._state = RunState(plan, GossipResult())
         self._state.apply(*earlier)
         self._resumed = self._state.last
@@ -163,6 +166,10 @@ class RunLog:
 
     def end(self, result: GossipResult, folders: Iterable[Path]) -> None:
         """Log the result, what it cost, what went wrong, where to see more, and the verdict."""
+        with naming(self._names):
+            self._log_result(result, folders)
+
+    def _log_result(self, result: GossipResult, folders: Iterable[Path]) -> None:
         if result.forecast:
             for line in str(result.forecast).splitlines():
                 log(INFO, "%s", line)

@@ -131,7 +131,7 @@ class Deployment(Runtime):
         if self.leases is None:
             return True
         with self.leases.step() as control:
-            return control.invite(member.node_id, LeaseSite(member.identity, member.join_reply))
+            return control.invite(member.node_id, LeaseSite(member.name, member.join_reply))
 
     def keep_leases(self) -> None:
         """Keep the ClientApps of the live nodes running while the run waits for further ones."""
@@ -262,7 +262,7 @@ class Deployment(Runtime):
         """Return Flower node id -> site, for the live nodes."""
         members = {node: self._roster.members[node] for node in sorted(self._roster.live)}
         return {
-            one.node_id: LeaseSite(f"node {node} ({one.identity})", one.join_reply)
+            one.node_id: LeaseSite(self._roster.name(node), one.join_reply)
             for node, one in members.items()
         }
 
@@ -330,7 +330,7 @@ def lease_known_nodes(
         with _leases_of(patch, settings, timeout_s).step() as control:
             for node_id in connected:
                 member = Member(node_id, known[node_id])
-                control.lease_ahead(node_id, LeaseSite(member.identity, member.join_reply))
+                control.lease_ahead(node_id, LeaseSite(member.name, member.join_reply))
 
 
 def _may_lease_ahead(settings: Settings, timeout_s: float, initial: ArrayRecord) -> bool:

@@ -68,7 +68,7 @@ def _kind_of(roster: Roster) -> str:
     in_process = all((reply.host, reply.process) == (here, process) for reply in replies)
     for node, reply in enumerate(replies):
         if not reply.peer and (deployed or not (in_process or reply.simulated)):
-            raise RosterError(f"node {node} ({roster.members[node].identity}) {NO_PEER}")
+            raise RosterError(f"{roster.name(node)} {NO_PEER}")
         if not deployed and reply.host != here:
             raise RosterError(
                 f"node {node} is simulated on machine {reply.host!r}, the ServerApp runs on "

@@ -195,6 +195,7 @@ class NodeChange(Change, frozen=True):
     """For ``configure_round``."""
     node_evaluations: dict[int, NodeEvaluation | None] = {}
     """None deletes an entry."""
+    slow: tuple[int, ...] = ()
 
 
 class MetricChange(Change, frozen=True):

@@ -215,7 +215,7 @@ def test_a_newer_saved_model_says_so(tmp_path, caplog):
 @pytest.mark.parametrize(
     ("version", "protocol", "advice"),
     [
-        ("0.1.0", 14, rf"upgrade Flower node \d+ \(peer-name 'clinic'\) to {VERSION}"),
+        ("0.1.0", 14, rf"upgrade clinic to {VERSION}"),
         ("99.0", 999, "upgrade the ServerApp to 99.0"),
     ],
 )

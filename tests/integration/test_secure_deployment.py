@@ -37,6 +37,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500), pytest.mark.xdist_gro
 
 NAMES = ("hospital-a", "hospital-b", "hospital-c", "stranger")
 LOST = 2
+WITH_STRANGER = {pair for name in NAMES[:2] for pair in [(name, "stranger"), ("stranger", name)]}
 SEGMENT, ROUNDS = 3, 9
 LARGE = 5_000_000
 RESUMED = Case(
@@ -250,16 +251,16 @@ def test_a_dead_machine_is_noticed_although_flower_does_not_report_it(runs: Runs
 def test_a_peer_with_a_certificate_of_another_ca_is_named(runs: Runs) -> None:
     error = runs.second.errors["refused"]
     assert error.startswith("PeerUnreachable: some peers cannot be reached")
-    pairs = re.findall(r"(\d) +(\d) +127\.0\.0\.1:\d+ +certificate +- +unknown CA", error)
-    assert set(pairs) == {("0", "2"), ("2", "0"), ("1", "2"), ("2", "1")}
+    pairs = re.findall(r"(\S+) +(\S+) +127\.0\.0\.1:\d+ +certificate +- +unknown CA", error)
+    assert set(pairs) == WITH_STRANGER
 
 
 def test_a_rehearsal_forecasts_the_run_and_names_the_stranger(runs: Runs) -> None:
     forecast = runs.second.outcomes["rehearsed"].raw["forecast"]
     assert forecast["text"].startswith("The run will take about ")
     assert forecast["text"] in runs.second.run.text.replace("INFO :      ", "")
-    pairs = re.findall(r"No connection: node (\d) cannot reach node (\d)", forecast["text"])
-    assert set(pairs) == {("0", "2"), ("2", "0"), ("1", "2"), ("2", "1")}
+    pairs = re.findall(r"No connection: (\S+) cannot reach (\S+)", forecast["text"])
+    assert set(pairs) == WITH_STRANGER
     for site in forecast["sites"]:
         assert site["round_s"] > 0 and site["certificate_ends"] > 0
         assert site["client_memory"] > 10_000_000 and site["peer_memory"] > 10_000_000

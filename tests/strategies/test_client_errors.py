@@ -48,5 +48,5 @@ def test_a_client_that_cannot_be_loaded_is_not_one_without_the_mod() -> None:
     error = Error(ErrorCode.LOAD_CLIENT_APP_EXCEPTION, "An exception was raised when loading")
     told = str(at_first_contact("node 5", error))
     assert told.startswith("node 5 could not start its ClientApp: An exception was raised")
-    assert "log of its SuperNode" in told and "pip install ./flwr-gossip" in told
+    assert "log of its SuperNode" in told and "install" not in told
     assert "mods=" not in told

@@ -83,7 +83,7 @@ def test_a_resume_does_without_a_site_that_was_revoked_meanwhile(record, tmp_pat
     record(revoked={"berlin", "oslo", "lima"})
     resumed = Gossip("ring", resume=tmp_path / "checkpoint")
     assert play(resumed, app, 1, 4, grid=grid).plan.live_in(3) == (0,)
-    assert "node 3 (peer-name 'lima') is removed" in caplog.text
+    assert "lima is removed" in caplog.text
 
 
 @pytest.mark.parametrize(

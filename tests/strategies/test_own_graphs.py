@@ -114,9 +114,9 @@ def test_a_resumed_run_meets_the_sites_by_name(was_by_position: bool, tmp_path, 
 @pytest.mark.parametrize(
     ("topology", "options", "named"),
     [
-        ("chain", {"empty": [2]}, "node 2,"),
-        ("star", {"empty": [0], "workers": 5}, "node 0,"),
-        ("ring", {"empty": [1], "failing": [3]}, "nodes 1 and 3,"),
+        ("chain", {"empty": [2]}, "c,"),
+        ("star", {"empty": [0], "workers": 5}, "a,"),
+        ("ring", {"empty": [1], "failing": [3]}, "b and d,"),
         ("ring", {"empty": [2]}, ""),
         ("chain", {"empty": range(5)}, ""),
         ("alone", {"empty": [2]}, ""),

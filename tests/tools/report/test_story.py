@@ -39,8 +39,8 @@ def test_the_first_screen_mentions_the_events_and_the_list_has_their_times(event
     tree = parsed(page([eventful]))
     (verdict,) = (one for one in tree.all("div") if "verdict" in one.attributes.get("class", ""))
     assert (
-        "The run had 1 outage (5 min), 1 resume (1 min 40 s) and 1 pause (1 min). Node 2 was "
-        "absent in rounds 70 to 79; node 4 joined in round 51; node 3 was removed in round 91."
+        "The run had 1 outage (5 min), 1 resume (1 min 40 s) and 1 pause (1 min). Graz was "
+        "absent in rounds 70 to 79; Porto joined in round 51; Lyon was removed in round 91."
     ) in verdict.words()
     tables = {
         one.inside[0].words(): rows_of(one) for one in tree.all("details") if one.all("tbody")
@@ -48,15 +48,15 @@ def test_the_first_screen_mentions_the_events_and_the_list_has_their_times(event
     assert [(row[0][-8:], row[1], row[3].partition(":")[0]) for row in tables["Events"]] == [
         ("12:03:20", "round 21", "The coordinator could not reach the nodes"),
         ("12:11:40", "round 41", "No ServerApp ran, until a new one resumed the run"),
-        ("12:15:00", "round 51", "Node 4 joined"),
-        ("12:16:30", "round 60", "Nodes 0 and 1 paused"),
-        ("12:19:20", "rounds 70 to 79", "Node 2 was absent"),
+        ("12:15:00", "round 51", "Porto joined"),
+        ("12:16:30", "round 60", "Oslo and Bern paused"),
+        ("12:19:20", "rounds 70 to 79", "Graz was absent"),
         (
             "12:21:30",
             "rounds 84 to 86",
-            "The links between node 1 and nodes 0, 2 and 3 lost models",
+            "The links between Bern and Oslo, Graz and Lyon lost models",
         ),
-        ("12:22:40", "round 91", "Node 3 was removed"),
+        ("12:22:40", "round 91", "Lyon was removed"),
     ]
     assert tables["Shares of the training"][2][1:] == ["19.0 %", "23.0 %", "too little"]
 
@@ -90,7 +90,7 @@ def test_the_curve_has_the_rounds_before_the_resume_and_marks_the_events(eventfu
 
 def test_a_site_that_gets_nothing_does_not_accuse_the_others(eventful):
     assert problems([eventful]) == [
-        "The links between node 1 and nodes 0, 2 and 3 lost models in rounds 84 to 86: "
+        "The links between Bern and Oslo, Graz and Lyon lost models in rounds 84 to 86: "
         "no connection"
     ]
     assert odd_nodes(eventful, "accuracy") == {}

@@ -20,7 +20,6 @@ import typer
 
 from ...server_free.arrays.models import short
 from ...server_free.errors import RunError
-from ...server_free.invited import identity_of
 from ...server_free.runs.display import Show, line_printer, run_display
 from ...server_free.runs.pending import read_pending
 from ...server_free.runs.reader import (
@@ -37,6 +36,7 @@ from ...server_free.runs.rows import EndRow
 from ...server_free.runs.saved_models import list_models, sites_folder
 from ...server_free.runs.writer import RUNS_VARIABLE, is_held
 from ...server_free.support.logs import brief, listed, printable, time_text
+from ...server_free.support.names import identity_of, name_in
 from ..deploy.commands import revoke_site
 from ..deploy.sites import has_coordinator
 
@@ -248,12 +248,13 @@ def remove_node(
         raise RunError(f"the run in {folder} has no peers, so no site can be removed from it.")
     named = {identity_of(site), f"partition-id {site}"}.intersection(config.nodes)
     if not named:
-        raise RunError(f"SITE is {site!r}, but the run in {folder} has {listed(config.nodes)}.")
+        sites = listed([name_in(identity) or identity for identity in config.nodes])
+        raise RunError(f"SITE is {site!r}, but the run in {folder} has {sites}.")
     with (folder / REMOVED).open("a", encoding="utf-8") as file:
         file.write(f"{min(named)}\n")
+    who = name_in(min(named)) or f"The site with {min(named)}"
     _say(
-        f"The site with {min(named)} leaves the run in {folder} after the rounds in progress. "
-        "The run's log confirms it."
+        f"{who} leaves the run in {folder} after the rounds in progress. The run's log confirms it."
     )
 
 

@@ -136,7 +136,7 @@ def show_sites(
     """List the sites of this machine's coordinator, or invite another.
 
     A site is invited, online, offline or revoked. One that has crashed counts as online for up to
-    a minute.
+    a minute. Its version, route, time for a local update and last error come from the latest runs.
     """
     names = [] if add is None else sites.parse_names(add)
     folder = sites.running_coordinator()

@@ -6,7 +6,10 @@ Only the public key of a site stays here, in the SuperLink's database. The recor
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Sequence
+from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from unicodedata import normalize
 
@@ -14,9 +17,9 @@ from msgspec.structs import replace
 
 from ...server_free.errors import RunError
 from ...server_free.files import flower_home, write_whole
-from ...server_free.invited import CoordinatorRecord, InvitedSite, read_record
+from ...server_free.invited import CoordinatorRecord, InvitedSite, read_record, read_status
 from ...server_free.runs.writer import is_held
-from ...server_free.support.logs import listed
+from ...server_free.support.logs import listed, printable, time_text
 from ..supervisor.flwr_cli import Flwr
 from .certificates import CA
 from .invitations import Invitation, check_name, new_key, read_invitation
@@ -30,6 +33,17 @@ RUNNING = "running"
 """The folder with the logs. A running coordinator keeps it locked."""
 
 _WAIT_S = 30.0  # for another command that changes the record
+_HEADER = [
+    "site",
+    "partition-id",
+    "state",
+    "Flower node id",
+    "last contact",
+    "version",
+    "route",
+    "local update",
+    "last error",
+]
 _STATES = {"registered": "invited", "unregistered": "revoked"}
 
 
@@ -150,13 +164,30 @@ def revoke(folder: Path, name: str) -> None:
 def site_table(folder: Path) -> str:
     """Return a line for each site, and for each SuperNode that was registered by hand."""
     sites = read_record(folder / RECORD).sites
-    states = Flwr(CONNECTION).node_states()
-    rows = [("site", "partition-id", "state", "Flower node id")]
-    for name, site in sites.items():
-        state = states.pop(site.node_id, "unregistered")
-        rows.append((name, str(site.partition), _STATES.get(state, state), str(site.node_id)))
-    for node_id, state in states.items():
-        if state != "unregistered":
-            rows.append(("(by hand)", "", state, str(node_id)))
-    width = max(len(row[0]) for row in rows)
-    return "\n".join(f"{a:{width}}  {b:12}  {c:10}  {d}" for a, b, c, d in rows)
+    nodes = Flwr(CONNECTION).nodes()
+    rows = [_HEADER]
+    labels = {site.node_id: (name, str(site.partition)) for name, site in sites.items()}
+    for node_id, known in nodes.items():
+        if known.status != "unregistered":
+            labels.setdefault(node_id, ("(by hand)", "-"))
+    for node_id, (name, partition) in labels.items():
+        node = nodes.get(node_id)
+        state = node.status if node else "unregistered"
+        # Flower tells only when it gave a node up, which is at most a minute after a heartbeat.
+        contact = "< 1 min ago" if state == "online" else ""
+        if node and not contact:
+            with suppress(ValueError):  # it has never connected
+                contact = _ago(datetime.fromisoformat(node.offline_at).timestamp())
+        if name in sites:
+            state = _STATES.get(state, state)
+        status = read_status(folder / RECORD, node_id)
+        update = "" if status.update_s is None else time_text(status.update_s)
+        error = status.error and f"{_ago(status.error_at)}: {status.error}"
+        row = name, partition, state, node_id, contact, status.version, status.route, update, error
+        rows.append([printable(cell) or "-" for cell in row])
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+
+
+def _ago(moment: float) -> str:
+    return f"{time_text(max(0, round(time.time() - moment)))} ago"

@@ -14,6 +14,7 @@ from ...server_free.messages import NO_ANSWER, SITS_OUT, MissingModel
 from ...server_free.runs.events import Event
 from ...server_free.runs.reader import Run
 from ...server_free.support.logs import node_list, rounds_text
+from ...server_free.support.names import capitalized, with_names
 from .reading import Reading, plain
 
 Blame = Literal["failed", "unreachable", "link"]
@@ -100,7 +101,7 @@ def failures(reading: Reading) -> list[Failure]:
 
 
 def _cause(reason: str) -> str:
-    return plain(_SOURCE.sub("", reason[:1000]), 160)
+    return plain(with_names(_SOURCE.sub("", reason[:1000])), 160)
 
 
 def _blame(missing: Sequence[MissingModel], is_unreachable: bool) -> Blame:
@@ -212,7 +213,7 @@ def failure_texts(found: Sequence[Failure]) -> Iterator[str]:
     for failure in found:
         groups.setdefault((failure.cause.partition(". ")[0], failure.blame), []).append(failure)
     for (cause, blame), group in groups.items():
-        nodes = node_list(one.node for one in group).capitalize()
+        nodes = capitalized(node_list(one.node for one in group))
         if len({one.cause for one in group}) == 1:
             cause = group[0].cause  # with the details, such as the line of code
         first, last = min(one.rounds[0] for one in group), max(one.rounds[-1] for one in group)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,6 +16,7 @@ from ...server_free.runs.lateness import Lateness
 from ...server_free.runs.rows import DevicesRow
 from ...server_free.runs.verdict import share_text
 from ...server_free.support.logs import counted, size_text, time_text
+from ...server_free.support.names import naming
 from ...server_free.support.pictures import save_picture
 from . import simulated_network, verdicts
 from .activity import STATES, activity_of, blocks
@@ -126,6 +127,7 @@ def page(
         metric=metrics[0] if metrics else "",
         metrics=metrics,
         mixer_metrics=_mixer_metrics,
+        named=_named,
         nodes=_nodes,
         num_runs=num_runs,
         overall=overall,
@@ -248,6 +250,12 @@ def _mixer_metrics(reading: Reading) -> list[tuple[str, list[float]]]:
                 if value is not None and value == value:
                     values.setdefault(name, []).append(value)
     return [(name, [one[0], min(one), max(one), one[-1]]) for name, one in values.items()]
+
+
+def _named(reading: Reading, caller: Callable[[], str]) -> str:
+    """Render a block of the template with the names of a run's sites."""
+    with naming(reading.names):
+        return caller()
 
 
 def _late_nodes(reading: Reading) -> list[tuple[int, Lateness]]:

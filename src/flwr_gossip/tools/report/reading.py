@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeGuard
 
 import numpy as np
+from msgspec import structs
 
 from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.compat.arguments import current_value
@@ -35,6 +36,7 @@ from ...server_free.runs.rows import simulated_metrics
 from ...server_free.runs.single_file import read_single_file
 from ...server_free.runs.verdict import MissingTally, Verdict
 from ...server_free.schedules import Batches, Chosen, Teleport
+from ...server_free.support.names import name_in, names_in, naming
 from ...server_free.topologies.live import num_parts
 from ...server_free.topologies.specs import SIDE_BY_SIDE
 from .delivery import Delivery
@@ -95,7 +97,7 @@ class Reading:
     @property
     def verdict(self) -> Verdict:
         """The run's own verdict on its final model, with the missing models that its rows have."""
-        verdict = _verdict(self.run)
+        verdict = structs.replace(_verdict(self.run), _names=tuple(self.names.items()))
         return verdict if verdict.incomplete_rounds else _with_missing_rows(verdict, self.run)
 
     @property
@@ -206,7 +208,8 @@ class Reading:
         relayed: Counter[tuple[int, int]] = Counter()
         for row in self.run.segments:
             relayed.update({(reader, holder): n for reader, holder, n in row.relayed})
-        return relayed_text(relayed) if relayed else ""
+        with naming(self.names):
+            return relayed_text(relayed) if relayed else ""
 
     @property
     def idle_note(self) -> str:
@@ -233,15 +236,16 @@ class Reading:
         last, own = self.last(metric), metric.removesuffix(SERVED)
         return own if last and own in last.metrics else metric
 
-    def node(self, index: int) -> str:
-        """Return the name of a node."""
-        names = self.run.config.nodes
-        name = plain(names[index]) if 0 <= index < len(names) else ""
-        return f"{index}: {name}" if name and name != f"partition-id {index}" else f"node {index}"
+    @property
+    def names(self) -> dict[int, str]:
+        """Node -> name, for the nodes that have one."""
+        return {node: plain(name) for node, name in names_in(self.run.config.nodes).items()}
 
-    def site(self, index: int) -> str:
-        """Return the short name of a node, for a picture."""
-        return re.sub(r"peer-name ['\"](.*?)['\"]?$", r"\1", self.node(index))
+    def node(self, index: int) -> str:
+        """Return the label of a node in a table or a picture: its number, with its name."""
+        names = self.run.config.nodes
+        name = plain(name_in(names[index]) or names[index]) if 0 <= index < len(names) else ""
+        return f"{index}: {name}" if name and name != f"partition-id {index}" else f"node {index}"
 
     def received(self, node: int) -> int:
         """Return the bytes that a node got from other clients."""

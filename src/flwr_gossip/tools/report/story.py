@@ -23,6 +23,7 @@ from typing import NamedTuple, get_args
 
 from ...server_free.runs.events import Event, OfSum
 from ...server_free.support.logs import counted, listed, node_list, rounds_text, time_text
+from ...server_free.support.names import capitalized, naming, with_names
 from .faults import Failure, failures, link_ends, link_text
 from .reading import Reading, plain
 from .wall_clock import WallClock, events_of
@@ -68,20 +69,20 @@ class Episode:
     @property
     def text(self) -> str:
         """A sentence without its full stop."""
-        nodes = node_list(self.nodes) if self.nodes else "the nodes"
+        nodes = node_list(self.nodes) if self.nodes else "The nodes"
         are = "was" if len(self.nodes) == 1 else "were"
         said = {
-            "outage": f"the coordinator could not reach {nodes}",
-            "resume": "no ServerApp ran, until a new one resumed the run",
+            "outage": f"The coordinator could not reach {nodes if self.nodes else 'the nodes'}",
+            "resume": "No ServerApp ran, until a new one resumed the run",
             "pause": f"{nodes} paused",
             "absence": f"{nodes} {are} absent",
-            "link": f"the {self.subject} lost models",
+            "link": f"The {self.subject} lost models",
             "failure": f"{nodes} failed",
-            "skip": f"the secure sum of the {self.subject} was skipped",
+            "skip": f"The secure sum of the {self.subject} was skipped",
             "join": f"{nodes} joined",
             "removal": f"{nodes} {are} removed",
         }[self.kind]
-        return said[0].upper() + said[1:] + (f": {self.cause}" if self.cause else "")
+        return capitalized(said) + (f": {with_names(self.cause)}" if self.cause else "")
 
     @property
     def rounds(self) -> str:
@@ -141,9 +142,12 @@ class Story:
                 took = f" ({time_text(seconds)})" if seconds else ""
                 counts.append(f"{counted(f'{len(found):,}', kind)}{took}")
         texts = [f"The run had {listed(counts)}."] if counts else []
-        clauses = [_clause(kind, by_kind[kind]) for kind in ("absence", *_MEMBERS) if by_kind[kind]]
+        with naming(self.reading.names):
+            clauses = [
+                _clause(kind, by_kind[kind]) for kind in ("absence", *_MEMBERS) if by_kind[kind]
+            ]
         if clauses:
-            texts.append(f"{'; '.join(clauses).capitalize()}.")
+            texts.append(f"{capitalized('; '.join(clauses))}.")
         return " ".join(texts)
 
     def losses(self) -> Iterator[str]:
@@ -155,7 +159,7 @@ class Story:
             by_cause[cause].add(failure.node)
         for cause, nodes in by_cause.items():
             own = [e for e in self.episodes if e.kind == "absence" and nodes.intersection(e.nodes)]
-            yield f"{_clause('absence', own).capitalize()}: {cause}"
+            yield f"{capitalized(_clause('absence', own))}: {cause}"
 
     def nodes(self) -> list[int]:
         """Return the nodes with a lane: all of a few, else those with the most episodes."""
@@ -167,7 +171,7 @@ class Story:
 
     def name(self, node: int | None) -> str:
         """Return the short name of a lane."""
-        return "coordinator" if node is None else self.reading.site(node)
+        return "coordinator" if node is None else self.reading.node(node)
 
     def lane(self, node: int | None) -> list[Shape]:
         """Return the shapes for a node, or for the coordinator; later ones cover earlier ones."""
@@ -213,9 +217,10 @@ def story_of(reading: Reading) -> Story | None:
     for one in episodes:
         for node in one.nodes if one.kind == "absence" else ():
             absent[node].append(one)
-    found = failures(reading)
+    with naming(reading.names):
+        found = failures(reading)
+        episodes += _of_failures(found, clock)
     lost = [one for one in found if one.blame != "link" and _is_within(one, absent[one.node])]
-    episodes += _of_failures(found, clock)
     episodes += _of_skips(events, clock)
     if not episodes:
         return None

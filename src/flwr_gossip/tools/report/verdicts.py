@@ -8,7 +8,7 @@ square distance from the mean model, divided by its norm. With fewer than two mo
 known, and if the verdict counts missing models, a small distance is not judged. If they do not
 agree, try more rounds, a smaller learning rate or a better connected topology.
 
-*Nodes with problems* failed, were unreachable, took over twice the median time (in deployments),
+*Nodes with problems* failed, were unreachable, trained over twice as long (in deployments),
 had most of their models clipped, or are *below the others*: their accuracy is lower than chance
 explains with their ``num-examples``. If all nodes evaluated the same model, such a node only has
 *other data*.
@@ -27,6 +27,7 @@ import numpy as np
 from ...server_free.runs.display import outlier_text
 from ...server_free.runs.metric_names import is_loss
 from ...server_free.support.logs import counted, listed, node_list, size_text, time_text
+from ...server_free.support.names import naming
 from .faults import failure_texts, failures
 from .reading import Evaluation, Reading, is_finite, logs_weighted_means, plain, sign
 from .sites import BETTER_ALONE, GAINED, NOTHING, SiteComparison, baseline, overall, sites, summary
@@ -55,8 +56,9 @@ def problems(readings: Sequence[Reading]) -> list[str]:
     """Return what went wrong, in a sentence for each cause."""
     found: dict[str, list[str]] = {}
     for reading in readings:
-        for text in _problems(reading):
-            found.setdefault(text, []).append(reading.name)
+        with naming(reading.names):
+            for text in _problems(reading):
+                found.setdefault(text, []).append(reading.name)
     if len(readings) == 1:
         return list(found)
     return [f"{listed(names, 2)}: {text}" for text, names in found.items()]
@@ -92,7 +94,8 @@ def odd_nodes_text(reading: Reading, metric: str) -> str:
     """Return the nodes with problems as text, without those that only have other data."""
     odd = odd_nodes(reading, metric)
     reasons = [reason for reason in dict.fromkeys(odd.values()) if reason != OTHER_DATA]
-    texts = [f"{node_list(n for n in odd if odd[n] == reason)} {reason}" for reason in reasons]
+    with naming(reading.names):
+        texts = [f"{node_list(n for n in odd if odd[n] == reason)} {reason}" for reason in reasons]
     return ", ".join(texts) or ("none" if reading.run.segments else "not recorded")
 
 
@@ -121,7 +124,11 @@ def nodes_below(nodes: Mapping[int, Mapping[str, Any]], metric: str) -> list[int
 
 
 def _slow_nodes(reading: Reading) -> list[int]:
-    """Return the nodes of a deployment that need over twice the median time to send a byte."""
+    """Return the sites that the run has called slow."""
+    recorded = [segment._slow for segment in reading.run.segments if segment._slow is not None]
+    if recorded:
+        return sorted(set().union(*recorded))
+    # Earlier releases have only the wall time: it must be over twice the median for each byte sent.
     pace: dict[int, list[float]] = {}
     for segment in reading.run.segments[1:]:  # the first one also loads libraries and data
         for node, seconds in segment.node_seconds.items():

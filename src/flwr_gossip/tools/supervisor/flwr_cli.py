@@ -50,6 +50,7 @@ class FlowerRun(msgspec.Struct, frozen=True, rename="kebab"):
 class _Node(msgspec.Struct, rename="kebab"):
     node_id: str
     status: str
+    offline_at: str = "N/A"
 
 
 class _Reply(msgspec.Struct, rename="kebab"):
@@ -123,9 +124,13 @@ class Flwr:
         """Make the SuperLink refuse a SuperNode for good."""
         self._ask(["supernode", "unregister", str(node_id)])
 
+    def nodes(self) -> dict[int, _Node]:
+        """Return the SuperNodes by their Flower node ids."""
+        return {int(one.node_id): one for one in self._ask(["supernode", "list"]).nodes}
+
     def node_states(self) -> dict[int, str]:
         """Return Flower node id -> "registered", "online", "offline" or "unregistered"."""
-        return {int(one.node_id): one.status for one in self._ask(["supernode", "list"]).nodes}
+        return {node_id: node.status for node_id, node in self.nodes().items()}
 
     def create_config(self) -> None:
         """Have Flower write its default config.toml, if there is none."""

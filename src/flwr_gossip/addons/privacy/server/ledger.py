@@ -50,6 +50,7 @@ from ....server_free.messages import MAX_TEXT, MECHANISMS, OPACUS, Mechanism, Pr
 from ....server_free.plans import VACANT, Plan
 from ....server_free.sections.secure_sums import SharedNoise
 from ....server_free.support.logs import brief, log, node_list, warn_once
+from ....server_free.support.names import node_name
 from ....strategies.assembly import RunKind
 from ....strategies.nodes.messenger import Answers
 from ....strategies.nodes.replies import Reported
@@ -198,7 +199,7 @@ class PrivacyLedger(AddOn):
             if count.rounds < self.counts.get(node, _NOTHING).rounds + published:
                 self._add_gap([node], _LOST_COUNT)
             for warning in count.warnings:
-                self._warn(f"node {node}", brief(warning, MAX_TEXT))
+                self._warn(node_name(node), brief(warning, MAX_TEXT))
             self.counts[node] = count
             del self.unreported[node]
             self.silent.discard(node)

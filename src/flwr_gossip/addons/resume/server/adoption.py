@@ -23,6 +23,7 @@ from ....server_free.errors import CheckpointError
 from ....server_free.messages import MAX_TEXT
 from ....server_free.reports import Report
 from ....server_free.support.logs import brief, log, node_list, rounds_text
+from ....server_free.support.names import node_name
 from ....strategies.loop.training_run import TrainingRun
 from ....strategies.values.order import SegmentOrder, Task, UserRecords
 from ....strategies.values.spec import new_key
@@ -115,7 +116,8 @@ class Adoption:
                 # Going on without it would move the checkpoint past models that it still has.
                 if report.failure:
                     raise CheckpointError(
-                        f"node {node} cannot resume the run: {brief(report.failure, MAX_TEXT)}. "
+                        f"{node_name(node)} cannot resume the run: "
+                        f"{brief(report.failure, MAX_TEXT)}. "
                         "Nothing was trained; correct this and resume again."
                     )
         roster.check_alive()

@@ -57,6 +57,7 @@ from ....server_free.reports import Report
 from ....server_free.runs.events import Event
 from ....server_free.runs.writer import RunFolder
 from ....server_free.support.logs import brief, log, warn_once
+from ....server_free.support.names import node_name
 from ....server_free.support.versions import plugin_version
 from ....strategies.nodes.joining import Member
 from ....strategies.settings import Settings
@@ -221,7 +222,9 @@ class Checkpoint:
     def _log_warnings(self, reports: Iterable[tuple[int, Report]]) -> None:
         for node, report in reports:
             if warning := section_in(report).warning:
-                warn_once(self._warned, str(node), "node %d: %s", node, brief(warning, MAX_TEXT))
+                warn_once(
+                    self._warned, str(node), "%s: %s", node_name(node), brief(warning, MAX_TEXT)
+                )
 
     def _save(self, outcome: Outcome, end: SegmentEnd) -> None:
         """Write a segment; log an error, such as a full disk, and continue."""

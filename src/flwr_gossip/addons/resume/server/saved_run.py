@@ -170,7 +170,7 @@ class SavedRun:
         for node, member in found.items():
             now, then = member.join_reply.num_partitions, before[node].num_partitions
             if now != then:
-                name = f"num-partitions of {member.identity}"
+                name = f"num-partitions of {member.name}"
                 raise self._misfit(name, now, f"a run with {then}, of {len(before)} nodes")
         if state.last and before[0].peer and not any(m.join_reply.peer for m in found.values()):
             raise CheckpointError(

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from statistics import fmean
 
 from ....server_free.support.logs import listed
+from ....server_free.support.names import node_name
 from ....strategies.nodes.joining import Member
 
 Weights = Mapping[int, float]
@@ -32,5 +33,5 @@ def lacks_most(weights: Weights, missing: Collection[int]) -> bool:
 def missing_text(weights: Weights, missing: Collection[int], members: Sequence[Member]) -> str:
     """Name the missing nodes, the heaviest first, and their share of the weight."""
     nodes = sorted(weights.keys() & set(missing), key=lambda node: (-weights[node], node))
-    names = listed([f"node {node} ({members[node].identity})" for node in nodes], most=8)
+    names = listed([node_name(node, members[node].identity) for node in nodes], most=8)
     return f"{names}, with {100 * missing_share(weights, missing):.0f} % of the weight"

@@ -12,6 +12,7 @@ from ....server_free.messages import JoinReply
 from ....server_free.schedules import SMALLEST_GROUP, Batches, Schedule
 from ....server_free.sections.secure_sums import MIN_GROUP_KEY
 from ....server_free.support.logs import counted, listed, log, node_list
+from ....server_free.support.names import current_names
 from ....strategies.nodes.joining import Member
 from ....strategies.nodes.roster import Roster
 from ....strategies.settings import Settings
@@ -143,4 +144,6 @@ def _sharing(replies: Mapping[int, JoinReply], value_of: Callable[[JoinReply], s
 
 
 def _named(nodes: Collection[int], members: Members) -> str:
+    if current_names():
+        return listed([members[node].name for node in sorted(nodes)])
     return f"{node_list(nodes)} ({listed([members[node].identity for node in sorted(nodes)], 2)})"

@@ -22,6 +22,7 @@ from ....server_free.reports import Report
 from ....server_free.runs.events import Event
 from ....server_free.sections.secure_sums import MOST_WITHHELD, SumReport
 from ....server_free.support.logs import brief, counted, listed, log, node_list, warn_once
+from ....server_free.support.names import node_name
 from ....strategies.results import GossipResult, SecureSum
 from ....strategies.values.outcome import NewEvents, Outcome, SecureChange
 
@@ -168,7 +169,7 @@ def _combined(reports: Mapping[int, SumReport]) -> SecureSum:
 
 def _about(node: int, reason: str) -> str:
     """Return a node's own reason in the ServerApp's words."""
-    return brief(reason.replace("this node", f"node {node}"), MAX_TEXT)
+    return brief(reason.replace("this node", node_name(node)), MAX_TEXT)
 
 
 def _times(count: int) -> str:

@@ -1,0 +1,236 @@
+"""The operator sees which site is at fault, by its name."""
+
+import logging
+import re
+import time
+from types import SimpleNamespace
+
+import pytest
+from flwr.app import Error, Message
+
+from flwr_gossip import Gossip
+from flwr_gossip.server_free.errors import ModError, NoNodesLeft
+from flwr_gossip.server_free.flower_internals import ErrorCode
+from flwr_gossip.server_free.invited import (
+    RECORD_VARIABLE,
+    CoordinatorRecord,
+    InvitedSite,
+    read_status,
+)
+from flwr_gossip.server_free.messages import JoinReply
+from flwr_gossip.server_free.reports import Report, TrafficFacts, TrainFacts
+from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.server_free.runs.display import RunProgress
+from flwr_gossip.server_free.runs.events import Event
+from flwr_gossip.server_free.runs.rows import EventRow, SegmentRow, to_line
+from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.server_free.support.logs import node_list
+from flwr_gossip.server_free.support.names import naming, with_names
+from flwr_gossip.server_free.support.versions import plugin_version
+from flwr_gossip.strategies.nodes.client_errors import at_first_contact
+from flwr_gossip.strategies.nodes.health import SiteHealth
+from flwr_gossip.strategies.nodes.joining import Member, assemble
+from flwr_gossip.tools.cli.run_commands import make_report
+from flwr_gossip.tools.deploy.sites import site_table
+from flwr_gossip.tools.supervisor.flwr_cli import Flwr
+from support.apps import Crash, deployed, peers, play, quadratic_app
+
+NAMES = ["paris", "nord-OST", "oslo"]
+NAMED = {"node_config": lambda node: {"peer-name": NAMES[node]}}
+MEMBERS = [
+    Member(
+        1000 + node,
+        JoinReply(
+            partition=node,
+            num_partitions=3,
+            name=name,
+            peer="a:1",
+            host="",
+            process=0,
+            simulated=False,
+        ),
+    )
+    for node, name in enumerate(NAMES)
+]
+
+
+@pytest.fixture
+def record(tmp_path, monkeypatch):
+    path = tmp_path / "coordinator.json"
+    sites = {name: InvitedSite(node, 3, 1000 + node) for node, name in enumerate(NAMES)}
+    CoordinatorRecord("127.0.0.1:1", "127.0.0.1:2", sites).write(path)
+    monkeypatch.setenv(RECORD_VARIABLE, str(path))
+    return path
+
+
+@pytest.fixture(autouse=True)
+def whole_log(caplog):
+    caplog.set_level(logging.INFO, "flwr")
+
+
+def failing_at(*nodes):
+    def before_train(node, round):
+        if node in nodes:
+            raise ValueError("bad labels")
+
+    return quadratic_app(before_train=before_train)
+
+
+@pytest.mark.slow
+def test_a_site_has_one_name_everywhere(record, tmp_path, caplog):
+    folder = tmp_path / "run"
+    result = play(Gossip("ring", folder=folder), failing_at(1), 3, 6, grid=NAMED)
+    run = read_run(folder)
+    watch = RunProgress(run.config)
+    watch.update(run.segments[:1])
+    with (folder / "metrics.jsonl").open("a") as rows:
+        rows.write(to_line(SegmentRow(6, 6, 1.0, 3, relayed=[(0, 2, 100)])))
+    make_report([folder])
+    page = (folder / "report.html").read_text()
+    for text in (caplog.text, str(result.verdict), repr(result), watch.line(), page):
+        assert "nord-OST" in text
+        assert not re.findall(r"[Nn]odes? \d.*|peer-name|Nord", text)
+    assert "oslo to paris (100 B)" in page
+    assert result.failures.keys() == {1} and result.verdict.left_out == (1,)
+    assert node_list([1]) == "node 1"  # the names have ended with their run
+
+    with naming({3: "lima"}):
+        joined = EventRow(Event.now("join", 7, [3]))
+    watch.update([joined, SegmentRow(7, 9, 1.0, 4, _slow=(3,))])
+    assert "slow: lima" in watch.line()
+
+
+def test_an_error_has_the_names(record):
+    with pytest.raises(NoNodesLeft, match=r"paris, nord-OST and oslo: .*bad labels"):
+        play(Gossip("ring"), failing_at(0, 1, 2), 3, 2, grid=NAMED)
+
+
+def test_a_reported_reason_gets_names_but_the_users_error_stays():
+    reason = "{0}'s peer says about the model of round 2, slot 1, {0}: KeyError: node 1 has no edge"
+    with naming({1: "oslo"}):
+        assert with_names(reason.format("node 1")) == reason.format("oslo")
+
+
+class OneBroken(InProcessGrid):
+    """The app of the second node cannot be imported."""
+
+    def pull_messages(self, message_ids):
+        error = Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, "OSError: disk full")
+        return [
+            Message(error=error, metadata=one.metadata) if one.metadata.src_node_id == 1001 else one
+            for one in super().pull_messages(message_ids)
+        ]
+
+
+@pytest.mark.parametrize("minimum", [None, 3])
+def test_a_failed_start_names_the_site_and_its_error(record, minimum):
+    with (
+        OneBroken(quadratic_app(), 3, **NAMED) as grid,
+        pytest.raises(ModError, match=r"^nord-OST failed at first contact: OSError: disk full"),
+    ):
+        assemble(grid, minimum, 600.0)
+
+
+@pytest.mark.parametrize("config", [NAMED, {}])
+def test_a_run_begins_without_that_site_if_its_minimum_allows(record, config, caplog):
+    with OneBroken(quadratic_app(), 3, **config) as grid:
+        assert [one.node_id for one in assemble(grid, 2, 600.0)] == [1000, 1002]
+    assert "nord-OST failed at first contact: OSError: disk full" in caplog.text
+    assert "begins with 2 sites; not ready: nord-OST" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("reason", "lacks_mod"),
+    [("KeyError: 'arrays'", True), ("KeyError: 'DATA'", False), ("OSError: disk full", False)],
+)
+def test_the_mod_is_only_blamed_on_evidence(reason, lacks_mod):
+    error = at_first_contact("oslo", Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason))
+    assert ("gossip_mod" in str(error)) == lacks_mod
+
+
+def trained(round, seconds, **traffic):
+    trainings = TrainFacts(call_s=seconds)
+    return Report(rounds=[round], trainings=trainings, traffic=TrafficFacts(**traffic))
+
+
+@pytest.mark.parametrize(
+    ("seconds", "is_slow"),
+    [
+        ([3, 3, 3], True),
+        ([0.01] * 50 + [3] * 10, True),
+        ([60, 9], False),
+        ([60, 9, 0.01, 9], False),
+        ([0.1] * 5, False),
+    ],
+)
+def test_only_a_site_that_is_slow_again_and_again_is_named(seconds, is_slow, caplog):
+    health = SiteHealth()
+    for round, own_s in enumerate(seconds, 1):
+        for node in range(3):
+            health.add(node, trained(round, own_s if node == 1 else 0.01))
+        health.review(MEMBERS, at_once=True)
+    assert health.slow == ({1} if is_slow else set())
+    assert caplog.text.count("Slow site: node 1 needs 3 s") == is_slow
+
+
+@pytest.mark.slow
+def test_the_report_has_the_slow_site_of_a_deployment(tmp_path, monkeypatch):
+    add = SiteHealth.add
+
+    def with_fixed_times(self, node, report):
+        for round in report.rounds:
+            assert report.trainings.call_s > 0
+            add(self, node, trained(round, 1.0 + 9 * node))
+
+    monkeypatch.setattr(SiteHealth, "add", with_fixed_times)
+    with peers(2) as hosts:
+        deployed(Gossip("ring", folder=tmp_path / "run"), hosts, None, 4)
+    make_report([tmp_path / "run"])
+    assert "node 1 slow" in (tmp_path / "run" / "report.html").read_text()
+
+
+def test_a_site_that_falls_back_to_the_relay_is_named_but_not_one_that_is_down(record, caplog):
+    health = SiteHealth()
+    health.add(0, trained(1, 1.0, indirect=(1, 2), relayed={2: 100}))
+    for node in (1, 2):
+        health.add(node, trained(1, 1.0))
+    with naming(dict(enumerate(NAMES))):
+        health.review(MEMBERS)
+    assert re.findall(r"(\S+) has fallen back to the relay", caplog.text) == ["oslo"]
+    assert read_status(record, 1002).route == "relayed to paris"
+    health.add(0, trained(2, 1.0, relayed={2: 100}))
+    health.review(MEMBERS, at_once=True)
+    assert read_status(record, 1002).route == "direct"
+
+
+def test_the_table_of_sites_has_what_the_runs_have_seen(record, monkeypatch):
+    play(Gossip("ring"), failing_at(1), 3, 1, grid=NAMED)
+    health = SiteHealth()
+    health.add(0, trained(1, 3.3))
+    health.review(MEMBERS)
+    record.with_name("status-1002.json").write_text("{damaged")
+    nodes = {
+        1000: SimpleNamespace(status="online", offline_at="N/A"),
+        1001: SimpleNamespace(status="offline", offline_at="2020-01-01 00:00:00Z"),
+        1002: SimpleNamespace(status="registered", offline_at="N/A"),
+    }
+    monkeypatch.setattr(Flwr, "nodes", lambda self: nodes)
+    _, paris, north, oslo = (re.split("  +", row) for row in site_table(record.parent).splitlines())
+    assert paris[2:] == ["online", "1000", "< 1 min ago", plugin_version(), "direct", "3.3 s", "-"]
+    assert re.fullmatch(r"[\d,]+ d.* ago", north[4])
+    assert "ago: round 1: ValueError: bad labels" in north[-1]
+    assert oslo == ["oslo", "2", "invited", "1002", *"-----"]
+
+
+def test_an_absence_begins_when_the_node_fell_silent(tmp_path):
+    died_at = []
+
+    def before_train(node, round):
+        if (node, round) == (1, 2):
+            died_at.append(time.time())
+            time.sleep(0.02)
+            raise Crash
+
+    play(Gossip("ring", folder=tmp_path / "run"), quadratic_app(before_train=before_train), 3, 3)
+    began = {event.kind: event.began for event in read_run(tmp_path / "run").events}
+    assert began["start"] <= began["absence"] <= died_at[0]
