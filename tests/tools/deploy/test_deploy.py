@@ -27,7 +27,7 @@ from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.invited import CoordinatorRecord, InvitedSite
 from flwr_gossip.server_free.peers.addresses import HostPort
 from flwr_gossip.tools.cli.app import app
-from flwr_gossip.tools.deploy import certificates, coordinator, preflight, site, sites
+from flwr_gossip.tools.deploy import certificates, coordinator, preflight, programs, site, sites
 from flwr_gossip.tools.deploy.invitations import Invitation, new_key, read_invitation
 from flwr_gossip.tools.deploy.programs import Program, flower_variables, free_port
 from harness.local_processes import wait_until
@@ -329,18 +329,23 @@ def test_flowers_own_calls_do_not_go_to_the_proxy(monkeypatch):
     assert dict(os.environ) == before
 
 
-def serve(invitation, monkeypatch, outputs):
+def serve(invitation, monkeypatch, outputs, check=str):
     """Run a site whose SuperNodes print these texts and end; return what the command says."""
     said, stop, left = [], threading.Event(), list(outputs)
 
-    def command(self, folder):
+    def command(self, folder, peer_address, port):
         if not left:
             stop.set()
         return [sys.executable, "-c", f"print({left.pop(0) if left else ''!r})"]
 
     monkeypatch.setattr(site.Site, "_command", command)
+    peer = ["/bin/sh", "-c", f"echo 'peer ready: local=unix:{Path.cwd()}/peer'; exec sleep 600"]
+    monkeypatch.setattr(site.Site, "_peer_command", lambda self, folder: peer)
+    monkeypatch.setattr(site, "Watchdog", lambda *arguments: None)
+    monkeypatch.setattr(site, "POLL_S", 0.01)
     monkeypatch.setattr(site, "RESTART_S", 0.0)
-    monkeypatch.setattr(preflight, "check", lambda invitation: None)
+    monkeypatch.setattr(programs, "RESTART_S", 0.0)
+    monkeypatch.setattr(preflight, "check", check)
     site.Site(invitation, None, {}, "1GB", said.append, lambda line: None).serve(stop, str)
     return said
 
@@ -351,7 +356,27 @@ REFUSED, ONLINE = "Failed to activate SuperNode.", "SuperNode ID: 5"
 def test_a_site_waits_while_flower_counts_it_as_online_and_restarts_later(invitation, monkeypatch):
     waits, restarts = serve(invitation, monkeypatch, [REFUSED, REFUSED, ONLINE])
     assert waits.startswith("Flower still counts Zürich as online")
-    assert restarts.startswith("The SuperNode has ended with code 0")
+    assert restarts == "Starting again in 0 s: the SuperNode has ended with code 0."
+
+
+def test_a_site_that_was_online_outlasts_all_but_its_revocation(invitation, monkeypatch):
+    monkeypatch.setattr(site, "ONLINE_S", -1000.0)
+    monkeypatch.setattr(site, "_RETRY_S", 0.0)
+    errors = [None, RunError("another version"), None, None, None, preflight.Revoked("for good")]
+
+    def check(invitation):
+        if error := errors.pop(0):
+            raise error
+
+    with pytest.raises(preflight.Revoked):
+        serve(invitation, monkeypatch, [ONLINE, "status 500", REFUSED, "Invalid timestamp"], check)
+
+
+@pytest.mark.parametrize(("level", "kept"), [("ERROR", None), ("warn", None), ("debug", "debug")])
+def test_flower_logs_at_least_that_a_site_is_online(monkeypatch, level, kept):
+    monkeypatch.setenv("FLWR_LOG_LEVEL", level)
+    with flower_variables():
+        assert os.environ.get("FLWR_LOG_LEVEL") == kept
 
 
 @pytest.mark.slow
@@ -424,6 +449,25 @@ def test_a_sites_unit_keeps_texts_as_they_are_and_the_proxys_password_out(invita
     assert variables.stat().st_mode & 0o077 == file.stat().st_mode & 0o077 == 0
 
 
+def test_a_unit_keeps_gpus_libraries_and_caches_and_only_names_other_variables(home, monkeypatch):
+    kept = {
+        "CUDA_VISIBLE_DEVICES": "",
+        "LD_LIBRARY_PATH": "/opt/my key:/lib",
+        "HF_HOME": "/cache",
+        "FLWR_GOSSIP_RUNS": "/runs",
+        "TOKENIZERS_PARALLELISM": "false",
+    }
+    secret = dict.fromkeys(["HF_TOKEN", "FLWR_GOSSIP_RELAY_TOKEN", "NVIDIA_APIKEY", "DB"], "sesame")
+    secret |= {"HF_ENDPOINT": "https://me:sesame@mirror", "TF_CONFIG": '{"key": "sesame"}'}
+    for name, value in (kept | secret).items():
+        monkeypatch.setenv(name, value)
+    unit = CliRunner().invoke(app, ["coordinator", "127.0.0.1", "--systemd"]).stdout
+    words = shlex.split(re.search("^Environment=(.*)", unit, re.MULTILINE)[1])
+    assert dict(word.split("=", 1) for word in words).items() >= kept.items()
+    assert set(re.search("may be secret: (.*)", unit)[1].split(", ")) >= secret.keys()
+    assert "sesame" not in unit and not list(home.rglob("*.env"))
+
+
 def test_a_coordinators_unit_may_use_port_443(home):
     words = ["coordinator", "10.0.0.1:443", "--relay=10.0.0.2:443", "--sites=a,b"]
     unit = CliRunner().invoke(app, [*words, "--systemd"]).stdout
@@ -434,7 +478,9 @@ def test_a_coordinators_unit_may_use_port_443(home):
 def test_a_sites_node_config_has_the_invitations_entries_and_its_own(invitation):
     own = site.Site(invitation, None, {"data": 'a "b"', "num-partitions": 9}, "1GB", str, str)
     folder = site.site_folder(invitation)
-    assert "--listen=127.0.0.1:0" in own._command(folder)
+    assert "--listen=127.0.0.1:0" in own._peer_command(folder)
+    own._command(folder, "unix:/peer", 1)
     config = tomllib.loads((folder / "node.toml").read_text())
+    assert config.pop("gossip-peer") == "unix:/peer"
     assert config == {"peer-name": "Zürich", "partition-id": 1, **own.node_config}
     assert {file.stat().st_mode & 0o077 for file in [folder, *folder.iterdir()]} == {0}

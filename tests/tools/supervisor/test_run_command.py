@@ -375,3 +375,21 @@ def test_the_copy_runs_with_the_release_that_the_app_pins(package, head, expecte
     words = [sys.executable, "-ES", "-c", "from flwr_gossip_run import app; print(app)"]
     done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (done.stderr + done.stdout).endswith(f"{expected}\n")
+
+
+def test_a_run_is_submitted_again_despite_a_busy_database_and_a_half_installed_app(
+    link: Link, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    apps, submit = tmp_path / "home/apps", link.submit
+
+    def refuse_once(app: Path, options: Sequence[str]) -> str:
+        monkeypatch.setattr(link, "submit", submit)
+        raise FlwrError("Internal server error.")
+
+    def die() -> tuple[str, str]:
+        (apps / f"us.tiny.1.0.0.{link.known['1'].fab_hash[:8]}").mkdir(parents=True)
+        monkeypatch.setattr(link, "submit", refuse_once)
+        return DEAD
+
+    assert link.command([None, die, None, None, COMPLETED]).exit_code == 0
+    assert not list(apps.iterdir())

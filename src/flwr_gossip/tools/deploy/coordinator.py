@@ -6,7 +6,6 @@ import logging
 import os
 import re
 import shutil
-import socket
 import threading
 import time
 import tomllib
@@ -34,8 +33,9 @@ from ...server_free.peers.addresses import HostPort, check_can_listen
 from ...server_free.support.versions import flower_version
 from ..cli.peer import find_program
 from ..supervisor.flwr_cli import Flwr
-from . import certificates, sites
-from .programs import POLL_S, RESTART_S, Program, end_leftovers, free_port, locked
+from . import certificates, probes, sites
+from .programs import POLL_S, Program, end_leftovers, free_port, locked, next_pause
+from .watchdog import Watchdog
 
 _START_S = 300.0
 _LOG_BYTES = 10 << 20
@@ -59,6 +59,7 @@ class _Server:
     name: str
     command: Sequence[str]
     address: HostPort
+    probe: Callable[[HostPort], None] = probes.ask_server
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +158,7 @@ class Coordinator:
             *([] if has_one_port else ["--fleet-api-address", str(public)]),
         ]
         servers = [
-            _Server("SuperLink", superlink, private),
+            _Server("SuperLink", superlink, private, partial(probes.ask_superlink, Path(ca))),
             _Server("relay", [find_program("flwr-gossip"), "relay", f"--listen={relay}"], relay),
         ]
         if has_one_port and not self.is_trial:
@@ -170,7 +171,9 @@ class Coordinator:
         variables = {RECORD_VARIABLE: str(folder / sites.RECORD)}
         # The others stay in the operator's folder, so that the runs are written there.
         cwd = owner if server.name == "nginx" else None
-        return Program(server.command, owner, variables, partial(self._note, log, folder), cwd)
+        program = Program(server.command, owner, variables, partial(self._note, log, folder), cwd)
+        Watchdog(server.name, program, partial(server.probe, server.address), self.say)
+        return program
 
     def _note(self, log: logging.Handler, folder: Path, line: str) -> None:
         """Write a program's line to its log, and tell the operator of sites that come and go."""
@@ -189,21 +192,29 @@ class Coordinator:
         stop: threading.Event,
     ) -> None:
         checked_at = time.monotonic()
+        pauses: dict[str, float] = {}
+        due: dict[str, float] = {}  # one program's pause must not delay the restart of another
         while not stop.wait(POLL_S):
             if time.monotonic() - checked_at > _RENEWAL_CHECK_S:
                 checked_at = time.monotonic()
                 if certificates.renew(folder, self.address.host, _LAST_MARGIN):
                     self.say("The certificate was renewed, so all programs restart.")
                     _close(programs)
-                    programs.update({one.name: self._start(one, folder) for one in servers})
+                    due = dict.fromkeys(programs, 0.0)
             for server in servers:
-                program = programs[server.name]
-                if program.has_ended:
+                name = server.name
+                program = programs[name]
+                if name in due:
+                    if time.monotonic() >= due[name]:
+                        del due[name]
+                        programs[name] = self._start(server, folder)
+                elif program.has_ended:
                     program.close()
-                    self.say(f"Starting it again: the program {server.name} {program.ending()}")
-                    if stop.wait(RESTART_S):
-                        return
-                    programs[server.name] = self._start(server, folder)
+                    pause_s = next_pause(pauses.get(name, 0.0), time.monotonic() - program.began)
+                    pauses[name] = pause_s
+                    due[name] = time.monotonic() + pause_s
+                    ending = program.ending()
+                    self.say(f"Starting it again in {pause_s:.0f} s: the program {name} {ending}")
 
 
 @cache
@@ -218,10 +229,9 @@ def _close(programs: dict[str, Program]) -> None:
 
 def _is_ready(server: _Server, program: Program, stop: threading.Event) -> bool:
     """Wait until a server accepts connections; False after ``stop``, ``RunError`` if it fails."""
-    host = "127.0.0.1" if server.address.is_wildcard else server.address.host
     deadline = time.monotonic() + _START_S
     while not program.has_ended and time.monotonic() < deadline:
-        with suppress(OSError), socket.create_connection((host, server.address.port), POLL_S):
+        with suppress(OSError), probes.connect(server.address, POLL_S):
             return True
         if stop.wait(POLL_S):
             return False

@@ -34,6 +34,7 @@ def local_deployment(
     """
     names = [f"site-{number}" for number in range(len(node_configs))]
     stop = threading.Event()
+    is_online = False
 
     def start(parts: Sequence[Coordinator | Site]) -> None:
         ready = [threading.Event() for _ in parts]
@@ -51,6 +52,10 @@ def local_deployment(
         if not (line.startswith(_ROUTINE) or " INFO: " in line or stop.is_set()):
             say(f"{name}: {line}")
 
+    def show_coordinator(text: str) -> None:
+        if is_online:  # its invitations are of no use to the user, but its restarts are
+            show("coordinator", text)
+
     def show_failure(future: Future[None]) -> None:
         if error := future.exception():
             say(f"{error} Press Ctrl-C to end the run.")
@@ -64,7 +69,7 @@ def local_deployment(
         stack.callback(stop.set)
         say(f"Starting a coordinator and {counted(len(names), 'site')} on this machine.")
         address, relay = (HostPort(_LOOPBACK, free_port()) for _ in range(2))
-        start([Coordinator(address, relay, names, home, lambda text: None, is_trial=True)])
+        start([Coordinator(address, relay, names, home, show_coordinator, is_trial=True)])
         sites = []
         for name, config in zip(names, node_configs, strict=True):
             invitation, own = read_invitation(home / f"{name}.invite"), partial(show, name)
@@ -75,6 +80,7 @@ def local_deployment(
         for future in futures:
             future.add_done_callback(show_failure)
         say("All sites are online.")
+        is_online = True
         yield
 
 

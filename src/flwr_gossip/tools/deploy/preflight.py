@@ -36,6 +36,10 @@ class NoAnswer(RunError):
     """The coordinator cannot be reached; a later attempt may succeed."""
 
 
+class Revoked(RunError):
+    """The coordinator refuses this site for good."""
+
+
 @dataclass(frozen=True, slots=True)
 class _Answer:
     """A server's certificate, and the seconds by which this clock is certainly ahead of its own."""
@@ -55,7 +59,7 @@ def check(invitation: Invitation) -> None:
         lines = dict.fromkeys(map(str, failures))
         raise (NoAnswer if is_temporary else RunError)("\n".join(lines))
     if refuses_key(invitation.address, invitation.ca, invitation.private_key(), invitation.node_id):
-        raise RunError(
+        raise Revoked(
             f"the invitation of {invitation.name} was revoked. Ask the coordinator for a new one."
         )
 

@@ -22,12 +22,14 @@ from ..cli.peer import end_process, ending_with_parent
 
 POLL_S = 0.2
 RESTART_S = 3.0
+_LONGEST_PAUSE_S = 120.0  # a run waits five minutes for its sites
+_STABLE_S = 600.0
 
 _OWNER = "FLWR_GOSSIP_OWNER"
 """Marks the descendants of a program. Flower starts them in sessions of their own, so it is not
 enough to end a process group."""
 
-_GRACE_S = 25.0  # more than flwr-gossip supernode gives its child
+_GRACE_S = 25.0
 _LEFTOVER_GRACE_S = 5.0
 
 
@@ -59,6 +61,8 @@ class Program:
             encoding="utf-8",
             errors="replace",
         )
+        self.pid = self._process.pid
+        self.began = time.monotonic()
         self._reader = threading.Thread(target=self._read, args=[on_line], daemon=True)
         self._reader.start()
 
@@ -72,9 +76,14 @@ class Program:
         lines = "".join(f"\n    {line}" for line in list(self._last))
         return f"has ended with code {self._process.returncode}.{lines}"
 
-    def close(self) -> None:
-        """End the process, by force if needed, and its descendants."""
+    def end(self) -> None:
+        """End the process itself, by force if needed. Any thread may call this."""
+        self._process.send_signal(signal.SIGCONT)  # a frozen one would not see SIGTERM
         end_process(self._process, _GRACE_S)
+
+    def close(self) -> None:
+        """End the process and its descendants."""
+        self.end()
         end_leftovers(self._owner)
         self._reader.join(_LEFTOVER_GRACE_S)
 
@@ -85,6 +94,13 @@ class Program:
                     if text := printable(without_colour(line.rstrip()), "\t"):
                         self._last.append(text)
                         on_line(text)
+
+
+def next_pause(last_s: float, ran_s: float) -> float:
+    """Return the pause before a restart. It doubles, unless the program has run for long."""
+    if ran_s >= _STABLE_S:
+        return RESTART_S
+    return min(max(RESTART_S, 2 * last_s), _LONGEST_PAUSE_S)
 
 
 def end_leftovers(owner: Path) -> None:
@@ -155,6 +171,8 @@ def flower_variables(home: Path | None = None) -> Iterator[None]:
         no_proxy="*" if exempt == "*" else no_proxy,
     )
     os.environ.pop("FLWR_INTERNAL_GRPC_CONTROL_API", None)  # it would accept runs from anywhere
+    if os.environ.get("FLWR_LOG_LEVEL", "").upper() != "DEBUG":
+        os.environ.pop("FLWR_LOG_LEVEL", None)  # Flower tells only at INFO that a site is online
     if home:
         os.environ["FLWR_HOME"] = str(home)
     try:

@@ -1,12 +1,14 @@
-"""Runs an invited site: ``flwr-gossip supernode``, which is a SuperNode with its peer."""
+"""Runs an invited site: a SuperNode and its peer, which are restarted together."""
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import tomlkit
@@ -16,9 +18,10 @@ from ...server_free.files import flower_home, private_folder, write_whole
 from ...server_free.peers.addresses import HostPort, check_can_listen
 from ...server_free.runs.saved_models import sites_folder
 from ..cli.peer import FIELD, find_program
-from . import preflight
+from . import preflight, probes
 from .invitations import Invitation
-from .programs import POLL_S, RESTART_S, Program, end_leftovers, free_port, locked
+from .programs import POLL_S, RESTART_S, Program, end_leftovers, free_port, locked, next_pause
+from .watchdog import Watchdog
 
 ONLINE_S = 65.0
 """Flower counts a SuperNode as online for two heartbeats of 30 s after it has last heard of it."""
@@ -28,9 +31,17 @@ _REMINDER_S = 60.0
 _JOINED = "joined"
 """A file that exists once the site has been online, so its addresses and its proxy were right."""
 
+_PEER_READY = "peer ready:"
 _ONLINE = "SuperNode ID:"
 _REFUSED = "Failed to activate"
 _WRONG_CLOCK = "Invalid timestamp"  # Flower 1.38 and 1.39
+
+_STILL_ONLINE = "Flower still counts {} as online. Waiting up to {:.0f} s."
+_TAKEN = (
+    "the invitation of {} is active on another machine, or was revoked; flwr-gossip sites at the "
+    "coordinator tells which. Stop the other flwr-gossip join, or ask for an invitation of your "
+    "own."
+)
 
 
 def site_folder(invitation: Invitation) -> Path:
@@ -45,13 +56,18 @@ class _Output:
 
     show: Callable[[str], None]
     is_online: bool = False
+    peer_address: str = ""
     held: list[str] = field(default_factory=list)
+    lock: threading.Lock = field(default_factory=threading.Lock)
 
     def add(self, line: str) -> None:
-        self.is_online = self.is_online or _ONLINE in line
-        self.held.append(line)
-        while self.is_online and self.held:
-            self.show(self.held.pop(0))
+        with self.lock:  # the peer's lines arrive in another thread
+            if line.startswith(_PEER_READY):
+                self.peer_address = line.partition(" local=")[2]
+            self.is_online = self.is_online or _ONLINE in line
+            self.held.append(line)
+            while self.is_online and self.held:
+                self.show(self.held.pop(0))
 
     def has(self, text: str) -> bool:
         return any(text in line for line in self.held)
@@ -77,38 +93,60 @@ class Site:
                 raise ValueError(f"--node-config has {key}, which the command sets. Leave it out.")
 
     def serve(self, stop: threading.Event, on_online: Callable[[], None]) -> None:
-        """Keep the site online until ``stop``; raise ``RunError`` if it cannot join."""
+        """Keep the site online until ``stop``; raise ``RunError`` if it cannot join.
+
+        Once the site has been online, only a revocation ends this. Any other fault may be the
+        coordinator's, and nobody should have to log in here after its repair.
+        """
         folder, name = site_folder(self.invitation), self.invitation.name
         with locked(folder, 3.0, f"{name} is running already on this machine: {{}}."):
             end_leftovers(folder)
             if self.advertise:
                 check_can_listen(self.advertise.for_listening(), "--advertise")
             was_online, refused_at = False, None
-            while self._passes_checks(folder, stop):
+            pause_s = 0.0
+            while self._passes_checks(folder, stop, was_online):
                 began = time.monotonic()
-                output, ending = self._run(folder, stop, on_online)
+                output, part, ending = self._run(folder, stop, on_online)
                 if stop.is_set():
                     return
-                if output.has(_WRONG_CLOCK):
-                    raise RunError(f"the SuperLink refuses this clock. {preflight.SET_CLOCK}")
+                was_online = was_online or output.is_online
                 if output.has(_REFUSED):
-                    refused_at = self._note_refusal(began, refused_at)
-                elif was_online or output.is_online:
-                    was_online, refused_at = True, None
-                    self.say(f"The SuperNode {ending.splitlines()[0]} Trying again.")
+                    if refused_at is None:
+                        refused_at = time.monotonic()
+                        self.say(_STILL_ONLINE.format(name, ONLINE_S))
+                    if began - refused_at <= ONLINE_S:
+                        stop.wait(RESTART_S)
+                        continue
+                    failure = _TAKEN.format(name)
+                    may_pass = was_online
+                elif output.has(_WRONG_CLOCK):
+                    failure = f"the SuperLink refuses this clock. {preflight.SET_CLOCK}"
+                    may_pass = was_online
                 else:
-                    raise RunError(f"the SuperNode did not start. It {ending}")
-                stop.wait(RESTART_S)
+                    refused_at = None
+                    failure = f"the {part} did not start. It {ending}"
+                    if output.is_online:  # its last lines were shown
+                        failure = f"the {part} {ending.splitlines()[0]}"
+                    may_pass = was_online or (folder / _JOINED).exists()
+                if not may_pass:
+                    raise RunError(failure)
+                pause_s = next_pause(pause_s, time.monotonic() - began)
+                self.say(f"Starting again in {pause_s:.0f} s: {failure}")
+                stop.wait(pause_s)
 
-    def _passes_checks(self, folder: Path, stop: threading.Event) -> bool:
+    def _passes_checks(self, folder: Path, stop: threading.Event, was_online: bool) -> bool:
         """Return False after ``stop``. A site that has joined before waits for its coordinator."""
         remind_at = 0.0
         while not stop.is_set():
             try:
                 preflight.check(self.invitation)
                 return not stop.is_set()
-            except preflight.NoAnswer as error:
-                if not (folder / _JOINED).exists():
+            except preflight.Revoked:
+                raise
+            except RunError as error:
+                is_outage = isinstance(error, preflight.NoAnswer) and (folder / _JOINED).exists()
+                if not (was_online or is_outage):
                     raise
                 if time.monotonic() >= remind_at:
                     remind_at = time.monotonic() + _REMINDER_S
@@ -118,40 +156,54 @@ class Site:
 
     def _run(
         self, folder: Path, stop: threading.Event, on_online: Callable[[], None]
-    ) -> tuple[_Output, str]:
-        """Run the SuperNode until it ends or ``stop``; return its output and how it has ended."""
+    ) -> tuple[_Output, str, str]:
+        """Run the site until ``stop`` or a part ends; return the output, that part and its end."""
         output, is_announced = _Output(self.show), False
         variables = {"FLWR_HOME": str(folder)}
         remind_at = time.monotonic() + _REMINDER_S
-        with closing(Program(self._command(folder), folder, variables, output.add)) as program:
-            while not (program.has_ended or stop.wait(POLL_S)):
+
+        def start(name: str, command: list[str], probe: Callable[[], None]) -> Program:
+            program = Program(command, folder / name, variables, output.add)
+            Watchdog(name, program, probe, self.say)
+            return stack.enter_context(closing(program))
+
+        with ExitStack() as stack:
+            peer = start(
+                "peer", self._peer_command(folder), lambda: probes.ask_peer(output.peer_address)
+            )
+            node = None
+            while not (peer.has_ended or (node and node.has_ended) or stop.wait(POLL_S)):
+                if output.peer_address and not node:
+                    api = HostPort("127.0.0.1", free_port())
+                    command = self._command(folder, output.peer_address, api.port)
+                    node = start("SuperNode", command, partial(probes.ask_server, api))
                 if output.is_online and not is_announced:
                     is_announced = True
                     (folder / _JOINED).touch()
                     on_online()
                 if not output.is_online and time.monotonic() >= remind_at:
                     remind_at += _REMINDER_S
-                    self.say("Still waiting for the coordinator's SuperLink.")
-        return output, program.ending()
+                    awaited = "the coordinator's SuperLink" if node else "this site's peer"
+                    self.say(f"Still waiting for {awaited}.")
+            part, ended = ("SuperNode", node) if node and node.has_ended else ("peer", peer)
+        return output, part, ended.ending()
 
-    def _note_refusal(self, began: float, first_at: float | None) -> float:
-        """Return the time of the first refusal; raise ``RunError`` if waiting does not help."""
-        name = self.invitation.name
-        if first_at is None:
-            self.say(f"Flower still counts {name} as online. Waiting up to {ONLINE_S:.0f} s.")
-            return time.monotonic()
-        if began - first_at > ONLINE_S:
-            raise RunError(
-                f"the invitation of {name} is active on another machine, or was revoked; "
-                "flwr-gossip sites at the coordinator tells which. Stop the other flwr-gossip "
-                "join, or ask for an invitation of your own."
-            )
-        return first_at
+    def _peer_command(self, folder: Path) -> list[str]:
+        addresses = ["--listen=127.0.0.1:0"]
+        if self.advertise:
+            addresses = [f"--listen={self.advertise.for_listening()}"]
+            addresses.append(f"--advertise={self.advertise}")
+        return [
+            *(find_program("flwr-gossip"), "peer", *addresses),
+            *(f"--store={folder / 'store'}", f"--max-memory={self.max_memory}"),
+            f"--save-models={(sites_folder() / self.invitation.folder_name).absolute()}",
+        ]
 
-    def _command(self, folder: Path) -> list[str]:
+    def _command(self, folder: Path, peer_address: str, port: int) -> list[str]:
         """Write the files of the SuperNode, and return its command."""
         invitation = self.invitation
         config = {
+            FIELD: peer_address,
             "peer-name": invitation.name,
             "partition-id": invitation.partition,
             "num-partitions": invitation.num_partitions,
@@ -160,15 +212,10 @@ class Site:
         texts = {"ca.pem": invitation.ca, "key": invitation.key, "node.toml": tomlkit.dumps(config)}
         for name, text in texts.items():
             write_whole(folder / name, [text.encode()])
-        addresses = ["--listen=127.0.0.1:0"]
-        if self.advertise:
-            addresses = [f"--listen={self.advertise.for_listening()}"]
-            addresses.append(f"--advertise={self.advertise}")
         return [
-            *(find_program("flwr-gossip"), "supernode", *addresses),
-            *(f"--store={folder / 'store'}", f"--max-memory={self.max_memory}"),
-            f"--save-models={(sites_folder() / invitation.folder_name).absolute()}",
-            *("--", f"--superlink={invitation.address}", f"--port={free_port()}"),
+            *(sys.executable, "-P", "-m", f"{__package__}.supernode_main"),
+            find_program("flower-supernode"),
+            *(f"--superlink={invitation.address}", f"--port={port}"),
             f"--root-certificates={folder / 'ca.pem'}",
             f"--auth-supernode-private-key={folder / 'key'}",
             f"--node-config={folder / 'node.toml'}",

@@ -15,7 +15,7 @@ from ..cli.peer import find_program
 _UNIT = """\
 # Save this as /etc/systemd/system/{name}.service, and run:
 #   systemctl enable --now {name}
-[Unit]
+{left_out}[Unit]
 Description=flwr-gossip {command}
 Wants=network-online.target
 After=network-online.target time-sync.target
@@ -37,11 +37,37 @@ ProtectSystem=full
 [Install]
 WantedBy=multi-user.target"""
 
+_KEPT = re.compile(
+    # GPUs
+    r"(CUDA|CUDNN|CUBLAS|NVIDIA|NCCL|HIP|HSA|ROCM|ROCR|MIOPEN|GPU|ZE|ONEAPI|SYCL|TPU)_\w+"
+    # libraries
+    r"|(FLWR|LD|OMP|KMP|MKL|OPENBLAS|NUMEXPR|NUMBA|MALLOC|PYTORCH|TRITON|TF|XLA|JAX|KERAS)_\w+"
+    r"|(PYTHON|TORCH|TOKENIZERS_|SSL_CERT_)\w+|(C|LIBRARY_)?PATH|VIRTUAL_ENV|CONDA_PREFIX"
+    r"|\w+_CA_BUNDLE"
+    # caches
+    r"|(HF|TRANSFORMERS|TFDS)_\w+|\w+_(HOME|CACHE|CACHE_DIR)|(NLTK|SCIKIT_LEARN)_DATA"
+    r"|MPLCONFIGDIR|TMPDIR",
+    re.ASCII,
+)
+_SECRET = re.compile(
+    r"^\w*(TOKEN(?!IZER)|SECRET|PASS|PWD|KEY|AUTH|CREDENTIAL|COOKIE|HEADER|TF_VAR_)"
+    r"|://.*[@?]|(token|secret|password|key)(=|\W:)",
+    re.IGNORECASE,
+)
+"""Finds a secret in NAME=VALUE: by the name, in a URL, or in a list of settings."""
+_UNMENTIONED = re.compile(
+    r"_|HOME|HOSTNAME|USER|LOGNAME|MAIL|SHELL|SHLVL|(OLD)?PWD|TERM|LS_COLORS|(SSH|XDG|DBUS)_\w+"
+    r"|(?i:\w+_proxy)|.*\W.*",
+    re.DOTALL,
+)
+"""The variables of a login, those of the proxy, and the functions of a shell."""
+
 
 def unit(words: Sequence[str], folder: Path, has_low_port: bool) -> str:
     """Return the unit for the arguments ``words`` of ``flwr-gossip``.
 
     The proxy's variables go into a private file in ``folder``, since they may have a password.
+    Every user can read a unit, so it has only known variables, and names the others.
     """
     further = "AmbientCapabilities=CAP_NET_BIND_SERVICE\n" if has_low_port else ""
     if proxies := urllib.request.getproxies_environment():
@@ -49,7 +75,17 @@ def unit(words: Sequence[str], folder: Path, has_low_port: bool) -> str:
         lines = [f'{kind}_proxy="{url}"\n'.encode() for kind, url in escaped.items()]
         write_whole(folder / "proxy.env", lines)
         further += f"EnvironmentFile={_path(folder / 'proxy.env')}\n"
-    variables = [f"FLWR_HOME={flower_home().absolute()}", f"PATH={os.environ.get('PATH', '')}"]
+    variables, left_out = [], []
+    for name, value in sorted({**os.environ, "FLWR_HOME": str(flower_home().absolute())}.items()):
+        assignment = f"{name}={value}"
+        if _KEPT.fullmatch(name) and not _SECRET.search(assignment):
+            variables.append(assignment)
+        elif not _UNMENTIONED.fullmatch(name):
+            left_out.append(name)
+    note = (
+        f"# These variables are left out, since they may be secret: {', '.join(left_out)}\n"
+        "# If the app needs one, put it into a private file, and add EnvironmentFile=FILE below.\n"
+    )
     arguments = [word.replace("$", "$$") for word in words]
     return _UNIT.format(
         name=f"flwr-gossip-{words[0]}",
@@ -59,6 +95,7 @@ def unit(words: Sequence[str], folder: Path, has_low_port: bool) -> str:
         variables=" ".join(map(_quoted, variables)),
         words=" ".join(map(_quoted, [find_program("flwr-gossip"), *arguments])),
         further=further,
+        left_out=note if left_out else "",
     )
 
 

@@ -12,8 +12,10 @@ from pathlib import Path
 from ...addons.resume.supervised.notes import FIRST_ATTEMPT, PROGRESS, trainings_folder
 from ...server_free import outages
 from ...server_free.files import delete_folder
+from ...server_free.flower_internals.bundles import app_files, build_bundle, files_in
 from ...server_free.runs.reader import STOP
 from ...server_free.support.logs import time_text
+from ..deploy.installed_apps import remove_if_partial
 from .attempts import RunEnd, ending_of, look
 from .flwr_cli import FlowerRun, Flwr, FlwrError, LogStream, Unavailable
 from .submission import SubmissionFile
@@ -137,6 +139,7 @@ class Supervisor:
     def _submit(self) -> bool:
         """Submit a run unless one is alive; return False if Ctrl-C comes first."""
         deadline = time.monotonic() + outages.OUTAGE_S
+        refusals = 0
         while True:
             runs = self._runs()
             # The answer to an earlier submission may have been lost.
@@ -146,6 +149,9 @@ class Supervisor:
                 break
             if self._terminal.interrupts():
                 return False
+            # An earlier attempt may have left the app half installed, if it ran on this machine.
+            files = files_in(build_bundle(app_files(self._job.app)))
+            remove_if_partial(self._job.bundle, files, self._terminal.say)
             self._record.update()  # first, so that a later command finds the run by its bundle
             try:
                 self.run_id = self._flwr.submit(self._job.app, self._job.options)
@@ -155,10 +161,15 @@ class Supervisor:
                     raise GaveUp(f"{error} {AGAIN}") from None
                 self._terminal.say(f"{error} Trying again.")
                 self._pause(_RETRY_S)
-            except FlwrError:
+            except FlwrError as error:
                 if self._record.is_new and not self.run_id:
                     self._record.delete()
-                raise
+                refusals += 1
+                if not self.run_id or refusals >= MAX_DEATHS:
+                    raise
+                # It has accepted this app before, so its database may only be busy.
+                self._terminal.say(f"{error} Trying again.")
+                self._pause(_RETRY_S * 2**refusals)
         self._record.update(run_id=self.run_id)
         self._terminal.say(f"Started run {self.run_id}.")
         return True
@@ -166,7 +177,7 @@ class Supervisor:
     def _follow(self) -> tuple[RunEnd, bool]:
         """Show the log of the run; return its end, and whether it has got further."""
         with closing(_Log(self._flwr, self.run_id, self._show)) as log:
-            asked_at = time.monotonic()
+            began = asked_at = time.monotonic()
             while True:
                 time.sleep(_LOOK_S)
                 self._pass_on_interrupts()
@@ -186,7 +197,7 @@ class Supervisor:
                     return ending, log.has_progress
                 if not (run and run.is_live):
                     self._wait_for_server_app()
-                elif run.status in ("pending", "starting"):
+                elif run.status in ("pending", "starting") and asked_at - began >= _REMINDER_S:
                     self._terminal.say(f"Run {self.run_id} is still {run.status} at the SuperLink.")
 
     def _show(self, line: str) -> None:

@@ -1,0 +1,141 @@
+"""Notices that a program of a deployment no longer works, and ends it so that it is restarted.
+
+A false restart is worse than a late one. So all evidence comes from this machine, an app may take
+any time, and time hardly counts while a process computes or waits for a processor or a disk.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from .programs import Program
+
+CHECK_S = 3.0
+FROZEN_S = 60.0
+SILENT_S = 120.0
+_PROBE_S = 15.0
+_BUSY_SHARE = 0.1  # not 0, since an endless loop is busy too
+
+_SUPEREXEC = "flower-superexe"  # Linux keeps 15 characters
+_STATUS = re.compile(
+    r"Name:\t(.*?)\n.*?State:\t(.).*?PPid:\t(\d+).*\nvoluntary_ctxt_switches:\t(\d+)", re.DOTALL
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessStatus:
+    """A process, with the ``state`` of its main thread as in ps(1), and how often that woke up."""
+
+    pid: int
+    parent: int
+    name: str
+    state: str
+    wakeups: int
+
+
+@dataclass(frozen=True, slots=True)
+class Symptom:
+    """A reason to end the process ``pid`` once it has lasted for ``limit_s``.
+
+    Any ``progress`` makes it another symptom, whose time begins anew.
+    """
+
+    pid: int
+    text: str
+    limit_s: float
+    progress: int = 0
+
+
+def symptoms_of(pid: int, processes: Sequence[ProcessStatus], answers: int) -> list[Symptom]:
+    """Return the symptoms of the program ``pid``, which has answered that many probes."""
+    found = [Symptom(pid, "it does not answer", SILENT_S, answers)]
+    for process in processes:
+        subject = f"its process {process.pid} ({process.name})"
+        if process.state == "T":
+            found.append(Symptom(process.pid, f"{subject} is frozen", FROZEN_S, process.wakeups))
+        elif process.state == "Z" and process.parent == pid:
+            # Flower neither waits for its SuperExec nor replaces it, and no app starts without one.
+            found.append(Symptom(pid, f"{subject} has died", 2 * CHECK_S))
+        elif process.name == _SUPEREXEC and process.wakeups:  # some sandboxes always report 0
+            # It asks for work every second, even while an app runs.
+            found.append(Symptom(pid, f"{subject} hangs", SILENT_S, process.wakeups))
+    return found
+
+
+def aged(
+    ages: Mapping[Symptom, float], symptoms: Sequence[Symptom], step_s: float, is_busy: bool
+) -> dict[Symptom, float]:
+    """Return the seconds that count for each of the current symptoms, ``step_s`` after ``ages``."""
+    if is_busy:
+        step_s *= _BUSY_SHARE
+    return {symptom: ages.get(symptom, 0.0) + step_s for symptom in symptoms}
+
+
+class Watchdog:
+    """Watches a program until it ends. ``probe`` raises ``OSError`` unless the program answers."""
+
+    def __init__(
+        self, name: str, program: Program, probe: Callable[[], None], say: Callable[[str], None]
+    ) -> None:
+        self._program = program
+        self._answers = 0
+        # The probe has its own thread, so that it can wait for a very late answer.
+        threading.Thread(target=self._ask, args=[probe], daemon=True).start()
+        threading.Thread(target=self._watch, args=[name, say], daemon=True).start()
+
+    def _ask(self, probe: Callable[[], None]) -> None:
+        while not self._program.has_ended:
+            with suppress(OSError):
+                probe()
+                self._answers += 1
+            time.sleep(_PROBE_S)
+
+    def _watch(self, name: str, say: Callable[[str], None]) -> None:
+        pid = self._program.pid
+        ages: dict[Symptom, float] = {}
+        while not self._program.has_ended:
+            symptoms = symptoms_of(pid, _process_tree(pid), self._answers)
+            # Checks are counted, not the clock: the whole machine may have stood still.
+            ages = aged(ages, symptoms, CHECK_S, _is_busy(pid))
+            for symptom, age_s in ages.items():
+                if age_s < symptom.limit_s:
+                    continue
+                say(f"The program {name} does not work: {symptom.text}. Ending it.")
+                if symptom.pid == pid:
+                    self._program.end()
+                    return
+                with suppress(OSError):  # its parent deals with that as with any crash
+                    os.kill(symptom.pid, signal.SIGKILL)
+            time.sleep(CHECK_S)
+
+
+def _process_tree(root: int) -> list[ProcessStatus]:
+    """Return a process and its descendants; none without Linux's /proc."""
+    processes = []
+    for folder in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # it has ended
+            if found := _STATUS.match((folder / "status").read_text(errors="replace")):
+                name, state, parent, wakeups = found.groups()
+                status = ProcessStatus(int(folder.name), int(parent), name, state, int(wakeups))
+                processes.append(status)
+    tree = [process for process in processes if process.pid == root]
+    for member in tree:  # the loop also reaches what it adds
+        tree.extend(process for process in processes if process.parent == member.pid)
+    return tree
+
+
+def _is_busy(pid: int) -> bool:
+    """Return False only if no thread of a process needs a processor or a disk."""
+    try:
+        stats = [(task / "stat").read_bytes() for task in Path(f"/proc/{pid}/task").iterdir()]
+    except OSError:
+        return True
+    return any(stat.rpartition(b") ")[2].startswith((b"R", b"D")) for stat in stats)

@@ -1,0 +1,117 @@
+"""The rules by which a deployment heals itself; ``benchmarks/self_healing.py`` tries a real one."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+from flwr_gossip.server_free.peers.addresses import HostPort
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.tools.deploy import probes, watchdog
+from flwr_gossip.tools.deploy.installed_apps import remove_if_partial
+from flwr_gossip.tools.deploy.programs import Program, next_pause
+from flwr_gossip.tools.deploy.watchdog import ProcessStatus, aged, symptoms_of
+from harness.local_processes import wait_until
+
+NODE, SUPEREXEC, APP = 1, 2, 3
+
+
+def verdict(states="SSS", answers=int, polls=int, app_wakeups=bool, is_busy=False):
+    """Return the process that is ended and the second; the counters are functions of the time."""
+    ages = {}
+    for now in range(3, 1500, 3):
+        processes = [
+            ProcessStatus(NODE, 0, "python", states[0], 1),
+            ProcessStatus(SUPEREXEC, NODE, "flower-superexe", states[1], polls(now)),
+            ProcessStatus(APP, SUPEREXEC, "flwr-clientapp", states[2], app_wakeups(now)),
+        ]
+        ages = aged(ages, symptoms_of(NODE, processes, answers(now)), 3.0, is_busy)
+        for symptom, age_s in ages.items():
+            if age_s >= symptom.limit_s:
+                return symptom.pid, now
+    return None
+
+
+def test_what_is_only_slow_is_left_alone():
+    assert verdict("SSR") is verdict("SSD") is verdict("SSS") is None  # a long training
+    assert verdict("SSZ") is None  # an app that has finished
+    assert verdict("SST", app_wakeups=int) is None  # throttled with SIGSTOP, as by cpulimit
+    assert verdict(answers=lambda now: now // 110) is None
+    assert verdict(answers=lambda now: now // 1000, is_busy=True) is None
+    assert verdict(polls=lambda now: 0) is None  # a kernel that does not count
+
+
+def test_what_does_not_work_is_ended():
+    assert verdict("TSS") == (NODE, 60)
+    assert verdict("SST") == (APP, 60)
+    assert verdict("SZS") == (NODE, 6)
+    assert verdict(polls=lambda now: 7) == (NODE, 120)
+    assert verdict(answers=lambda now: 7) == (NODE, 120)
+    assert verdict(answers=lambda now: 7, is_busy=True) == (NODE, pytest.approx(1200, abs=3))
+
+
+def test_the_pause_grows_until_a_program_keeps_running():
+    pauses = [0]
+    for ran_s in [1, 1, 130, 1, 1, 1, 1, 1, 600, 1]:
+        pauses.append(next_pause(pauses[-1], ran_s))
+    assert pauses[1:] == [3, 6, 12, 24, 48, 96, 120, 120, 3, 6]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_a_frozen_child_is_killed_and_takes_its_program_along(tmp_path, monkeypatch):
+    monkeypatch.setattr(watchdog, "CHECK_S", 0.01)
+    monkeypatch.setattr(watchdog, "FROZEN_S", 0.02)
+    lines, said = [], []
+    script = (
+        "import subprocess, time; print(subprocess.Popen(['sleep', '600']).pid); time.sleep(600)"
+    )
+    command = [sys.executable, "-uc", script]
+    with closing(Program(command, tmp_path, {}, lines.append)) as program:
+        assert wait_until(lambda: lines, 120)
+        os.kill(int(lines[0]), signal.SIGSTOP)
+        watchdog.Watchdog("test", program, str, said.append)
+        assert wait_until(lambda: program.has_ended, 120)
+    assert "(sleep) is frozen" in said[0] and "(sleep) has died" in said[-1]
+
+
+def test_an_open_port_is_no_answer(monkeypatch):
+    connect = probes.connect
+    monkeypatch.setattr(probes, "connect", lambda address: connect(address, 0.01))
+    with socket.create_server(("127.0.0.1", 0)) as server, pytest.raises(TimeoutError):
+        probes.ask_server(HostPort(*server.getsockname()))
+
+
+def test_a_peer_answers_while_it_serves():
+    with PeerHost("127.0.0.1:0") as host:
+        address = host.local_address
+        probes.ask_peer(address)
+    with pytest.raises(ConnectionError):
+        probes.ask_peer(address)
+
+
+@pytest.mark.parametrize(("content", "stays"), [(None, False), (b"", False), (b"x = 1", True)])
+def test_only_a_half_installed_app_is_removed(tmp_path, monkeypatch, content, stays):
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path))
+    own, other = (tmp_path / f"apps/me.app.1.0.0.{digit * 8}" for digit in "ab")
+    for folder in (own, other):
+        folder.mkdir(parents=True)
+        (folder / "written by the app").touch()
+    if content is not None:
+        (own / "app.py").write_bytes(content)
+    remove_if_partial("a" * 64, {"app.py": b"x = 1"}, print)
+    assert own.exists() == stays and other.exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["1 / 0", "Thread(target=lambda: 1 / 0).start(); Event().wait()"])
+def test_a_supernode_exits_with_its_main_loop_or_its_heartbeat(tmp_path, fault):
+    script = tmp_path / "flower-supernode"
+    script.write_text(f"from threading import *\nThread(target=Event().wait).start()\n{fault}")
+    command = [sys.executable, "-m", "flwr_gossip.tools.deploy.supernode_main", script]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode and "ZeroDivisionError" in done.stderr
+    assert "has removed or changed" not in done.stderr  # this Flower's bundles can be checked
