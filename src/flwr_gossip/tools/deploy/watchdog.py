@@ -108,7 +108,7 @@ class Watchdog:
             for symptom, age_s in ages.items():
                 if age_s < symptom.limit_s:
                     continue
-                say(f"The program {name} does not work: {symptom.text}. Ending it.")
+                say(f"Fault in {name}: {symptom.text}. Ending process {symptom.pid}.")
                 if symptom.pid == pid:
                     self._program.end()
                     return
