@@ -6,18 +6,19 @@ import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
 from ..server_free.arrays.layouts import ArrayLayout
 from ..server_free.arrays.models import Model, content_digest
 from ..server_free.flower_internals import from_record, to_record
-from ..server_free.messages import GIVEN_RECORD, Findings
-from ..server_free.peers.late_models import final_metadata
+from ..server_free.messages import GIVEN_RECORD, RECORD, Findings
+from ..server_free.peers.late_models import RELEASE, final_metadata
 from ..server_free.requests import EvaluationRequest
 from .assembly import node_group, open_session
 from .instructions import user_config
 from .last_model import save_final_model
 from .outcomes import EvaluationOutcome, Fault, Usage
+from .release import release_store
 from .reports import evaluation_report
 from .session import Session
 from .user.records import record_of, users_records
@@ -40,6 +41,9 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
 
     The reply has a report and the user's metrics, and the model if the request asks for it.
     """
+    if request.save_as == RELEASE:
+        report = ConfigRecord(release_store(request, code.ctxt).to_values())
+        return Message(RecordDict({RECORD: report}), reply_to=msg)
     run = request.run
     config = user_config(request, msg.content)
     added = users_records(msg.content, run.config_key)

@@ -35,7 +35,13 @@ def save_final_model(
     layout = request.run.layout
     digest, run = content_digest(layout.arranged(model)), str(code.ctxt.run_id)
     info = ModelInfo(
-        request.save_as, run, request.round, digest, metrics, training=request.run.training
+        request.save_as,
+        run,
+        request.round,
+        digest,
+        metrics,
+        training=request.run.training,
+        is_whole=True,
     )
     try:
         path = save_model(folder, request.node, layout.arranged(code.whole(model)), info)

@@ -267,6 +267,9 @@ class EvaluationRequest(Request, frozen=True, kw_only=True):
     After the last round, ``save_as`` is the name of the strategy. If its peer names a folder, the
     client then saves the model there; a simulated one does so in ``save_in``. Without ``evaluate``
     it does nothing else. With ``collect``, the reply has the model.
+
+    If ``save_as`` is :data:`.late_models.RELEASE`, the client only releases its store, as far as
+    the mark in ``checkpoint`` says. Without a ``digest``, each site has a final model of its own.
     """
 
     KIND: ClassVar[str] = "evaluation"

@@ -9,6 +9,8 @@ the others:
 2. The nodes that have the final model offer it under :func:`.types.final_id`.
 3. A thread of the peer, :class:`LateModels`, asks for the models that are still awaited when no
    client is at work on their run any more.
+4. If the ServerApp has released the stores, the nodes offer its signature for that too. The peer
+   then releases its own store, unless that has private layers which the saved model lacks.
 
 The ServerApp signs the final model, so no other node can replace it. Peers keep it in memory until
 they need the room for other runs, and over a restart only with a store. A site that cannot fetch it
@@ -40,10 +42,10 @@ from ..arrays.models import Model, content_digest, metadata_of, short
 from ..errors import PeerError, one_line
 from ..files import to_json, write_whole
 from ..migrations.formats import AWAITED_MODEL
-from ..runs.saved_models import ModelInfo, files_with, save_model
+from ..runs.saved_models import ModelInfo, files_with, has_whole_model, save_model
 from ..support.logs import log, printable
-from .client.connect import connect
-from .types import FetchTimeouts, Missing, RunContext, final_id
+from .client.connect import PeerClient, connect
+from .types import RELEASED, FetchTimeouts, Kind, Missing, ModelId, RunContext, final_id
 
 SUFFIX = ".awaited"
 FIRST_S = 5.0
@@ -59,6 +61,13 @@ MAX_ASKED = 8
 NO_WAIT = FetchTimeouts(silence_s=5.0, start_s=0.01, ceiling_s=0.01, transfer_s=3600.0)
 """A node either has the final model or is not waited for."""
 STOP_S = 10.0
+RELEASE = "(release)"
+"""Takes the place of the strategy's name when the ServerApp signs that nobody can resume a run."""
+
+
+def release_id(node: int) -> ModelId:
+    """Return the id of an empty model whose :func:`final_metadata` have that signature."""
+    return ModelId(0, 1, node, Kind.FINAL)
 
 
 def signed_text(strategy: str, round: int, digest: str) -> bytes:
@@ -109,12 +118,12 @@ class AwaitedModel:
         text = to_json({"format": AWAITED_MODEL.number, **fields})
         write_whole(awaited_path(folder, context.training, context.node), [text])
 
-    def info_of(self, model: Model) -> ModelInfo:
-        """Return the facts about a model that another node has sent as the final one.
+    def info_of(self, model: Model, digest: str) -> ModelInfo:
+        """Return the facts that another node has sent about the final model with this digest.
 
         Raises ``PeerError`` unless the ServerApp has signed them.
         """
-        about, digest = metadata_of(model), content_digest(model)
+        about = metadata_of(model)
         try:
             strategy, round = about["strategy"], int(about["round"])
             key, signature = Ed25519PublicKey.from_public_bytes(self.key), about["signature"]
@@ -210,7 +219,7 @@ class LateModels:
                 if isinstance(model, Missing):
                     continue
                 try:
-                    info = awaited.info_of(model)
+                    info = awaited.info_of(model, content_digest(model))
                 except PeerError as error:
                     log(
                         WARNING,
@@ -225,13 +234,26 @@ class LateModels:
                     self._save(model, info, context.node, whose)
                 with suppress(PeerError):  # without memory for it, others have to ask elsewhere
                     link.publish(final_id(context.node), model, ())
+                with suppress(PeerError):  # the store then stays
+                    self._release(link, awaited, node, info)
                 return True
         return False
+
+    def _release(self, link: PeerClient, awaited: AwaitedModel, node: int, info: ModelInfo) -> None:
+        """Release the own store if ``node`` proves that the ServerApp has asked for that."""
+        own = awaited.context.node
+        (proof,) = link.fetch([release_id(node)], NO_WAIT)
+        if isinstance(proof, Missing) or awaited.info_of(proof, info.digest).strategy != RELEASE:
+            return
+        link.publish(release_id(own), proof, ())
+        if has_whole_model(self._folder, own, info.training, info.round, info.digest):
+            connect(self._local, replace(awaited.context, checkpoint=RELEASED)).close()
 
     def _save(self, model: Model, info: ModelInfo, node: int, whose: str) -> None:
         # Private layers are empty in the models that nodes exchange.
         shared = {name: array for name, array in model.items() if array.shape != (0,)}
+        info = replace(info, is_whole=len(shared) == len(model))
         path = save_model(self._folder, node, shared, info)
-        without = ", without its private layers" if len(shared) < len(model) else ""
+        without = "" if info.is_whole else ", without its private layers"
         text = "gossip peer: saved the final model %s%s, digest %s: %s"
         log(INFO, text, whose, without, short(info.digest), path)

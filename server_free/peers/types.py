@@ -12,7 +12,7 @@ from ..errors import PeerError
 from ..membership import NO_MEMBERS, Membership
 from ..reachability import RelayAccess, Relayed
 
-WIRE_VERSION = 15
+WIRE_VERSION = 16
 """Version of the protocol between peers; peers with different versions refuse each other."""
 KEY_BYTES = 32
 MAX_TENSORS = 1 << 17
@@ -64,7 +64,8 @@ class Kind(StrEnum):
     their models, and each training replaces the older one."""
     FINAL = "final"
     """The final model. It has round 0, so it does not become outdated, and absent nodes can
-    ask for it without knowing after which round the run has ended."""
+    ask for it without knowing after which round the run has ended. Slot 1 has the ServerApp's
+    signature for the release of the stores."""
     ACCOUNT = "account"
     """A node's account of its privacy budget or of its secure sums, with round 0. Only the node's
     own clients can read it, and they replace it in each round."""
@@ -75,9 +76,9 @@ class Kind(StrEnum):
     """The peer's list of the models that it holds for a node; see :mod:`.inventory`."""
 
 
-EXPIRING, RELEASED = -2, -3
+EXPIRING, RELEASED, CLEARED = -2, -3, -4
 """Instead of a checkpoint's round: from now on the training counts as one without a checkpoint.
-With the second, the clients' saved states go at once."""
+With the second, only the node's accounts and the final model stay; with the third, its accounts."""
 
 SUM_KINDS = (Kind.AVERAGE, Kind.NEXT_STEP, Kind.MASKED)
 """The kinds that a node publishes while it adds up parts, before it has a model of their round."""

@@ -62,6 +62,8 @@ class ModelInfo:
         When it was saved.
     training : str
         The id that a training keeps when it is resumed; "" in a run folder or an older file.
+    is_whole : bool
+        True if a site has saved it with all of its private layers, or has none.
     """
 
     strategy: str
@@ -71,6 +73,7 @@ class ModelInfo:
     metrics: Mapping[str, Any] = field(default_factory=dict)
     saved: datetime = field(default_factory=lambda: datetime.now(UTC))
     training: str = ""
+    is_whole: bool = False
 
     def to_metadata(self) -> dict[str, str]:
         """Return the fields as text, since safetensors files have no other metadata."""
@@ -83,6 +86,7 @@ class ModelInfo:
             "metrics": json.dumps(dict(self.metrics)),
             "saved": self.saved.isoformat(timespec="seconds"),
             "training": self.training,
+            **({"whole": "true"} if self.is_whole else {}),
         }
 
     @staticmethod
@@ -96,6 +100,7 @@ class ModelInfo:
             metrics=dict(json.loads(metadata["metrics"])),
             saved=datetime.fromisoformat(metadata["saved"]).astimezone(),
             training=metadata.get("training", ""),
+            is_whole="whole" in metadata,
         )
 
 
@@ -142,6 +147,15 @@ def files_with(folder: Path, node: int, info: ModelInfo) -> list[Path]:
         if path.parent == folder and name.fullmatch(path.name)
         if (known.training, known.digest) == (info.training, info.digest)
     ]
+
+
+def has_whole_model(folder: Path, node: int, training: str, round: int, digest: str) -> bool:
+    """Return whether a node has saved a model with its private layers; a digest of "" is any."""
+    return any(
+        path.name.endswith(f"-node-{node}.safetensors") and digest in ("", known.digest)
+        for path, known in list_models(folder).items()
+        if known.is_whole and (known.training, known.round) == (training, round)
+    )
 
 
 def sites_folder() -> Path:

@@ -28,7 +28,7 @@ from ..event_loop import in_thread
 from ..own_keys import name_of
 from ..peer_pb2_grpc import LocalPeerServicer
 from ..shared_memory import SharedFiles
-from ..types import KEY_BYTES, SUM_KINDS, Kind, PeerInfo, Unregistered
+from ..types import CLEARED, KEY_BYTES, RELEASED, SUM_KINDS, Kind, PeerInfo, Unregistered
 from ..wire import parse, unpack
 from .mailbox import Attachment, Mailbox
 from .network_service import RelayPairs
@@ -129,6 +129,10 @@ class LocalService(LocalPeerServicer):
                 if request.HasField("open"):
                     reply = await self._open(request.open)
                     attachment = self._attach(request)
+                    if (mark := request.open.checkpoint) in (RELEASED, CLEARED):
+                        await asyncio.to_thread(
+                            self._trainings.release, attachment.training, attachment.node, mark
+                        )
                     reply.attachment = attachment.number
                     await context.write(reply)
         finally:

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from ...arrays.serialization import ModelBuffer
 from ...membership import NO_MEMBERS, Membership
-from ..types import EXPIRING, RELEASED, Answer, Kind, ModelId, NotReady, Ready, StaleRun
+from ..types import EXPIRING, Answer, Kind, ModelId, NotReady, Ready, StaleRun
 from .retention import PeerMemory, Reservation, is_saved_state
 from .store import Store, record_of
 from .training_state import StoredModel, TrainingState
@@ -135,10 +135,8 @@ class Mailbox:
                 state.finished = state.finished or final
                 state.num_slots = state.num_slots or num_slots
                 state.checkpoint = max(state.checkpoint, checkpoint)
-                if checkpoint in (EXPIRING, RELEASED):
+                if checkpoint == EXPIRING:
                     state.checkpoint = -1
-                if checkpoint == RELEASED:
-                    self._disk.remove(training, state.drop(lambda id: id.kind == Kind.STATE))
                 # Clients open the training again for every segment, mostly without a change. Then
                 # there is no need to wait for the disk.
                 if has_store and record_of(training, state) != before:

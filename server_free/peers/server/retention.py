@@ -12,7 +12,8 @@ the last model, the mixed one and, at one site, the mean.
 A round's models are dropped when nobody needs them. A run's last ones, and up to four copies of its
 client's ``Context.state``, stay until the peer ends or another run needs the memory. In a store
 they stay for good if the run has a checkpoint. Otherwise they are deleted with those in memory, or
-a week after their last use, when the peer starts or another run begins.
+a week after their last use, when the peer starts or another run begins. ``flwr-gossip run`` has
+them deleted as soon as it has finished; see :meth:`.Trainings.release`.
 
 Beyond its limit, a peer needs up to 256 MB for files that it reuses, and a buffer for each
 connection.

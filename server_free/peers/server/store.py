@@ -204,6 +204,15 @@ class Store:
             with suppress(OSError):
                 former.unlink()
 
+    def keep_only_accounts(self, training: str) -> bool:
+        """Delete a training's other models, loaded or not; return whether it has any account."""
+        paths = set(self._folder_of(training).glob(f"*{MODEL}"))
+        accounts = {path for path in paths if path.stem.endswith(Kind.ACCOUNT)}
+        for path in paths - accounts:
+            with suppress(OSError):
+                path.unlink()
+        return bool(accounts)
+
     def forget(self, training: str) -> None:
         """Delete a training with all its models."""
         # After the states: one that was written later would create the folder again.

@@ -10,8 +10,9 @@ from logging import INFO
 
 from ...membership import NO_MEMBERS, Membership
 from ...support.logs import log
+from ...support.platforms import return_free_memory
 from ..auth import fingerprint
-from ..types import ModelId, StaleRun, Unregistered
+from ..types import CLEARED, INITIAL, Kind, ModelId, StaleRun, Unregistered
 from .store import NoStore, Store
 from .training_state import TrainingState
 
@@ -128,14 +129,38 @@ class Trainings:
             self.disk.forget(training)
             self._on_close(training)
 
+    def release(self, training: str, node: int, mark: int) -> None:
+        """Delete the models of a node whose run has finished; see ``RELEASED`` and ``CLEARED``."""
+        lasting = (Kind.ACCOUNT, Kind.FINAL)
+        kept = (Kind.ACCOUNT,) if mark == CLEARED else lasting
+        with self.lock:
+            state = self.state(training)
+            dropped = state.drop(lambda id: id.node == node and id.kind not in kept)
+            # Another node on this peer may have failed to save its final model.
+            if all(id.kind in lasting or id == INITIAL for id in state.ids()):
+                dropped += state.drop(lambda id: id == INITIAL)
+                state.checkpoint = -1
+                self.disk.note(training, state)
+        self.disk.remove(training, dropped)
+        return_free_memory()
+
     def close_outdated(self) -> None:
-        """Delete the trainings without a checkpoint that have been idle for ``MAX_AGE_S``."""
-        if self.store is not None:
-            oldest = time.monotonic() - MAX_AGE_S
-            for name, state in list(self.states.items()):
-                if state.used_at < oldest and not (state.attached or state.checkpointed):
-                    log(INFO, "store: deleted training %s, which has no checkpoint", name)
-                    self.close(name)
+        """Delete the trainings without a checkpoint that have been idle for ``MAX_AGE_S``.
+
+        Their accounts of privacy and of secure sums stay.
+        """
+        if self.store is None:
+            return
+        oldest = time.monotonic() - MAX_AGE_S
+        for name, state in list(self.states.items()):
+            if state.used_at >= oldest or state.attached or state.checkpointed:
+                continue
+            if self.store.keep_only_accounts(name):
+                state.drop(lambda id: id.kind != Kind.ACCOUNT)
+                state.members = NO_MEMBERS  # or their certificates would be trusted for good
+            else:
+                log(INFO, "store: deleted training %s, which has no checkpoint", name)
+                self.close(name)
 
     def remove_orphan(self, training: str, id: ModelId) -> None:
         """Delete the file of ``id`` if the model was written in vain.

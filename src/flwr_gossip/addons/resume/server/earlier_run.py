@@ -125,8 +125,8 @@ class EarlierRun(Resuming):
         training = current_training()
         earlier = training.start_of(saved.folder) if training else None
         has_returned = earlier is not None and earlier.has_returned
-        was_stopped = earlier is not None and earlier.was_stopped
-        is_over = state.last >= rounds or is_spent or has_returned or was_stopped
+        has_ended = earlier is not None and (earlier.was_stopped or earlier.is_released)
+        is_over = state.last >= rounds or is_spent or has_returned or has_ended
         if stop and not is_over:
             if self._own_state:
                 self._own_state.rewind_to_stop(KeptModels(current) if current else None)

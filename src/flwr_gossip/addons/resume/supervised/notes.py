@@ -48,6 +48,8 @@ class StartNote(msgspec.Struct, frozen=True):
     """True if it has ended early, because the user has pressed Ctrl-C."""
     obstacle: str = ""
     """Why it cannot be resumed, if that has turned out during the run."""
+    is_released: bool = False
+    """True if the sites may have deleted its models, so that it must not train any further."""
 
 
 class Note(msgspec.Struct, frozen=True):

@@ -1,4 +1,8 @@
-"""Tells the peers that a finished run's automatic checkpoint no longer needs anything of them."""
+"""Tells the sites that nobody will resume a finished run, so that they can delete its models.
+
+After a first order they still offer the final model. If no site lacks it, a second one deletes that
+copy too. Each site checks by itself that it has saved its own model.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +10,13 @@ import time
 from logging import INFO
 
 from ....server_free.errors import GossipError, PeerUnreachable
-from ....server_free.peers.types import EXPIRING, RELEASED
-from ....server_free.support.logs import log
+from ....server_free.peers.late_models import RELEASE
+from ....server_free.peers.types import CLEARED, EXPIRING, RELEASED
+from ....server_free.support.logs import log, node_list
 from ....strategies.loop.carrier import Briefing
 from ....strategies.loop.training_run import TrainingRun
-from ....strategies.values.order import SegmentOrder, Task, UserRecords
+from ....strategies.planning.mean_model import is_shared
+from ....strategies.values.order import EvaluationOrder, EvaluationTask, UserRecords
 from ..server.checkpoint import Checkpoint
 from .training import current_training
 
@@ -20,13 +26,29 @@ NOT_RELEASED = "Some sites may keep their part of the checkpoint: %s."
 
 
 def release_sites(run: TrainingRun, checkpoint: Checkpoint | None) -> None:
-    """Send one more order, without work. The result is complete, so nothing here may fail it."""
+    """Release the stores. The result is complete, so nothing here may fail it."""
     training, state = current_training(), run.state
-    if not (training and checkpoint and training.is_automatic(checkpoint.folder)):
+    if not training or (checkpoint and not training.is_automatic(checkpoint.folder)):
         return
     is_saved = run.checkpointer.round in (-1, state.last)
-    if not (run.runtime.deployed and state.is_over and is_saved):
+    if not (run.runtime.deployed and run.spec.has_final_model and state.is_over and is_saved):
         return
+    try:
+        if training.ending == "revoked":  # it is resumed if the SuperLink has only forgotten it
+            _send(run, EXPIRING)
+        elif checkpoint and not training.note_release(checkpoint.folder):
+            log(INFO, NOT_RELEASED, "the end of the run could not be recorded")
+        elif lacking := _send(run, RELEASED):
+            log(INFO, NOT_RELEASED, f"{node_list(lacking)} may lack the final model")
+        else:
+            _send(run, CLEARED)
+    except GossipError as error:
+        log(INFO, NOT_RELEASED, str(error).rstrip("."))
+
+
+def _send(run: TrainingRun, mark: int) -> list[int]:
+    """Give the live nodes this mark; return the members that have not confirmed it."""
+    spec, state, roster = run.spec, run.state, run.roster
     deadline = time.monotonic() + WAIT_S
 
     def give_up(_: object) -> None:
@@ -34,12 +56,19 @@ def release_sites(run: TrainingRun, checkpoint: Checkpoint | None) -> None:
         if time.monotonic() > deadline:
             raise PeerUnreachable(f"no answer in {WAIT_S:.0f} s")
 
-    # A revoked run is resumed after all if the SuperLink has only forgotten it.
-    mark = EXPIRING if training.ending == "revoked" else RELEASED
-    layout = state.layout(run.spec)
-    briefing = Briefing(run.spec, state.plan, layout, run.codecs.current, mark, state.cuttings)
-    order = SegmentOrder.after(state.last, dict.fromkeys(sorted(run.roster.live), Task()), ())
-    try:
-        run.carrier.carry_out(order, UserRecords(run.spec.train_config), briefing, give_up)
-    except GossipError as error:
-        log(INFO, NOT_RELEASED, str(error).rstrip("."))
+    order = EvaluationOrder(
+        round=state.last,
+        tasks=dict.fromkeys(sorted(roster.live), EvaluationTask(slot=0, evaluate=False)),
+        digest=state.result.digest if spec.orders_models or is_shared(spec, state.plan) else "",
+        is_signed=mark != EXPIRING,
+        save_as=RELEASE,
+    )
+    layout, codec = state.layout(spec), run.codecs.current
+    briefing = Briefing(spec, state.plan, layout, codec, mark, state.cuttings, needs_initial=False)
+    answers = run.carrier.carry_out(order, UserRecords(spec.train_config), briefing, give_up)
+    confirmed = {
+        node
+        for node, one in answers.reports.items()
+        if not (one.report.failure or one.report.evaluations.lacks_mean)
+    }
+    return sorted(set(range(len(roster.members))) - roster.removed - confirmed)

@@ -65,13 +65,15 @@ class SupervisedTraining:
         self._thread = threading.current_thread()
         self._earlier = self.note
 
-    def update(self, **changes: object) -> None:
-        """Change fields of the note. A full disk must not end the run."""
+    def update(self, **changes: object) -> bool:
+        """Change the note, and return whether it is stored. A full disk must not end the run."""
         self.note = structs.replace(self.note, **changes)
         try:
             write_stored(self.folder / NOTE, self.note)
         except OSError as error:
             log(WARNING, "could not write %s: %s", self.folder / NOTE, error.strerror)
+            return False
+        return True
 
     def is_stop_requested(self) -> bool:
         """Return whether the user has pressed Ctrl-C at the command."""
@@ -153,6 +155,13 @@ class SupervisedTraining:
     def is_automatic(self, checkpoint: Path) -> bool:
         """Return whether the app has not asked for this checkpoint."""
         return checkpoint.parent == self.folder
+
+    def note_release(self, checkpoint: Path) -> bool:
+        """Keep later attempts from training on from this checkpoint; return whether that worked."""
+        start = self.start_of(checkpoint)
+        was_stopped = start.was_stopped or self._is_stopped()
+        start = structs.replace(start, is_released=True, was_stopped=was_stopped)
+        return self.update(starts=self.note.starts | {int(checkpoint.name): start})
 
     def gives_up(self, checkpoint: Checkpoint, obstacle: str) -> bool:
         """Do without a checkpoint, and return True, unless the app has asked for it."""

@@ -43,6 +43,9 @@ def wrap_up(
     is_deployed = bool(saved.head.roster[0].peer)
     if recording.lacks_model or not is_deployed or not training.is_automatic(saved.folder):
         return
+    if saved.state.absent:  # a resumed run has a new key, and the peers drop the final model
+        log(INFO, NOT_RELEASED, "a site that was away may still ask them for the final model")
+        return
     try:
         # The checkpoint is read again, since a run changes its state, which has the app's result.
         # It is not opened as unattended, so this run does not wait for a relay that is away.

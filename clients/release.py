@@ -1,0 +1,45 @@
+"""Releases a site's store after a finished run, if its own final model is on disk."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from logging import WARNING
+from pathlib import Path
+
+from flwr.app import Context
+
+from ..server_free.arrays.models import with_metadata
+from ..server_free.peers.client.connect import connect, describe
+from ..server_free.peers.late_models import RELEASE, awaited_path, final_metadata, release_id
+from ..server_free.peers.types import CLEARED, EXPIRING, RELEASED
+from ..server_free.reports import EvaluationFacts, Report
+from ..server_free.requests import EvaluationRequest
+from ..server_free.runs.saved_models import has_whole_model
+from ..server_free.support.logs import log
+from .session import context_of, own_peer
+
+
+def release_store(request: EvaluationRequest, ctxt: Context) -> Report:
+    """Pass the request's mark on to the own peer, or report that the final model is lacking."""
+    run, node, mark = request.run, request.node, request.checkpoint
+    peer = own_peer(request, ctxt)
+    has_private = any(one.shape == (0,) for one in run.signature)  # they travel as empty arrays
+    if folder := describe(peer).save_models:
+        if not has_whole_model(Path(folder), node, run.training, request.round, request.digest):
+            text = "gossip: the store keeps training %s, since its final model is not in %s."
+            log(WARNING, text, run.training, folder)
+            return Report(evaluations=EvaluationFacts(lacks_mean=True))
+        awaited_path(Path(folder), run.training, node).unlink(missing_ok=True)
+    elif has_private or not request.digest:  # nobody else has this site's model
+        mark = EXPIRING
+    elif mark == CLEARED:  # its only copy of the final model stays
+        mark = RELEASED
+
+    context = replace(context_of(request), checkpoint=mark)
+    with connect(peer, context) as link:
+        if mark == RELEASED:
+            about = final_metadata(RELEASE, request.round, request.final_signature)
+            link.publish(release_id(node), with_metadata({}, **about), ())
+    if discarded := run.attempt.discarded:
+        connect(peer, replace(context, training=discarded, relays=None)).close()
+    return Report()
