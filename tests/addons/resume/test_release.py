@@ -61,7 +61,8 @@ class Sites:
     def run(self, strategy, app=None, arrays=None, **start):
         app, arrays = app or quadratic_app(), initial() if arrays is None else arrays
         with training.working_on("one"):
-            return play(strategy, app, NODES, ROUNDS, arrays, grid=over_grpc(self.hosts), **start)
+            grid = over_grpc(self.hosts)
+            return play(strategy, app, len(self.hosts), ROUNDS, arrays, grid=grid, **start)
 
     def kept(self, node):
         """Return the kinds in a peer's memory, and check that its store has no other files."""
@@ -116,6 +117,13 @@ def test_only_the_final_model_stays(sites, make):
     sites.run(make())
     assert sites.all_kept() == [NOTHING] * NODES
     assert [sites.saved(node)[0] for node in range(NODES)] == [set(initial())] * NODES
+
+
+def test_robust_sites_need_only_their_own_models(sites):
+    sites.hosts.append(sites.start(NODES))
+    result = sites.run(Gossip("complete", robust=1))
+    assert {sites.saved(node)[1] for node in range(NODES)} != {result.digest}
+    assert sites.all_kept() == [NOTHING] * NODES
 
 
 def test_nothing_stays_of_a_first_round_with_other_shapes(sites):

@@ -56,10 +56,11 @@ def _send(run: TrainingRun, mark: int) -> list[int]:
         if time.monotonic() > deadline:
             raise PeerUnreachable(f"no answer in {WAIT_S:.0f} s")
 
+    is_common = spec.orders_models or (is_shared(spec, state.plan) and not state.plan.robust)
     order = EvaluationOrder(
         round=state.last,
         tasks=dict.fromkeys(sorted(roster.live), EvaluationTask(slot=0, evaluate=False)),
-        digest=state.result.digest if spec.orders_models or is_shared(spec, state.plan) else "",
+        digest=state.result.digest if is_common else "",
         is_signed=mark != EXPIRING,
         save_as=RELEASE,
     )
