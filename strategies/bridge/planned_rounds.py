@@ -309,8 +309,8 @@ class PlannedRounds(Rounds):
         if self._strategy._is_sampled and len(written) < len(holders(plan, round)):
             text = (
                 "num_active is 'sampled', but the code of %s trains only %d of the %d active nodes "
-                "in round %d, which could not be observed in advance. Give num_active a number, "
-                "and leave the choice of nodes to Flower's code."
+                "in round %d, which could not be observed in advance. The others rest, and the "
+                "round is planned without them."
             )
             counts = len(written), len(holders(plan, round)), round
             warn_once(self._warned, "sampled", text, self._strategy.traits.name, *counts)

@@ -334,10 +334,12 @@ def test_nodes_that_the_strategy_does_not_select_are_not_missing(
             return super()._construct_messages(record, chosen, message_type)
 
     result = run(serverless(Selecting(), topology=topology, folder=tmp_path / "run"), rounds=6)
-    assert bool(result.missing_models) == (topology == "ring")  # there, all nodes hold a slot
+    assert not result.missing_models
     assert result.verdict.incomplete_rounds == 0
     (reading,) = read_all([tmp_path / "run"])
     assert (str(reading.verdict), problems([reading])) == ("", [])
+    if topology == "ring":
+        assert reading.updates == 6 * result.plan.num_nodes / 2
 
 
 def test_the_verdict_stays_short_with_thousands_of_nodes() -> None:

@@ -44,6 +44,7 @@ _HEADER = [
     "local update",
     "last error",
 ]
+_JUST_NOW = "< 1 min ago"
 _STATES = {"registered": "invited", "unregistered": "revoked"}
 
 
@@ -174,7 +175,7 @@ def site_table(folder: Path) -> str:
         node = nodes.get(node_id)
         state = node.status if node else "unregistered"
         # Flower tells only when it gave a node up, which is at most a minute after a heartbeat.
-        contact = "< 1 min ago" if state == "online" else ""
+        contact = _JUST_NOW if state == "online" else ""
         if node and not contact:
             with suppress(ValueError):  # it has never connected
                 contact = _ago(datetime.fromisoformat(node.offline_at).timestamp())
@@ -185,6 +186,8 @@ def site_table(folder: Path) -> str:
         error = status.error and f"{_ago(status.error_at)}: {status.error}"
         row = name, partition, state, node_id, contact, status.version, status.route, update, error
         rows.append([printable(cell) or "-" for cell in row])
+    if all(cell in ("-", _JUST_NOW) for row in rows[1:] for cell in row[4:]):
+        rows = [row[:4] for row in rows]  # before the first run, the others would add nothing
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
 

@@ -28,7 +28,7 @@ from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.compat.arguments import current_value
 from ...server_free.errors import PlanError, RunError
 from ...server_free.messages import SITS_OUT, MissingModel
-from ...server_free.plans import Plan
+from ...server_free.plans import Plan, holders
 from ...server_free.reachability import relayed_text
 from ...server_free.runs.metric_names import is_loss, metric_kind
 from ...server_free.runs.reader import ALONE, CONFIG, Run, RunConfig, read_run
@@ -384,7 +384,7 @@ def _reading(run: Run, weighted: bool) -> Reading:
         for prefix, suffix in ((models, ""), ("served_", SERVED)):
             own = simulated_metrics(record, prefix)
             rows.append((int(record["round"]), record.get("seconds", math.nan), own, {}, suffix))
-    rounds, *totals = _costs(run, max((row[0] for row in rows), default=0))
+    rounds, *totals = _costs(run, plan, max((row[0] for row in rows), default=0))
     evaluations: dict[int, Evaluation] = {}
     delivery = Delivery.of(run, plan) if _is_simulated(run) else None
     for round, seconds, values, nodes, suffix in sorted(rows, key=itemgetter(0)):
@@ -433,7 +433,7 @@ def _earlier_evaluations(
             yield round, seconds, by_round[round], {}, suffix
 
 
-def _costs(run: Run, last: int) -> list[tuple[float, ...]]:
+def _costs(run: Run, plan: Plan | None, last: int) -> list[tuple[float, ...]]:
     """Return the ends of segments, and the totals of updates and of both kinds of bytes then."""
     slots = run.config.num_slots or math.nan
     updates, sent = 0.0, 0.0
@@ -447,6 +447,9 @@ def _costs(run: Run, last: int) -> list[tuple[float, ...]]:
         steps.append((record["round"], updates, sent, 0.0))
     for one in run.segments:
         updates += (one.last - one.first + 1) * min(slots, one.live)
+        if plan and plan.decided:
+            for round in filter(plan._decision, range(one.first, one.last + 1)):
+                updates -= max(0, min(slots, one.live) - len(holders(plan, round)))
         steps.append((one.last, updates, one.bytes_between_clients, one.bytes_through_server))
     if len(steps) == 1:  # saved from a result of Flower, which does not tell the traffic
         steps.append((last, slots * last, math.nan, math.nan))
