@@ -52,6 +52,7 @@ def main(grid: Grid, context: Context) -> None:
     folder = Path(str(config["folder"]))
     options = {
         "folder": folder / "run",
+        "checkpoint": folder / "checkpoint",  # so the peers keep models for intruders to ask for
         "admit_new_nodes": True,
         "rounds_per_message": config["rounds-per-message"],
         "fraction_evaluate": 0.0,
