@@ -6,6 +6,7 @@ from flwr_gossip.strategies.control.grid import Hooks, channel_of, intercepting,
 
 
 class Grid:
+    num_nodes = 3  # as a grid without a SuperLink, it gets its messages unread
     is_closed = False
 
     def get_node_ids(self):
