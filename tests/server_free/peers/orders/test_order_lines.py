@@ -136,7 +136,7 @@ def test_orders_and_reports_travel(stack: ExitStack, tmp_path: Path, keys: str) 
     desk.report(0, b"last words", is_final=False)
     assert desk.close()
     assert lines.receive(LONGEST_S) == ClientReport(NODE, 0, b"last words", False)
-    assert lines.receive(LONGEST_S) == Gone(NODE, "its client has closed its desk", crashed=False)
+    assert lines.receive(LONGEST_S) == Gone(NODE, "its client has closed its inbox", crashed=False)
 
 
 def test_a_note_and_a_dismissal_reach_a_busy_client_and_are_no_orders(stack: ExitStack) -> None:
