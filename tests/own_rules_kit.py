@@ -45,7 +45,7 @@ def at_random(base, seed, changes=0.7):
             if rng.random() < changes / 2:
                 active[rng.integers(size)] = -1
                 # Written weights stay as they are, in each release. Planned ones would be fitted.
-                weights = {slot: weights[slot] for slot in weights if active[slot] >= 0}
+                weights = {s: {r: weights[s].get(r, 0.0) for r in weights} for s in weights}
             if rng.random() < changes / 2:
                 matrix = rng.random((size, size)) * (rng.random((size, size)) < 3 / size)
                 matrix += np.roll(np.eye(size), 1, axis=1)

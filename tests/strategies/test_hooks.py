@@ -405,7 +405,7 @@ class NamesAnAction:
     ("mixin", "base", "options", "said"),
     [
         (NamesAnAction, Gossip, {}, "Own.configure_train returns messages that are not sent"),
-        (WritesMessages, Teleportation, {"num_active": 2}, "are not sent as written"),
+        (WritesMessages, Teleportation, {"num_active": 1}, "are not sent as written"),
         (OwnMetrics, Teleportation, {"num_active": "auto"}, "Own.aggregate_train is not called"),
         (CountsEvaluations, TeleportationSearch, {}, "Own is a search, which does not use"),
     ],
