@@ -277,7 +277,7 @@ def test_the_page_has_the_answer_the_costs_the_devices_and_the_network(tmp_path:
     assert page.all("h1")[0].words() == headline
     assert facts in page.words().replace("\N{NO-BREAK SPACE}", " ")
     assert answer in printed
-    costs, results, _edges, network, *others = map(rows_of, page.all("table"))
+    costs, results, network, *others = map(rows_of, page.all("table"))
     assert costs == [
         ["Gossip", "0.2 s", "2 kB", "2"],
         ["FedAvg", "not reached; at best 50.0\N{NO-BREAK SPACE}% in 0.4 s"],
