@@ -21,10 +21,9 @@ def is_configuring_evaluation() -> bool:
     return any(frame.f_code.co_name == "configure_evaluate" for frame, _ in frames)
 
 
-def find_poller() -> FrameType | None:
-    """Return the frame of a close caller of the grid that also calls ``sleep``, if there is one."""
-    frames = islice(walk_stack(sys._getframe(2)), _POLLER_DEPTH)
-    return next((frame for frame, _ in frames if "sleep" in frame.f_code.co_names), None)
+def close_callers() -> list[FrameType]:
+    """Return the nearest callers of the grid, one of which may sleep between two polls."""
+    return [frame for frame, _ in islice(walk_stack(sys._getframe(2)), _POLLER_DEPTH)]
 
 
 class LeftLoop(NamedTuple):

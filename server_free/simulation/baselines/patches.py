@@ -1,6 +1,6 @@
 """Patches of Flower and the standard library for a simulation, beside those of the loops.
 
-- ``time.sleep``, while a server is about to sleep between two polls.
+- ``time.sleep``, while a server may sleep between two polls.
 - ``evaluate`` in the class of an old strategy, while its run is recorded.
 - ``wait_for`` of an old client manager, while its run is timed.
 

@@ -57,7 +57,7 @@ from ...support.logs import log
 from ..network.description import add_work
 from ..network.networks import Network
 from ..network.server_clock import OutOfTime, RoundTrip
-from .call_stack import find_poller, is_configuring_evaluation
+from .call_stack import close_callers, is_configuring_evaluation
 from .patches import replaced_sleep
 from .round_trips import RoundTrips, kind_of
 from .threads import ThreadBatch
@@ -247,8 +247,8 @@ class ServerTiming:
     def _simulate_sleep(self) -> None:
         """If the caller now sleeps until it polls again, let simulated time pass instead."""
         self.restore_sleep()
-        if poller := find_poller():
-            self._sleep_patch.enter_context(replaced_sleep(poller, self._sleep))
+        for caller in close_callers():
+            self._sleep_patch.enter_context(replaced_sleep(caller, self._sleep))
 
     def _sleep(self, seconds: float) -> None:
         self.restore_sleep()

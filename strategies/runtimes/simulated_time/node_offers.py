@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from typing import Any
 
-from ....server_free.simulation.baselines.call_stack import find_poller, is_configuring_evaluation
+from ....server_free.simulation.baselines.call_stack import close_callers, is_configuring_evaluation
 from ....server_free.simulation.baselines.patches import replaced_sleep, replaced_wait_for
 from ....server_free.simulation.network.server_clock import WaitingClock
 from ...nodes.roster import Roster
@@ -37,9 +37,8 @@ class NodeOffers(Timekeeper):
         online = clock.online(clock.now)
         count = int(online.sum())
         self._sleep_patch.close()
-        poller = find_poller() if count < clock.num_nodes else None
-        if poller:
-            self._sleep_patch.enter_context(replaced_sleep(poller, partial(self._sleep, count)))
+        for caller in close_callers() if count < clock.num_nodes else ():
+            self._sleep_patch.enter_context(replaced_sleep(caller, partial(self._sleep, count)))
         return [id for id in node_ids if online[self._roster.node_of(id)]]
 
     def waiting_in(self, manager: Any) -> AbstractContextManager[object]:

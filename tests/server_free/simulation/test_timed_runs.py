@@ -203,6 +203,18 @@ def test_waiting_for_nodes_takes_no_real_time(caplog):
     assert (grid.simulated_seconds, time.sleep) == (9e4 + 1, sleep)
 
 
+def test_the_loop_that_sleeps_is_found_by_its_call():
+    def count(grid, pause_s=0):
+        if pause_s:
+            time.sleep(pause_s)
+        return len(grid.get_node_ids())
+
+    with InProcessGrid(app, 2, network=Network(availability=trace(ALWAYS, [(1, inf)]))) as grid:
+        assert count(grid) == 1
+        time.sleep(2)
+        assert count(grid) == 2
+
+
 def test_nodes_that_never_come_are_an_error_or_end_the_time():
     network = Network(availability=trace(ALWAYS, [(0, 2)]))
     with pytest.raises(NoNodesLeft, match="2 of 2 are never online at once again"):
