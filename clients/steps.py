@@ -99,7 +99,7 @@ def train_mixed(
 ) -> tuple[HalfStep | NoModel, LocalStep]:
     """Observe the model that was mixed for ``round``, and train it; this empties ``mixed.model``.
 
-    A node that does not train publishes its start if the algorithm ``passes_on``, or for want of
+    A node that does not train publishes its start if the algorithm needs that, or for want of
     examples or of a privacy budget, or during a pause. That leaves no gap in the topology, so the
     others count alike and need not wait.
     """
@@ -136,7 +136,7 @@ def train_mixed(
         # Neighbours that pause together may try in every round, which must not leave a lasting gap.
         # With weights by examples, an untrained model would close none.
         closes_gap = pauses and mixed.is_average and not session.run.options.weighted_by
-        leaves_gap = reason and not (session.passes_on or (training.fault and closes_gap))
+        leaves_gap = reason and not (session.plan._passes_on or (training.fault and closes_gap))
         if leaves_gap or (trained is None and session.plan.mixer and session.plan.mixer.shares):
             reason = reason or "it pauses after failed trainings"  # and so has no metrics to share
             return NoModel(reason, start.unchanged), LocalStep(training, observation)
@@ -155,7 +155,7 @@ def _start_of(
     """Return the start that the algorithm makes of a mixed model, and what it keeps meanwhile."""
     session = node.session
     stands_in = is_stand_in(session.exchange, mixed, layout)
-    unchanged = {} if session.passes_on else dict(mixed.model)
+    unchanged = {} if session.plan._passes_on else dict(mixed.model)
     state, beside = session.take_state(mixed)
     observation = observe(session, node.code, told, round - 1, state, layout)
     if (masses := session.plan.masses(mixed.next_round)) is not None:
