@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from logging import WARNING
@@ -30,6 +30,7 @@ from ...server_free.needs_server import SECAGG_WORKFLOW
 from ...server_free.support.logs import log
 from ...server_free.topologies import Topology
 from ..control.grid import Hooks, intercepting
+from ..control.superlink import joining_first_model
 from ..loop.training_run import Checkpointer
 from ..results import GossipResult
 from ..settings import Options
@@ -64,6 +65,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
     """
 
     _run: _Run | None = None
+    _before_run: ExitStack | None = None
     gossip_result: GossipResult | None = None
 
     @property  # type: ignore[misc]
@@ -84,6 +86,10 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
         is_protected = options.get("secure") or options.get("max_epsilon")
         if parameters is None and (is_protected or is_central_dp(self._strategy)):
             log(WARNING, _OPEN_FIRST_MODEL)
+        if parameters is None:
+            block = self._before_run or ExitStack()
+            block.enter_context(joining_first_model(caller.grid))
+            object.__setattr__(self, "_before_run", block)
         return parameters
 
     def evaluate(self, server_round: int, parameters: Any) -> Any:
@@ -125,6 +131,8 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
         run = self._run
         if run is not None and run.caller.owner is caller.owner and not run.driven.has_ended:
             return run
+        if self._before_run:
+            self._before_run.close()
         server, config, grid = caller.server, caller.config, caller.grid
         has_own_manager = type(server.client_manager()) is not old.SimpleClientManager
         setting = Setting(

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
+from unittest.mock import patch
 
 from flwr.app import ArrayRecord, ConfigRecord, Error, Message
 from flwr.serverapp import Grid
@@ -32,11 +34,23 @@ class SuperLinkChannel(Channel):
         return [_incoming(reply) for reply in super().pull_messages(*args, **kwargs)]
 
 
+def joining_first_model(grid: Grid) -> AbstractContextManager[object]:
+    """Return a block in which the old API's ``get_parameters`` also brings a single array."""
+    if is_own_grid(grid):
+        return nullcontext()
+    send = grid.send_and_receive
+
+    def send_and_receive(messages: Iterable[Message], **options: Any) -> list[Message]:
+        return [_incoming(reply) for reply in send(_outgoing(messages), **options)]
+
+    return patch.object(grid, "send_and_receive", send_and_receive)
+
+
 def _outgoing(messages: Iterable[Message]) -> list[Message]:
     known: dict[int, ArrayRecord] = {}
     sent = []
     for message in list(messages):  # the list keeps the records, and so their ids
-        if RECORD in message.content:
+        if RECORD in message.content or message.metadata.message_type == "get_parameters":
             content = joined(message.content, known)
             content[JOINED] = ConfigRecord()
             # Both share their metadata, into which Flower writes the message's id.

@@ -5,9 +5,14 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, Message, RecordDict
+from flwr.client import NumPyClient
+from flwr.clientapp import ClientApp
+from flwr.server import ServerConfig
+from flwr.server.compat.app import start_grid
+from flwr.server.strategy import FedAvg
 
 import simulated_nodes
-from flwr_gossip import Gossip
+from flwr_gossip import Gossip, gossip_mod
 from flwr_gossip.server_free.flower_internals.joined_arrays import JOINED, as_array
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies.control import superlink
@@ -40,6 +45,32 @@ def test_a_model_passes_the_superlink_as_one_array(has_leases, monkeypatch):
         result = play(strategy, shifting_app(), 2, 2, model, grid=grid, grid_type=Counting)
     assert result.digest == expected.digest
     assert set(counts) == {1}
+
+
+def test_the_first_model_of_a_client_passes_the_superlink_as_one_array(monkeypatch):
+    model, counts = list(np.random.default_rng(0).normal(size=(30, 2))), []
+
+    class Site(NumPyClient):
+        def get_parameters(self, config):
+            return model
+
+        def fit(self, parameters, config):
+            return [one + 1 for one in parameters], 1, {}
+
+    class Counting(InProcessGrid):
+        def send_and_receive(self, messages, **options):
+            replies = list(super().send_and_receive(messages, **options))
+            counts.extend(len(r) for one in replies for r in one.content.array_records.values())
+            return replies
+
+    monkeypatch.setattr(superlink, "is_own_grid", lambda grid: False)
+    strategy = Gossip(strategy=FedAvg(fraction_evaluate=0.0), folder="")
+    app = ClientApp(client_fn=lambda context: Site().to_client(), mods=[gossip_mod])
+    with Counting(app, 2) as grid:
+        start_grid(grid=grid, strategy=strategy, config=ServerConfig(1))
+        assert "send_and_receive" not in vars(grid)
+    assert counts == [1]
+    np.testing.assert_allclose(strategy.gossip_result.arrays.to_numpy_ndarrays(), np.add(model, 1))
 
 
 @pytest.mark.parametrize("data", [b"", b"\xff" * 9, (1).to_bytes(8, "little") + b"\x80"])
