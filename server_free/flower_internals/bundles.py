@@ -1,16 +1,18 @@
-"""Flower's builder of the bundle (FAB) that ``flwr run`` sends to the sites."""
+"""Builds and reads the bundle (FAB) that ``flwr run`` sends to the sites."""
 
 from __future__ import annotations
 
 import io
 import warnings
 import zipfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
-from .lookup import require
+from .lookup import module_at, require, warn_missing
 
 _FEATURE = "Checking the app's bundle"
+_READER = "get_fused_config_from_fab"
 
 
 def app_files(folder: Path) -> dict[str, Path]:
@@ -37,3 +39,18 @@ def files_in(bundle: bytes) -> dict[str, bytes]:
 def bundled_names(files: Mapping[str, Path | bytes]) -> list[str]:
     """Build a bundle, and return the names of its files; raise ``ValueError`` if Flower refuses."""
     return sorted(files_in(build_bundle(files)))
+
+
+def watch_arriving_bundles(watch: Callable[[bytes], None]) -> None:
+    """Have the SuperNode of this process call ``watch`` once in each run, before its ClientApp."""
+    module = module_at("flwr.supernode.start_client_internal")
+    read = getattr(module, _READER, None)
+    if read is None:
+        warn_missing(_READER, "Removing a half-installed app")
+        return
+
+    def watched(bundle: bytes, *others: Any, **options: Any) -> Any:
+        watch(bundle)
+        return read(bundle, *others, **options)
+
+    setattr(module, _READER, watched)

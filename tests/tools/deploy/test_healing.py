@@ -93,17 +93,23 @@ def test_a_peer_answers_while_it_serves():
         probes.ask_peer(address)
 
 
-@pytest.mark.parametrize(("content", "stays"), [(None, False), (b"", False), (b"x = 1", True)])
-def test_only_a_half_installed_app_is_removed(tmp_path, monkeypatch, content, stays):
+@pytest.mark.parametrize(
+    ("content", "stays"), [(None, False), (b"", False), (b"x = 1", True), (b"y", True)]
+)
+@pytest.mark.parametrize("has_written", [False, True])
+def test_only_a_half_installed_app_is_removed(tmp_path, monkeypatch, content, stays, has_written):
     monkeypatch.setenv("FLWR_HOME", str(tmp_path))
     own, other = (tmp_path / f"apps/me.app.1.0.0.{digit * 8}" for digit in "ab")
     for folder in (own, other):
         folder.mkdir(parents=True)
-        (folder / "written by the app").touch()
+    if has_written:
+        (own / "results").touch()
     if content is not None:
         (own / "app.py").write_bytes(content)
     remove_if_partial("a" * 64, {"app.py": b"x = 1"}, print)
     assert own.exists() == stays and other.exists()
+    assert len([*tmp_path.glob("apps/*/results")]) == has_written
+    assert len([*tmp_path.glob("apps/*")]) == 1 + (stays or has_written)
 
 
 @pytest.mark.slow
