@@ -219,6 +219,15 @@ def test_it_gets_the_model_although_the_server_app_has_died_at_the_end(sites):
     assert sites.saved(2)[1] == result.digest
 
 
+def test_the_next_attempt_leaves_a_site_its_only_copy(sites):
+    sites.restart(2, saves=False)
+    with patch.object(checkpointer, "release_sites", die_after_release), pytest.raises(Killed):
+        sites.run(Gossip())
+    sites.run(Gossip())
+    (training,) = sites.hosts[2].mailbox.trainings.states.values()
+    assert final_id(2) in training.ids()
+
+
 @pytest.mark.parametrize("death", [Mock(side_effect=Killed), die_after_release])
 def test_the_next_attempt_completes_the_release(sites, death):
     with patch.object(checkpointer, "release_sites", death), pytest.raises(Killed):

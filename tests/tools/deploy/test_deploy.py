@@ -458,6 +458,7 @@ def test_a_unit_keeps_gpus_libraries_and_caches_and_only_names_other_variables(h
         "TOKENIZERS_PARALLELISM": "false",
     }
     secret = dict.fromkeys(["HF_TOKEN", "FLWR_GOSSIP_RELAY_TOKEN", "NVIDIA_APIKEY", "DB"], "sesame")
+    secret |= {"HF_PAT": "sesame", "FLWR_DB": "me:sesame@host", "NVIDIA_LICENSE": "sesame" * 4}
     secret |= {"HF_ENDPOINT": "https://me:sesame@mirror", "TF_CONFIG": '{"key": "sesame"}'}
     for name, value in (kept | secret).items():
         monkeypatch.setenv(name, value)

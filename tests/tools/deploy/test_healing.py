@@ -5,10 +5,14 @@ import signal
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from unittest.mock import MagicMock
 
 import pytest
+from flwr.supernode import start_client_internal
 
+from flwr_gossip.server_free.flower_internals.supernode import awaits_reply
 from flwr_gossip.server_free.peers.addresses import HostPort
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.tools.deploy import probes, watchdog
@@ -43,6 +47,7 @@ def test_what_is_only_slow_is_left_alone():
     assert verdict(answers=lambda now: now // 110) is None
     assert verdict(answers=lambda now: now // 1000, is_busy=True) is None
     assert verdict(polls=lambda now: 0) is None  # a kernel that does not count
+    assert verdict("SDS", polls=lambda now: 1 + now // 1000) is None  # a stalled disk
 
 
 def test_what_does_not_work_is_ended():
@@ -52,6 +57,28 @@ def test_what_does_not_work_is_ended():
     assert verdict(polls=lambda now: 7) == (NODE, 120)
     assert verdict(answers=lambda now: 7) == (NODE, 120)
     assert verdict(answers=lambda now: 7, is_busy=True) == (NODE, pytest.approx(1200, abs=3))
+
+
+@pytest.mark.parametrize(
+    ("states", "has_none"), [("SS", 1), ("SSZ", 1), ("SSS", 0), ("SR", 0), ("", 0)]
+)
+def test_a_supernode_without_an_app_is_recognized(states, has_none):
+    names = ["python", "flower-superexe", "flwr-clientapp"]
+    tree = [ProcessStatus(i + 1, i, names[i], state, 1) for i, state in enumerate(states)]
+    assert watchdog.has_no_app(tree) == has_none
+
+
+def test_flowers_wait_for_the_rest_of_a_reply_is_seen():
+    state, store = MagicMock(), MagicMock()
+    state.get_messages.return_value = state.get_messages_legacy.return_value = [MagicMock()]
+    store.get.return_value = b""
+    send = MagicMock(return_value=({store.get_object_tree().object_id}, "session"))
+    assert not awaits_reply()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(start_client_internal._push_messages, state, store, send, MagicMock())
+        is_seen = wait_until(lambda: store.get.called and awaits_reply(), 120)
+        store.get.return_value = b"the rest"
+    assert is_seen and not awaits_reply()
 
 
 def test_the_pause_grows_until_a_program_keeps_running():

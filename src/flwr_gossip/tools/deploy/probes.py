@@ -34,14 +34,12 @@ def ask_server(address: HostPort) -> None:
 
 
 def ask_superlink(ca: Path, address: HostPort) -> None:
-    """Send a request that needs a worker thread and the database.
-
-    An error counts as an answer, since a restart does not help a busy database.
-    """
+    """Send a request that needs a worker thread and the database."""
     context = ssl.create_default_context(cafile=ca)
     with context.wrap_socket(connect(address), server_hostname="localhost") as connection:
         connection.sendall(_LIST_NODES)
-        connection.recv(4096)
+        if connection.recv(4096).startswith(b"HTTP/1.1 5"):
+            raise ConnectionError("the SuperLink answers with a server error")
 
 
 def ask_peer(address: str) -> None:

@@ -50,11 +50,12 @@ _KEPT = re.compile(
     re.ASCII,
 )
 _SECRET = re.compile(
-    r"^\w*(TOKEN(?!IZER)|SECRET|PASS|PWD|KEY|AUTH|CREDENTIAL|COOKIE|HEADER|TF_VAR_)"
-    r"|://.*[@?]|(token|secret|password|key)(=|\W:)",
+    r"^\w*(TOKEN(?!IZER)|SECRET|PASS|PWD|KEY|AUTH|CREDENTIAL|COOKIE|HEADER|TF_VAR_|JWT|_PAT=)"
+    r"|^(HF|FLWR|TF|NVIDIA)_(?!VISIBLE)\w+=[\w.+=-]{20}"
+    r"|:[^/]*@|://.*[@?]|(token|secret|password|key)(=|\W:)",
     re.IGNORECASE,
 )
-"""Finds a secret in NAME=VALUE: by the name, in a URL, or in a list of settings."""
+"""Finds a secret in NAME=VALUE: by the name, as a long word, in a URL, or in a list of settings."""
 _UNMENTIONED = re.compile(
     r"_|HOME|HOSTNAME|USER|LOGNAME|MAIL|SHELL|SHLVL|(OLD)?PWD|TERM|LS_COLORS|(SSH|XDG|DBUS)_\w+"
     r"|(?i:\w+_proxy)|.*\W.*",

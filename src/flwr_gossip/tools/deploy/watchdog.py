@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from .programs import Program
@@ -52,6 +52,7 @@ class Symptom:
     text: str
     limit_s: float
     progress: int = 0
+    is_busy: bool = field(default=False, compare=False)
 
 
 def symptoms_of(pid: int, processes: Sequence[ProcessStatus], answers: int) -> list[Symptom]:
@@ -66,7 +67,8 @@ def symptoms_of(pid: int, processes: Sequence[ProcessStatus], answers: int) -> l
             found.append(Symptom(pid, f"{subject} has died", 2 * CHECK_S))
         elif process.name == _SUPEREXEC and process.wakeups:  # some sandboxes always report 0
             # It asks for work every second, even while an app runs.
-            found.append(Symptom(pid, f"{subject} hangs", SILENT_S, process.wakeups))
+            is_busy = process.state in "RD"
+            found.append(Symptom(pid, f"{subject} hangs", SILENT_S, process.wakeups, is_busy))
     return found
 
 
@@ -74,9 +76,16 @@ def aged(
     ages: Mapping[Symptom, float], symptoms: Sequence[Symptom], step_s: float, is_busy: bool
 ) -> dict[Symptom, float]:
     """Return the seconds that count for each of the current symptoms, ``step_s`` after ``ages``."""
-    if is_busy:
-        step_s *= _BUSY_SHARE
-    return {symptom: ages.get(symptom, 0.0) + step_s for symptom in symptoms}
+    return {
+        one: ages.get(one, 0.0) + step_s * (_BUSY_SHARE if is_busy or one.is_busy else 1)
+        for one in symptoms
+    }
+
+
+def has_no_app(processes: Sequence[ProcessStatus]) -> bool:
+    """Return whether a SuperNode's only descendant is an idle SuperExec."""
+    alive = [(one.name, one.state) for one in processes[1:] if one.state != "Z"]
+    return alive == [(_SUPEREXEC, "S")]
 
 
 class Watchdog:
@@ -102,7 +111,7 @@ class Watchdog:
         pid = self._program.pid
         ages: dict[Symptom, float] = {}
         while not self._program.has_ended:
-            symptoms = symptoms_of(pid, _process_tree(pid), self._answers)
+            symptoms = symptoms_of(pid, process_tree(pid), self._answers)
             # Checks are counted, not the clock: the whole machine may have stood still.
             ages = aged(ages, symptoms, CHECK_S, _is_busy(pid))
             for symptom, age_s in ages.items():
@@ -117,7 +126,7 @@ class Watchdog:
             time.sleep(CHECK_S)
 
 
-def _process_tree(root: int) -> list[ProcessStatus]:
+def process_tree(root: int) -> list[ProcessStatus]:
     """Return a process and its descendants; none without Linux's /proc."""
     processes = []
     for folder in Path("/proc").glob("[0-9]*"):

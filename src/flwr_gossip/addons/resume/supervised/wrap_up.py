@@ -43,7 +43,11 @@ def wrap_up(
     is_deployed = bool(saved.head.roster[0].peer)
     if recording.lacks_model or not is_deployed or not training.is_automatic(saved.folder):
         return
-    if saved.state.absent:  # a resumed run has a new key, and the peers drop the final model
+    # A resumed run has a new key, and the peers then drop the final model.
+    earlier = training.start_of(saved.folder)
+    if earlier and earlier.is_released:
+        return
+    if saved.state.absent:
         log(INFO, NOT_RELEASED, "a site that was away may still ask them for the final model")
         return
     try:
