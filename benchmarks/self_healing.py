@@ -8,7 +8,7 @@ exact model of both sites. A case mostly waits, so several run at once.
 
 Three further cases send no signal: "busy-database" locks the SuperLink's database for 40 s,
 "long-training" makes the round last 200 s, and "coordinator-away" stops that command for as long.
-In these, no site may be restarted.
+In these, no site may be restarted. In "half-reply", a ClientApp dies while it hands over a reply.
 
 It needs Linux, nginx and Flower 1.40 or newer, and about 1.5 GB of memory for each job.
 """
@@ -46,7 +46,7 @@ PROCESSES = {
 """Name -> the machine, and a part of the command line."""
 SIGNALS = {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP}
 HARMLESS = ("busy-database", "long-training", "coordinator-away")
-CASES = [*(f"{action}-{name}" for name in PROCESSES for action in SIGNALS), *HARMLESS]
+CASES = [*(f"{action}-{name}" for name in PROCESSES for action in SIGNALS), "half-reply", *HARMLESS]
 
 PROJECT = """
 [project]
@@ -59,7 +59,7 @@ serverapp = "trial:server"
 clientapp = "trial:client"
 """
 APP = """
-import time
+import os, sys, time
 from pathlib import Path
 import numpy as np
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
@@ -75,6 +75,10 @@ def train(message, context):
     while message.content["config"]["server-round"] == 3 and not Path("../go").exists():
         Path("waiting").touch()
         time.sleep(0.5)
+    if Path("half-reply").exists():
+        Path("half-reply").unlink()
+        runtime = sys.modules["flwr.supernode.runtime.run_clientapp"]
+        runtime.push_objects = lambda *args, **kwargs: os._exit(1)
     (model,) = message.content["arrays"].to_numpy_ndarrays()
     arrays = ArrayRecord([model + 1 + context.node_config["partition-id"]])
     content = RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})})
@@ -131,6 +135,8 @@ def trial(case: str, folder: Path, stack: ExitStack) -> str:
         with closing(sqlite3.connect(next(hub.folder.rglob("superlink.db")), 60)) as database:
             database.execute("begin immediate")
             time.sleep(40)  # longer than the interval of the heartbeats
+    elif case == "half-reply":
+        (folder / "oslo/half-reply").touch()
     elif case == "long-training":
         time.sleep(LONG_S)
     elif case == "coordinator-away":
