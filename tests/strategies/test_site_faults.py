@@ -33,7 +33,7 @@ from flwr_gossip.strategies.nodes.joining import Member, assemble
 from flwr_gossip.tools.cli.run_commands import make_report
 from flwr_gossip.tools.deploy.sites import site_table
 from flwr_gossip.tools.supervisor.flwr_cli import Flwr
-from support.apps import Crash, deployed, peers, play, quadratic_app
+from support.apps import Crash, deployed, over_grpc, peers, play, quadratic_app
 
 NAMES = ["paris", "nord-OST", "oslo"]
 NAMED = {"node_config": lambda node: {"peer-name": NAMES[node]}}
@@ -137,6 +137,18 @@ def test_a_run_begins_without_that_site_if_its_minimum_allows(record, config, ca
         assert [one.node_id for one in assemble(grid, 2, 600.0)] == [1000, 1002]
     assert "nord-OST failed at first contact: OSError: disk full" in caplog.text
     assert "begins with 2 sites; not ready: nord-OST" in caplog.text
+
+
+@pytest.mark.slow
+def test_the_report_names_a_site_that_was_left_out(tmp_path, monkeypatch):
+    sites = {name: InvitedSite(node, 3, 1000 + node) for node, name in enumerate(NAMES)}
+    monkeypatch.setattr("flwr_gossip.strategies.nodes.joining.invited_sites", lambda: sites)
+    strategy = Gossip(min_available_nodes=2, folder=tmp_path / "run")
+    with peers(2) as hosts:
+        play(strategy, quadratic_app(), 2, 1, grid=over_grpc(hosts))
+    assert read_run(tmp_path / "run").config.missing_sites == ("oslo",)
+    page = (tmp_path / "run" / "report.html").read_text()
+    assert "left out: oslo." in page and "oslo not ready" in page
 
 
 @pytest.mark.parametrize(

@@ -58,10 +58,10 @@ _SECRET = re.compile(
 """Finds a secret in NAME=VALUE: by the name, as a long word, in a URL, or in a list of settings."""
 _UNMENTIONED = re.compile(
     r"_|HOME|HOSTNAME|USER|LOGNAME|MAIL|SHELL|SHLVL|(OLD)?PWD|TERM|LS_COLORS|(SSH|XDG|DBUS)_\w+"
-    r"|(?i:\w+_proxy)|.*\W.*",
+    r"|GRPC_VERBOSITY|LC_CTYPE|(?i:\w+_proxy)|.*\W.*",
     re.DOTALL,
 )
-"""The variables of a login, those of the proxy, and the functions of a shell."""
+"""The variables of a login, of this program and of the proxy, and the functions of a shell."""
 
 
 def unit(words: Sequence[str], folder: Path, has_low_port: bool) -> str:

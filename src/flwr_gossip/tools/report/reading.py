@@ -241,6 +241,12 @@ class Reading:
         """Node -> name, for the nodes that have one."""
         return {node: plain(name) for node, name in names_in(self.run.config.nodes).items()}
 
+    @property
+    def missing_sites(self) -> list[str]:
+        """The coordinator's sites that have never joined the run."""
+        members = self.names.values()
+        return [name for name in map(plain, self.run.config.missing_sites) if name not in members]
+
     def node(self, index: int) -> str:
         """Return the label of a node in a table or a picture: its number, with its name."""
         names = self.run.config.nodes

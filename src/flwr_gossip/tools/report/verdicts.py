@@ -69,6 +69,8 @@ def _problems(reading: Reading) -> Iterator[str]:
     if run.config.status == "failed":
         reason = plain(run.config.error or "unknown reason", 200)
         yield f"The run failed after round {run.last_round}: {reason}"
+    if reading.missing_sites:
+        yield f"Not ready at the start, and so left out: {listed(reading.missing_sites)}."
     training = run.rounds[-1].train if run.rounds else next(reversed(run.simulated), {})
     if any(is_loss(name) and value != value for name, value in training.items()):
         yield "The training loss is not a number any more: try a smaller learning rate."
@@ -96,6 +98,8 @@ def odd_nodes_text(reading: Reading, metric: str) -> str:
     reasons = [reason for reason in dict.fromkeys(odd.values()) if reason != OTHER_DATA]
     with naming(reading.names):
         texts = [f"{node_list(n for n in odd if odd[n] == reason)} {reason}" for reason in reasons]
+    if reading.missing_sites:
+        texts.append(f"{listed(reading.missing_sites)} not ready")
     return ", ".join(texts) or ("none" if reading.run.segments else "not recorded")
 
 
