@@ -89,9 +89,9 @@ def running_clock(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningC
 
 @pytest.fixture
 def idle_clock(running_clock: RunningClock) -> Iterator[None]:
-    """Let time pass only while the event loop has nothing to do.
+    """Let time pass only while the event loop has nothing to do, and no other thread is behind.
 
-    This one thread makes both ends of the TLS handshakes of all sites and the relay. On a busy
+    The loop's thread makes both ends of the TLS handshakes of all sites and the relay. On a busy
     machine that takes seconds, in which the sites would count each other as silent.
     """
     from flwr_gossip.server_free.peers.event_loop import LoopThread
@@ -110,6 +110,15 @@ def patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give peers a minute to answer a probe, since ``running_clock`` does not affect this limit."""
     for name in ("node_peers.PROBE_S", "probe.DIAGNOSE_S"):
         monkeypatch.setattr(f"flwr_gossip.server_free.peers.client.{name}", 60.0)
+
+
+@pytest.fixture
+def patient_fetches() -> Iterator[None]:
+    """Apply a short ``peer_timeout`` only to connections that fail; a slow peer gets a minute."""
+    from support.patience import patient_with
+
+    with patient_with(lambda fetch: not fetch._problem):
+        yield
 
 
 @pytest.fixture

@@ -382,7 +382,7 @@ def test_one_failing_node_of_a_ring_is_the_only_one_missing(
 ) -> None:
     calls = Calls()
     app = quadratic_app(calls, before_train=failing(5, 3))
-    strategy = Gossip("ring", evaluate_every=evaluate_every, peer_timeout=2.0, rounds_per_message=1)
+    strategy = Gossip("ring", evaluate_every=evaluate_every, rounds_per_message=1)
     grid = {"max_workers": workers}
     result = play(strategy, app, 8, 7, initial("float64"), grid=grid)
     assert list(result.failures) == [5]
@@ -444,7 +444,7 @@ def test_a_node_that_fails_always_does_not_stop_the_others() -> None:
     calls = Calls()
     app = quadratic_app(calls, before_train=failing(2, *range(1, 20)))
     x0 = to_vector(initial("float64"))
-    result = play(Gossip("ring", peer_timeout=2.0), app, 5, 6, initial("float64"))
+    result = play(Gossip("ring"), app, 5, 6, initial("float64"))
     assert list(result.failures) == [2]
     assert {one.holder for one in result.missing_models} <= {2}
 
@@ -460,7 +460,7 @@ def test_a_node_that_fails_always_does_not_stop_the_others() -> None:
 @pytest.mark.slow
 def test_teleportation_goes_on_without_a_failing_node() -> None:
     app = quadratic_app(before_train=failing(3, *range(1, 20)))
-    strategy = Teleportation(3, "ring", seed=1, peer_timeout=2.0)
+    strategy = Teleportation(3, "ring", seed=1)
     x0 = to_vector(initial("float64"))
     result = play(strategy, app, 6, 10, initial("float64"))
     assert list(result.failures) == [3]
@@ -476,7 +476,7 @@ def test_a_slot_whose_whole_row_is_lost_goes_on_from_its_latest_holder() -> None
     (victim,) = schedule.active(3)
     app = quadratic_app(before_train=failing(victim, 3, error=Crash))
     x0 = to_vector(initial("float64"))
-    strategy = Teleportation(1, seed=3, peer_timeout=2.0)
+    strategy = Teleportation(1, seed=3)
     result = play(strategy, app, 5, 6, initial("float64"))
     assert list(result.failures) == [victim]
     assert {one.used for one in result.missing_models} == {
@@ -494,7 +494,7 @@ def test_neighbours_that_return_together_start_from_a_node_further_away(topology
             raise Crash("the power is off")
 
     calls = Calls()
-    strategy = Gossip(topology, peer_timeout=2.0, fraction_evaluate=0.0)
+    strategy = Gossip(topology, fraction_evaluate=0.0)
     play(strategy, quadratic_app(calls, before_train=crash), 4, 8, initial("float64"))
     for node in (2, 3):
         back = min(round for one, round in calls.given if one == node and round > 3)
@@ -506,7 +506,7 @@ def test_failing_in_the_first_round_there_are_the_initial_arrays() -> None:
     (victim,) = Teleportation(1, seed=3).plan(5, 4).active(1)
     app = quadratic_app(before_train=failing(victim, 1, error=Crash))
     x0 = to_vector(initial("float64"))
-    strategy = Teleportation(1, seed=3, peer_timeout=2.0)
+    strategy = Teleportation(1, seed=3)
     result = play(strategy, app, 5, 4, initial("float64"))
     assert {one.used for one in result.missing_models} == {"initial arrays"}
     final = expected_with_losses(result, x0, 4)

@@ -194,7 +194,6 @@ def test_a_node_that_comes_back_sends_a_whole_copy_first(rounds_per_message: int
         codec="choco:block-int8",
         rounds_per_message=rounds_per_message,
         fraction_evaluate=0.0,
-        peer_timeout=1.0,
     )
     app = {"before_train": before_train}
     result, calls = run(strategy, 4, rounds=9, grid={"max_workers": 4}, app=app)
@@ -325,7 +324,7 @@ def test_numbers_too_large_for_the_codec_are_named() -> None:
         return np.full_like(z, 3.4e38)
 
     app = {"update": update}
-    strategy = Gossip("ring", codec="fp16", fraction_evaluate=0.0, peer_timeout=1.0)
+    strategy = Gossip("ring", codec="fp16", fraction_evaluate=0.0)
     with pytest.raises(Exception, match=r"'w' has numbers above 3\.38e38.*Leave codec out"):
         run(strategy, 3, app=app)
 

@@ -238,7 +238,7 @@ def test_a_ring_of_eight_misses_only_the_node_that_failed() -> None:
             raise RuntimeError("the disk is full")
 
     app = quadratic_app(calls, before_train=before_train)
-    strategy = Gossip("ring", rounds_per_message=3, evaluate_every=8, peer_timeout=2.0)
+    strategy = Gossip("ring", rounds_per_message=3, evaluate_every=8)
     began = time.monotonic()
     result = play(strategy, app, 8, 8, initial("float64"), grid={"max_workers": 8})
     assert list(result.failures) == [3]
@@ -261,7 +261,7 @@ def test_rounds_done_before_a_failure_keep_their_metrics() -> None:
             raise RuntimeError("the disk is full")
 
     app = quadratic_app(before_train=before_train)
-    strategy = Gossip("ring", rounds_per_message=6, fraction_evaluate=0.0, peer_timeout=2.0)
+    strategy = Gossip("ring", rounds_per_message=6, fraction_evaluate=0.0)
     result = play(strategy, app, 3, 6, grid={"max_workers": 3})
     means = {t: m["loss"] for t, m in result.train_metrics_clientapp.items()}
     assert means == {1: 2.0, 2: 3.0, 3: 4.0, 4: 5.5, 5: 6.0, 6: 7.0}

@@ -19,7 +19,7 @@ from flwr_gossip.strategies import Gossip, GossipResult
 from flwr_gossip.strategies.nodes import messenger
 from flwr_gossip.strategies.nodes.joining import assemble
 from flwr_gossip.strategies.nodes.roster import Roster
-from support.apps import play, quadratic_app
+from support.apps import TIMEOUT_S, play, quadratic_app
 from support.message_fields import fields_of, set_fields
 
 SLOW, REPORTER, OTHER = 2, 0, 1
@@ -65,9 +65,9 @@ def run_with_report(
 
     def before_train(node: int, round: int) -> None:
         if (node, round) == (SLOW, 6):
-            looked_again.wait()  # until the report has been processed, or the run is over
+            assert looked_again.wait(TIMEOUT_S)  # until the report is processed, or the run is over
         if (node, round) == (OTHER, 6):
-            polled.wait()  # the others are waited for though node 2 is reported dead
+            assert polled.wait(TIMEOUT_S)  # the others are waited for though node 2 counts as dead
 
     app = quadratic_app(before_train=before_train)
     strategy = Gossip("alone", rounds_per_message=2, fraction_evaluate=0.0)

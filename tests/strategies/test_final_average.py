@@ -73,6 +73,7 @@ def test_the_server_gets_a_single_model() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_probes", "patient_fetches")
 def test_a_node_that_cannot_be_reached_does_not_keep_it_from_others() -> None:
     calls = Calls()
     strategy = Gossip("ring", peer_timeout=5.0, evaluate_every=ROUNDS)

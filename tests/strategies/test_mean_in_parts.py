@@ -139,6 +139,7 @@ def test_momentum_on_a_complete_graph(hosts, received) -> None:
 
 @pytest.mark.parametrize("topology", ["complete", "ring"])
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_dead_node_costs_the_holder_one_more_model(topology, hosts, received) -> None:
     def die(node: int, round: int) -> None:
         if (node, round) == (5, ROUNDS):

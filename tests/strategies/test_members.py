@@ -356,6 +356,7 @@ def test_a_resumed_run_keeps_its_newcomers_and_removals(dies_after, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("own_key", [False, True])
+@pytest.mark.usefixtures("running_clock", "patient_probes", "patient_fetches")
 def test_a_site_that_moves_between_two_segments_is_found(own_key):
     with ExitStack() as stack:
         grid = stack.enter_context(sites(3, {}, own_key))

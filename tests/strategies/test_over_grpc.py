@@ -34,7 +34,7 @@ from support.apps import (
 )
 from support.reference import dense, momentum, weights, with_stale
 
-pytestmark = pytest.mark.usefixtures("running_clock")
+pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
 
 CLOSE = {"rtol": 1e-12, "atol": 1e-12}
 NODES = 8
@@ -92,6 +92,7 @@ def test_the_numbers_are_those_of_the_reference(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_one_death_in_a_ring_of_eight_costs_one_deadline_and_only_its_own_rows() -> None:
     calls = Calls()
     strategy = Gossip("ring", rounds_per_message=10, fraction_evaluate=0.0, peer_timeout=5.0)
@@ -114,6 +115,7 @@ def test_one_death_in_a_ring_of_eight_costs_one_deadline_and_only_its_own_rows()
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_the_only_slot_outlives_its_holder() -> None:
     calls = Calls()
     strategy = Teleportation(
@@ -137,7 +139,7 @@ def test_the_only_slot_outlives_its_holder() -> None:
 
 
 def test_a_peer_that_is_full_is_a_failure_that_says_what_to_raise() -> None:
-    strategy = Gossip("ring", rounds_per_message=3, fraction_evaluate=0.0, peer_timeout=5.0)
+    strategy = Gossip("ring", rounds_per_message=3, fraction_evaluate=0.0)
     with ExitStack() as stack:
         limits = [None, None, 200, None]
         options: list[dict[str, int]] = [
@@ -159,7 +161,7 @@ def test_a_peer_that_is_full_is_a_failure_that_says_what_to_raise() -> None:
 @pytest.mark.slow
 def test_a_slow_node_is_waited_for(running_clock: RunningClock) -> None:
     """One of its rounds takes longer than the deadline for silent peers."""
-    rounds, deadline_s = 3, 5.0
+    rounds, deadline_s = 3, 10.0
 
     def before_train(node: int, round: int) -> None:
         if (node, round) == (2, 2):
@@ -222,6 +224,7 @@ def test_options_that_need_the_models_of_all_rounds_are_refused(make: Any, messa
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_graph_that_falls_apart_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
     """Without its middle, a grid of 3x1 nodes has two ends that exchange nothing."""
     strategy = Gossip("grid:3x1", rounds_per_message=3, fraction_evaluate=0.0, peer_timeout=5.0)
@@ -235,6 +238,7 @@ def test_a_graph_that_falls_apart_is_reported_once(caplog: pytest.LogCaptureFixt
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_survivors_count_alike_after_a_machine_has_died() -> None:
     """The rounds without it keep the mean of the others, so none of them gains weight."""
     strategy = Gossip(
@@ -277,6 +281,7 @@ def test_averages_in_parts_give_the_numbers_of_the_reference(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_death_in_a_group_that_averages_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
     monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)

@@ -40,6 +40,7 @@ from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.tools.report import page, read_all
 from running_clock import RunningClock
 from support.apps import (
+    TIMEOUT_S,
     Calls,
     by_flower,
     deployed,
@@ -116,6 +117,7 @@ def test_closed_sites_give_the_reference(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_site_that_starts_late_is_waited_for(
     relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch, running_clock: RunningClock
 ) -> None:
@@ -171,6 +173,7 @@ def test_a_restart_of_the_relay_costs_no_model(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("num_open", "overlap"), [(1, False), (0, True)])
+@pytest.mark.usefixtures("patient_fetches")
 def test_the_sites_pause_while_the_only_relay_is_away(
     relay: TappedRelay, start: Start, num_open: int, overlap: bool, monkeypatch: Any, caplog: Any
 ) -> None:
@@ -192,7 +195,8 @@ def test_the_sites_pause_while_the_only_relay_is_away(
     options = {"rounds_per_message": ROUNDS, "overlap": overlap}
     strategy = Gossip("complete", relay=relay.address, peer_timeout=5.0, **options)
     result = deployed(strategy, sites(start, num_open, 3), None, ROUNDS, before_train=stop)
-    starter.join()
+    starter.join(TIMEOUT_S)
+    assert not starter.is_alive()
     assert (result.missing_models, result.failures) == ([], {})
     assert caplog.text.count("no relay leads to it, and its side has no majority") >= 3
     unbroken = play(Gossip("complete", **options), quadratic_app(), 3, ROUNDS, initial("float64"))
@@ -247,7 +251,6 @@ def test_a_peer_that_restarts_registers_again(
     strategy = Gossip(
         "complete",
         relay=relay.address,
-        peer_timeout=5.0,
         evaluate_every=ROUNDS,
         rounds_per_message=ROUNDS,
     )
@@ -510,6 +513,7 @@ def test_one_of_three_sites_without_a_relay_is_only_named(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_direct_way_that_breaks_costs_no_model(relay: TappedRelay, start: Start) -> None:
     def cut(node: int, round: int) -> None:
         if (node, round) == (1, 3):

@@ -33,7 +33,7 @@ def tampered(change: Any, node: int = 1, strategy: Any = None) -> GossipResult:
                     change(reply.content)
             return replies
 
-    strategy = strategy or Gossip("ring", fraction_evaluate=0.0, peer_timeout=1.0)
+    strategy = strategy or Gossip("ring", fraction_evaluate=0.0)
     return play(strategy, quadratic_app(), NODES, ROUNDS, grid_type=Grid)
 
 

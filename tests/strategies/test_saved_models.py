@@ -134,6 +134,7 @@ def test_all_sites_save_the_bits_of_a_strategys_mean(tmp_path: Path, fraction_ev
     assert digests == dict.fromkeys(range(3), result.digest)
 
 
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_dead_node_does_not_keep_it_from_others(tmp_path: Path) -> None:
     def stop(hosts: Sequence[PeerHost], node: int, round: int) -> None:
         if (node, round) == (2, 4):
@@ -153,7 +154,7 @@ def test_a_node_that_comes_back_during_the_last_rounds_gets_it(tmp_path: Path) -
         if (node, round) == (2, 1):
             raise Crash("out of memory")
 
-    strategy = Gossip("ring", rounds_per_message=3, peer_timeout=5.0)
+    strategy = Gossip("ring", rounds_per_message=3)
     result = train_and_save(strategy, tmp_path, before_train=fail)
     assert result.plan is not None and 2 not in result.plan.active(ROUNDS)
     assert saved(tmp_path)[2][1].digest == result.digest

@@ -41,6 +41,7 @@ def test_peers_without_options_give_the_reference(start: Start) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_node_with_a_new_key_joins_again(start: Start, tmp_path: Path) -> None:
     hosts = [start(PeerHost(own_key=str(tmp_path / str(node)))) for node in range(3)]
 

@@ -78,6 +78,7 @@ def test_a_run_that_evaluates_means_probes_more_than_the_neighbours(hosts, every
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_by_default_the_run_goes_on_and_names_the_pairs(
     hosts: list[PeerHost], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -97,6 +98,7 @@ def test_by_default_the_run_goes_on_and_names_the_pairs(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_rehearsal_names_them_and_the_certificates_that_end(hosts: list[PeerHost]) -> None:
     strategy = Gossip("ring", peer_timeout=5.0, rehearsal=True)
     forecast = deployed(strategy, hosts, Calls(), ROUNDS).forecast
@@ -112,7 +114,7 @@ def test_a_rehearsal_names_them_and_the_certificates_that_end(hosts: list[PeerHo
 @pytest.mark.slow
 def test_it_can_be_refused_before_anything_is_trained(hosts: list[PeerHost]) -> None:
     calls = Calls()
-    strategy = Gossip("ring", peer_timeout=5.0, unreachable="refuse")
+    strategy = Gossip("ring", unreachable="refuse")
     with pytest.raises(PeerUnreachable, match="2 of 8 probed pairs") as error:
         deployed(strategy, hosts, calls, ROUNDS)
     assert hosts[1].address in str(error.value)
@@ -133,7 +135,7 @@ def test_forwarding_loses_nothing(hosts: list[PeerHost]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("impatient_clients")
+@pytest.mark.usefixtures("impatient_clients", "patient_fetches")
 def test_a_node_that_nobody_reaches_has_no_relay(caplog: pytest.LogCaptureFixture) -> None:
     nobody = f"127.0.0.1:{free_port()}"
     # No neighbour waits for that node. In a long segment it can fall behind, and miss their models.

@@ -106,7 +106,7 @@ def three_sites(closed: Collection[int]) -> Iterator[dict[str, Any]]:
         yield over_grpc([stack.enter_context(PeerHost(advertise=one)) for one in addresses])
 
 
-@pytest.mark.usefixtures("patient_probes", "running_clock")
+@pytest.mark.usefixtures("patient_probes", "running_clock", "patient_fetches")
 @pytest.mark.parametrize("options", [{}, {"unreachable": "forward"}])
 @pytest.mark.slow
 def test_a_run_without_any_exchange_is_an_error(options: dict[str, Any], tmp_path: Path) -> None:
@@ -121,7 +121,7 @@ def test_a_run_without_any_exchange_is_an_error(options: dict[str, Any], tmp_pat
     assert np.isnan(reading.distance) and not reading.has_one_model
 
 
-@pytest.mark.usefixtures("patient_probes", "running_clock")
+@pytest.mark.usefixtures("patient_probes", "running_clock", "patient_fetches")
 @pytest.mark.slow
 def test_the_log_the_result_and_the_report_name_a_closed_site(
     tmp_path: Path, caplog: pytest.LogCaptureFixture

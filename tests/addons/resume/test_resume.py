@@ -281,6 +281,7 @@ def test_an_older_run_that_is_still_alive_does_no_harm(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("idle_clock", "patient_fetches")
 def test_nodes_that_do_not_come_back_are_absent(tmp_path: Path) -> None:
     """The nodes have names. Only two of them and their peers are still running."""
     folder, stores = tmp_path / "run", [tmp_path / str(node) for node in range(3)]

@@ -253,6 +253,7 @@ def test_a_dropout_does_not_thin_the_noise(hosts, step, has_sent, members, count
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_site_that_is_gone_for_good_is_charged_for_all_that_it_was_asked(tmp_path):
     sites, death = Sites(), Death(3, 2, Purpose.UPDATE, Step.PARTS, False, with_peer=True)
     with tls_peers(NODES, tmp_path) as own, dying([death], own):

@@ -415,6 +415,7 @@ def test_dropped_replies_never_replace_those_that_are_lost(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", [True, False], ids=["uploaded", "earlier mean"])
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_peer_that_dies_with_a_model_of_the_strategy_costs_only_its_node(changes, monkeypatch):
     class Deciding(FedAvg):
         def aggregate_train(self, server_round, replies):
@@ -495,12 +496,13 @@ def test_a_client_that_crashes_costs_only_its_reply(fraction_evaluate, over_peer
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("idle_clock")
 def test_a_late_node_costs_only_its_reply():
     is_over = threading.Event()
 
     def hold(node, round):
         if (node, round) == (2, 2):
-            is_over.wait()
+            assert is_over.wait(200.0)
 
     class Noting(FedAvg):
         def aggregate_train(self, server_round, replies):

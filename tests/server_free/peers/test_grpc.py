@@ -183,6 +183,7 @@ def test_a_stopped_process_is_silent_and_its_neighbours_are_not(
             peer.kill()
 
 
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_port_where_nobody_listens_is_unreachable(
     own: PeerHost, open_link: Callable[..., PeerClient]
 ) -> None:
@@ -218,6 +219,7 @@ def test_a_dead_machine_that_is_known_costs_one_probe(
         assert time.monotonic() - began < 10  # a probe takes a second
 
 
+@pytest.mark.usefixtures("idle_clock")
 def test_a_connection_that_stalls_once_is_used_again(
     own: PeerHost,
     open_link: Callable[..., PeerClient],
@@ -276,6 +278,7 @@ def test_a_broken_transfer_is_retried_once(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("idle_clock")
 def test_a_transfer_may_take_longer_than_a_silence(
     host: PeerHost,
     own: PeerHost,
@@ -293,6 +296,7 @@ def test_a_transfer_may_take_longer_than_a_silence(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "numbers", "rate"), [(12, 60_000, 4.8e5), (1, 400_000, 1.8e5)])
+@pytest.mark.usefixtures("idle_clock")
 def test_a_slow_line_is_no_silence(host, own, publish, open_link, count, numbers, rate) -> None:
     """Parts queue up in one connection, and a socket's buffer hides that a line is slow."""
     model = {"w": np.random.default_rng(0).random(numbers)}
@@ -880,6 +884,7 @@ def test_nothing_is_left_behind() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_host_can_stop_while_fetches_wait(in_background: Callable[..., Any]) -> None:
     host = PeerHost().start()
     link = connect(host.local_address, member(1, host.address))

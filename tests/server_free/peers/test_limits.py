@@ -78,6 +78,7 @@ def is_closed(connection: socket.socket) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("idle_clock")
 def test_a_reader_that_accepts_no_data_is_cut_off(
     start: Callable[[], PeerHost], monkeypatch: pytest.MonkeyPatch, running_clock: RunningClock
 ) -> None:
@@ -222,6 +223,7 @@ def test_requests_beyond_the_limit_are_refused(
 
 @pytest.mark.parametrize("code", [grpc.StatusCode.CANCELLED, grpc.StatusCode.RESOURCE_EXHAUSTED])
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_an_overloaded_peer_is_not_taken_for_dead(
     start: Callable[[], PeerHost], monkeypatch: pytest.MonkeyPatch, code: grpc.StatusCode
 ) -> None:

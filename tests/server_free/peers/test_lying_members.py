@@ -60,6 +60,7 @@ def test_a_node_that_starts_late_is_waited_for_whatever_others_say(
 
 @pytest.mark.parametrize("start", ["says forever that it waits for other nodes"], indirect=True)
 @pytest.mark.slow
+@pytest.mark.usefixtures("idle_clock")
 def test_a_member_that_waits_forever_does_not_hold_up_its_readers_one_after_another(
     start: Start, in_background: Callable[..., Any]
 ) -> None:

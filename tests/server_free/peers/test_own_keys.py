@@ -97,6 +97,7 @@ def test_a_run_may_have_more_members_than_a_handshake_can_name(start: Start) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_channel_accepts_only_the_pinned_peer(start: Start) -> None:
     holder, reader, other = start(), start(), start()
     run = run_of(holder, reader, other)
@@ -120,6 +121,7 @@ def test_a_site_with_a_ca_accepts_no_self_made_certificate(start: Start, tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("idle_clock")
 def test_a_reader_waits_until_the_holder_has_the_list(
     start: Start, in_background: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -190,6 +190,7 @@ def test_a_fetch_may_come_before_the_holder_has_started(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("idle_clock")
 def test_a_holder_that_works_may_take_longer_than_silence_and_start(
     make_ring: Callable[..., Any],
     in_background: Callable[..., Any],
@@ -252,6 +253,7 @@ def test_many_fetches_wait_at_once(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("idle_clock")
 def test_the_time_in_which_a_holder_waits_for_others_is_not_counted_against_it(
     make_ring: Callable[..., Any], in_background: Callable[..., Any], running_clock: RunningClock
 ) -> None:
@@ -555,6 +557,7 @@ def test_a_reader_of_a_peer_is_not_missing_there(make_ring: Callable[..., Any]) 
     ("make_host", "num_hosts"), [("memory", 1), ("grpc", 1), ("grpc", 6)], indirect=["make_host"]
 )
 @pytest.mark.slow
+@pytest.mark.usefixtures("idle_clock")
 def test_only_the_readers_of_a_node_that_hangs_give_up(
     num_hosts: int, make_ring: Callable[..., Any], in_background: Callable[..., Any]
 ) -> None:
@@ -569,7 +572,7 @@ def test_only_the_readers_of_a_node_that_hangs_give_up(
         losses = []
         for round in range(1, 6):
             if (node, round) == (3, 3):
-                hung.wait()
+                assert hung.wait(200.0)
                 return losses
             time.sleep(0.02)
             ends = ((node - 1) % 6, (node + 1) % 6)
@@ -618,6 +621,7 @@ def test_a_link_knows_from_the_start_whom_the_server_has_lost(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_stopped_host_is_unreachable_and_the_link_can_be_closed(
     make_ring: Callable[..., Any],
 ) -> None:

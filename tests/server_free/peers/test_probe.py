@@ -93,7 +93,10 @@ def test_a_line_that_breaks_once_is_tried_again(stack: ExitStack) -> None:
 def test_all_that_can_be_wrong_with_an_address(
     stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("flwr_gossip.server_free.peers.client.node_peers.PROBE_S", 5.0)
+    def prober(context: RunContext, tls: Any, timeout_s: float, target: Any) -> probing.Prober:
+        return probing.Prober(context, tls, 5.0 if target.address == mute else timeout_s, target)
+
+    monkeypatch.setattr("flwr_gossip.server_free.peers.client.node_peers.Prober", prober)
     monkeypatch.setattr(probing, "DIAGNOSE_S", 1.0)
     closed = f"127.0.0.1:{free_port()}"
     mute = stack.enter_context(mute_socket())

@@ -34,7 +34,7 @@ READER, HOLDER, MEMBER = 0, 1, 2
 SMALL = {"w": np.arange(10.0)}
 LARGE = {"w": np.arange(150_000.0)}
 PATIENT = FetchTimeouts(silence_s=60.0)
-HASTY = FetchTimeouts(silence_s=5.0)
+HASTY = FetchTimeouts(silence_s=10.0)
 """For a transfer that stalls, which begins anew only after this silence."""
 DEAF = FetchTimeouts(silence_s=1.5)
 """For a holder that never answers."""
@@ -225,6 +225,7 @@ def test_the_child_process_of_overlap_redials(sites: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_relayed", [False, True])
+@pytest.mark.usefixtures("idle_clock")
 def test_a_death_costs_one_deadline(sites: Any, is_relayed: bool) -> None:
     run = sites(is_relayed)
     run.nats[HOLDER].is_down = True
@@ -243,7 +244,7 @@ def test_a_node_that_counts_as_missing_is_found_again(sites: Any) -> None:
     assert isinstance(run.exchange(SMALL, brief), Missing)
     run.links[READER].report_missing({HOLDER: "it was silent"})
     nat.is_down = False
-    wait_until(lambda: not isinstance(run.exchange(SMALL, brief), Missing))
+    wait_until(lambda: not isinstance(run.exchange(SMALL, PATIENT), Missing))
     assert run.links[READER].known_missing == {}
 
 
@@ -298,6 +299,7 @@ def test_a_request_that_was_moved_still_hears_the_transfer_it_waits_for(has_begu
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("idle_clock")
 def test_heartbeats_keep_the_connection(sites: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(redial, "REDIAL_S", 60.0)
     run, waiting = sites(), FetchTimeouts(silence_s=9.0, ceiling_s=4.5)

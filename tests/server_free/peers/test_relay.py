@@ -85,6 +85,7 @@ def test_a_reader_waits_for_a_relay_and_a_holder_that_start_later(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_dead_holder_is_missing_and_the_relay_says_why(three: Three) -> None:
     reader, _ = three.link(A), three.link(B)
     three.hosts[C].stop()
@@ -105,6 +106,7 @@ def test_a_relayed_node_is_not_reported_missing_to_others(three: Three) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("knows", ["relay", "holder"])
+@pytest.mark.usefixtures("patient_fetches")
 def test_nobody_relays_or_is_relayed_unless_the_run_says_so(three: Three, knows: str) -> None:
     reader = three.link(A)
     three.link(B, PAIR if knows == "relay" else ())

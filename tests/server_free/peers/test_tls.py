@@ -160,6 +160,7 @@ def test_the_network_side_speaks_tls_and_nothing_else(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["file", "folder"])
+@pytest.mark.usefixtures("patient_fetches")
 def test_without_a_ca_the_systems_cas_are_asked(
     place: str,
     office: Office,

@@ -149,6 +149,7 @@ def test_readers_time_real_uploads_and_a_resumed_run_keeps_speeds_and_momentum(t
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_node_that_reaches_no_model_does_not_wait_for_the_initial_one(monkeypatch):
     """Without leases, the others would wait with it for two minutes."""
     waits, initial_arrays = [], fallback.initial_arrays

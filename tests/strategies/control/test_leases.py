@@ -54,7 +54,7 @@ from support.apps import (
 )
 from support.reference import dense
 
-pytestmark = pytest.mark.usefixtures("running_clock")
+pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
 
 JOIN, LEASE, SEGMENT = "join request", "lease request", "segment"
 
@@ -422,7 +422,17 @@ def test_flower_carries_the_orders_of_a_node_that_cannot_be_called(caplog) -> No
 def test_a_client_ends_its_lease_when_the_server_falls_silent(monkeypatch) -> None:
     """The line breaks during a message, whose reply then goes through Flower. None runs twice."""
     app, asked = quadratic_app(), []
-    monkeypatch.setattr(terms.Terms, "silence_s", 1.5)
+    inboxes, cut_off = [], []
+    wait_for_call, silent_s = OrderInbox.wait_for_call, OrderInbox.silent_s.fget
+
+    def advanced(inbox: OrderInbox) -> float:
+        """Skip most of the silence, but only on the lines that were cut."""
+        return silent_s(inbox) + (terms.SILENCE_S - 1.5 if inbox in cut_off else 0.0)
+
+    monkeypatch.setattr(OrderInbox, "silent_s", property(advanced))
+    monkeypatch.setattr(
+        OrderInbox, "wait_for_call", lambda *a: inboxes.append(a[0]) or wait_for_call(*a)
+    )
     opened: list[lines.Lines] = []
     invite = lines.Lines.invite
     monkeypatch.setattr(lines.Lines, "invite", lambda *a: opened.append(a[0]) or invite(*a))
@@ -431,6 +441,7 @@ def test_a_client_ends_its_lease_when_the_server_falls_silent(monkeypatch) -> No
     def cut(msg: Message, ctxt: Context) -> Message:
         asked.append(msg.content["config"]["number"])
         opened[0]._loop.suspend()  # until the next invitation
+        cut_off.extend(inboxes)
         return Message(msg.content, reply_to=msg)
 
     def ask() -> None:
@@ -576,9 +587,11 @@ def test_messages_to_a_supernode_that_goes_offline_get_an_error() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_a_node_returns_although_flower_has_lost_the_message_of_its_lease(monkeypatch) -> None:
+    longest_wait_s, start_s = terms.Terms.longest_wait_s, runtime.START_S
     monkeypatch.setattr(terms.Terms, "longest_wait_s", 0.1)
-    monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment.START_S", 0.1)
+    monkeypatch.setattr(runtime, "START_S", 0.1)
     monkeypatch.setattr("flwr_gossip.strategies.nodes.messenger._GRACE_S", 0.1)
 
     class Lossy(Flower):
@@ -596,6 +609,9 @@ def test_a_node_returns_although_flower_has_lost_the_message_of_its_lease(monkey
             return ids
 
     def is_back(round: int, result: GossipResult) -> bool:
+        if result.failures:  # the short limits were for the lost message, not for the return
+            monkeypatch.setattr(terms.Terms, "longest_wait_s", longest_wait_s)
+            monkeypatch.setattr(runtime, "START_S", start_s)
         return grid.carried[1][LEASE] > 0
 
     with deployment(quadratic_app(), kind=Lossy) as grid:
@@ -606,6 +622,7 @@ def test_a_node_returns_although_flower_has_lost_the_message_of_its_lease(monkey
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
 def test_new_leases_do_not_wait_for_a_machine_that_has_died(monkeypatch, caplog) -> None:
     """Flower has not noticed it yet, so the node is online and never replies."""
     monkeypatch.setattr("flwr_gossip.strategies.control.leases._LOOK_S", 0.05)
@@ -650,6 +667,7 @@ def test_a_simulation_has_no_leases() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("idle_clock")
 def test_two_runs_that_hold_one_site_each_take_turns(monkeypatch, caplog) -> None:
     monkeypatch.setattr(gate, "PATIENCE_S", 0.2)
     supernodes = [threading.Lock(), threading.Lock()]
@@ -689,7 +707,7 @@ def test_a_second_run_gets_its_turn_between_the_leases_of_the_first() -> None:
     class Shared(Flower):
         def call(self, message: Message) -> Message:
             node = self.ids.index(message.metadata.dst_node_id)
-            return supernodes[node].submit(super().call, message).result()
+            return supernodes[node].submit(super().call, message).result(TIMEOUT_S)
 
     def is_second_done(round: int, result: GossipResult) -> bool:
         if round == 1:
@@ -861,7 +879,7 @@ def test_known_nodes_whose_app_lacks_the_mod_get_the_usual_error() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("supernodes")
+@pytest.mark.usefixtures("supernodes", "idle_clock")
 def test_a_known_node_is_released_while_another_one_is_busy(monkeypatch) -> None:
     """The other run that holds that one may be waiting for this one."""
     monkeypatch.setattr(control, "AHEAD_S", 0.2)

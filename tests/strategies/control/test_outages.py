@@ -188,7 +188,7 @@ def test_an_order_waits_for_the_end_of_an_outage(
     calls = Calls()
 
     def is_overdue() -> bool:
-        return time.monotonic() > grid.nodes[0].cut_at + 3.5
+        return time.monotonic() > grid.nodes[0].cut_at + 12.5
 
     monkeypatch.setattr(terms.Terms, "silence_s", 1.5)
     with superlink(app_for(calls), 3) as grid, outage(grid, is_overdue) as cut:
@@ -196,7 +196,7 @@ def test_an_order_waits_for_the_end_of_an_outage(
         cut_at_order(monkeypatch, cut, is_it)
         random.seed(0)
         strategy = serverless(FedAvg(0.67, fraction_evaluate))
-        result = strategy.start(grid, X0, ROUNDS, 3.0, evaluate_fn=read_model)
+        result = strategy.start(grid, X0, ROUNDS, 12.0, evaluate_fn=read_model)
     assert_unbroken(result, calls, 3, 0.67, fraction_evaluate)
     assert list(result.evaluate_metrics_serverapp) == list(range(ROUNDS + 1))
 

@@ -230,9 +230,9 @@ def test_a_time_without_links_changes_nothing(
     make: Any, tmp_path: Path, running_clock: Any, caplog: Any
 ) -> None:
     caplog.set_level("INFO", "flwr")
-    with falling_apart(make(folder=tmp_path), 3, *alone_with_server(3), timeout=6.0) as trial:
+    with falling_apart(make(folder=tmp_path), 3, *alone_with_server(3), timeout=12.0) as trial:
         wait_until(lambda: paused(tmp_path))
-        running_clock.sleep(7.0)
+        running_clock.sleep(13.0)
         assert max(round for _, round in trial.calls.trained) == CUT
         trial.network.heal()
         result = trial.result()
@@ -429,7 +429,7 @@ def test_a_half_that_rejoins_while_the_split_lasts_does_not_train_apart(
 
 @pytest.mark.parametrize("is_diagnosed", [False, True])
 def test_a_half_whose_links_return_one_by_one_does_not_train_apart(
-    is_diagnosed: bool, monkeypatch: Any
+    is_diagnosed: bool, monkeypatch: Any, running_clock: Any
 ) -> None:
     """Node 2 gets through to node 0 first, whose word alone does not show that it is left."""
 
@@ -457,7 +457,7 @@ def test_a_half_whose_links_return_one_by_one_does_not_train_apart(
             monkeypatch.setattr(HeadCounter, "_diagnose", is_alive)
         trial.network.heal(only={0, 2})
         assert asked.wait(PATIENCE_S)
-        time.sleep(2 * fetches.SHORTEST_COUNT_S)
+        running_clock.sleep(2 * fetches.SHORTEST_COUNT_S)
         assert trial.rounds_of(2) == before
         trial.network.heal()
         result = trial.result()

@@ -26,7 +26,7 @@ from support.apps import (
 )
 from support.reference import dense
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes", "running_clock")]
 
 ROUNDS, CRASH = 6, 3
 PATIENCE_S = 100.0

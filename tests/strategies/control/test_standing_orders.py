@@ -389,6 +389,7 @@ def test_an_error_in_on_round_ends_the_training(shortened: Event) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("carrier", [nullcontext, by_flower], ids=["leases", "Flower"])
+@pytest.mark.usefixtures("idle_clock")
 def test_the_timeout_counts_for_a_round(carrier: Any) -> None:
     def slow_down(node: int, round: int) -> None:
         until = time.monotonic() + (1.5 if round > 2 else 0.0)
@@ -401,6 +402,7 @@ def test_the_timeout_counts_for_a_round(carrier: Any) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("idle_clock")
 def test_a_node_that_was_late_once_is_waited_for_again(shortened: Event, monkeypatch: Any) -> None:
     has_caught_up = Event()
 
