@@ -147,6 +147,7 @@ def test_the_report_names_a_site_that_was_left_out(tmp_path, monkeypatch):
     with peers(2) as hosts:
         play(strategy, quadratic_app(), 2, 1, grid=over_grpc(hosts))
     assert read_run(tmp_path / "run").config.missing_sites == ("oslo",)
+    make_report([tmp_path / "run"])
     page = (tmp_path / "run" / "report.html").read_text()
     assert "left out: oslo." in page and "oslo not ready" in page
 
