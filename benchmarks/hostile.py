@@ -2,7 +2,8 @@
 
 Seven nodes train in this process, each with a client thread and a gRPC peer on loopback.
 
-- *member*: from round 3 on, the peer of one node misbehaves towards the others.
+- *member*: from round 3 on, the peer of one node misbehaves towards the others. Or it passes on a
+  false initial model, after which no model at all may be missing.
 - *stranger*: another process attacks the port of one peer during the whole run, without a key. This
   peer has its own process too, whose memory is measured.
 - *middleman*: sits between the ServerApp and a peer in plain text, and forges, replays or withholds
@@ -42,6 +43,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
+from unittest.mock import AsyncMock, patch
 
 import grpc
 import numpy as np
@@ -54,7 +56,7 @@ from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
 from support.apps import Calls, initial, local_update, play, quadratic_app, to_vector
 from support.attacks import strangers
-from support.attacks.members import BEHAVIOURS, HostilePeer
+from support.attacks.members import BEHAVIOURS, HostilePeer, false_part
 from support.attacks.orders import MIDDLEMEN, problems_with
 from support.attacks.strangers import STRANGERS
 from support.fuzz_peer import Peer, challenge_of, good_request, publish_good, running_peer, throw
@@ -67,6 +69,7 @@ CLOSE = {"rtol": 1e-12, "atol": 1e-12}
 PEER_TIMEOUT_S, LIMIT_S, STOP_S = 2.0, 60.0, 60.0
 CEILINGS = 12.0
 """The ``timeout`` of a run, in units of ``peer_timeout``."""
+FALSE_INITIAL = "passes on a false initial model"
 UNSOLVED = {
     "opens 5,000 connections that are valid",
     "accepts no answer",
@@ -116,6 +119,19 @@ def run(
         peer_timeout=peer_timeout_s,
     )
     timeout_s = CEILINGS * peer_timeout_s
+    if behaviour == FALSE_INITIAL:
+        before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        node = made.plan(NODES, ROUNDS).active(1)[0]
+        lie = AsyncMock(side_effect=false_part)
+        with (
+            patch("flwr_gossip.strategies.planning.initial_model.MIN_PASSED_BYTES", 0),
+            HostilePeer(lie, first=None) as peer,
+        ):
+            seconds, problems = train(made, timeout_s, node, peer.local_address, limit_s)
+        if not lie.called:
+            problems += ("nobody asked it for the initial model",)
+        grown = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
+        return Outcome(seconds, grown << 10, problems)
     if behaviour in BEHAVIOURS:
         before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         with HostilePeer(BEHAVIOURS[behaviour]) as peer:
@@ -255,7 +271,8 @@ def main() -> None:
     console = Console(width=None if sys.stdout.isatty() else 110)
     table = Table("who", "behaviour", "correct", "median, s", "longest, s", "memory, MB")
     failed = False
-    rows = [("member", name) for name in BEHAVIOURS] + [("stranger", name) for name in STRANGERS]
+    rows = [("member", name) for name in (*BEHAVIOURS, FALSE_INITIAL)]
+    rows += [("stranger", name) for name in STRANGERS]
     rows += [("middleman", name) for name in MIDDLEMEN]
     for who, name in [row for row in rows if options.only in " ".join(row)]:
         outcomes = []

@@ -291,6 +291,20 @@ class EvaluationRequest(Request, frozen=True, kw_only=True):
         return self.round
 
 
+class InitialRequest(Request, frozen=True, kw_only=True):
+    """Asks a client to get parts of the initial model; see :mod:`.arrays.broadcast`.
+
+    ``sources`` is part -> the node that has it. A part from the server is in the message, under its
+    number. ``digests`` has the ``content_digest`` of each part of the model.
+    """
+
+    KIND: ClassVar[str] = "initial"
+    last: ClassVar[int] = 0  # the round of the initial model
+
+    sources: dict[int, int]
+    digests: list[str]
+
+
 WorkRequest = SegmentRequest | EvaluationRequest
 
 

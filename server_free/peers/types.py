@@ -43,6 +43,9 @@ class Kind(StrEnum):
     """The weights from which a training began, or a part of them, for the readers of an update."""
     PART = "part"
     """A part of the node's half-step model; the slot names the part."""
+    INITIAL_PART = "initial-part"
+    """A part of the initial model that the node passes on, with round 0. It stays until the next
+    segment begins, and is never written to a store."""
     AVERAGE = "average"
     """The average of one part over some or all models, from which the round starts."""
     NEXT_STEP = "next-step"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hostile import STRATEGIES, run
+from hostile import FALSE_INITIAL, STRATEGIES, run
 from support.attacks.members import BEHAVIOURS
 from support.attacks.orders import MIDDLEMEN
 from support.attacks.strangers import STRANGERS
@@ -40,6 +40,11 @@ def test_only_the_models_of_the_hostile_member_are_missing(behaviour: str) -> No
     seed = sorted(BEHAVIOURS).index(behaviour)
     strategy = list(STRATEGIES)[seed % len(STRATEGIES)]
     assert run(behaviour, strategy, seed, PEER_TIMEOUT_S).problems == ()
+
+
+@pytest.mark.slow
+def test_no_node_trains_a_false_initial_model() -> None:
+    assert run(FALSE_INITIAL, "Teleportation, k = 4", 0, PEER_TIMEOUT_S).problems == ()
 
 
 @pytest.mark.usefixtures("patient_probes")

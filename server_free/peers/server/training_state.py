@@ -44,7 +44,7 @@ AFTER_PAUSE_S = 120.0
 
 _OF_ONE_RUN = (Kind.FINAL, Kind.MASKED)
 
-_REPLACED = (Kind.ACCOUNT, Kind.STATE, Kind.UPDATE)
+_REPLACED = (Kind.ACCOUNT, Kind.STATE, Kind.UPDATE, Kind.INITIAL_PART)
 """The kinds that a client publishes again and again under the same ids."""
 
 
@@ -256,6 +256,7 @@ class TrainingState:
         self.segment_no += 1
         self.recent = [*self.recent, segment][-KEPT_SEGMENTS:]
         self.missing.begin_segment(self.recent)
+        self.drop(lambda id: id.kind == Kind.INITIAL_PART)
         # Readers of segments before the last two have moved on or are dead. Without this, a dead
         # reader that nobody has reported would keep models here forever.
         for held in self._all():

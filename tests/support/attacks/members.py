@@ -18,9 +18,9 @@ from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.server import host
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.network_service import NetworkService
-from flwr_gossip.server_free.peers.types import INITIAL
+from flwr_gossip.server_free.peers.types import INITIAL, Kind, ModelId
 
-__all__ = ["BEHAVIOURS", "HostilePeer", "any_behaviour"]
+__all__ = ["BEHAVIOURS", "HostilePeer", "any_behaviour", "false_part"]
 
 NUM_NODES = 1000
 LONG = "x" * 4_000_000
@@ -82,10 +82,10 @@ class Attack:
 class HostilePeer(PeerHost):
     """A peer that serves its own client correctly, and other nodes by ``behaviour``.
 
-    It starts with the models of round ``first``.
+    It starts with the models of round ``first``. With None, it attacks only the initial model.
     """
 
-    def __init__(self, behaviour: Behaviour, first: int = 3, **options: Any) -> None:
+    def __init__(self, behaviour: Behaviour, first: int | None = 3, **options: Any) -> None:
         super().__init__(**options)
         self._behaviour, self._first = behaviour, first
 
@@ -100,20 +100,35 @@ async def any_behaviour(attack: Attack) -> None:
     await random.choice(list(BEHAVIOURS.values()))(attack)
 
 
+async def false_part(attack: Attack) -> None:
+    """Send a valid part of the initial model, with other values."""
+    await attack.send_model(attack.changed(lambda a: {n: x + 1 for n, x in a.items()}))
+
+
 class _HostileService(NetworkService):
-    def __init__(self, behaviour: Behaviour, first: int, *fields: Any, **options: Any) -> None:
+    def __init__(
+        self, behaviour: Behaviour, first: int | None, *fields: Any, **options: Any
+    ) -> None:
         super().__init__(*fields, **options)
         self._behaviour, self._first = behaviour, first
 
+    def _is_honest(self, request: pb.FetchRequest) -> bool:
+        if self._first is None:
+            return request.id.kind != Kind.INITIAL_PART
+        return request.id.round < self._first
+
     async def Fetch(self, request: pb.FetchRequest, context: grpc.aio.ServicerContext) -> None:
-        if request.id.round < self._first:
+        if self._is_honest(request):
             await super().Fetch(request, context)
             return
-        answer: Any = self.mailbox.peek(request.training, INITIAL, request.requester)
+        id = INITIAL
+        if request.id.kind == Kind.INITIAL_PART:
+            id = ModelId(0, request.id.slot, request.id.node, Kind.INITIAL_PART)
+        answer: Any = self.mailbox.peek(request.training, id, request.requester)
         await self._behaviour(Attack(answer.model.encoded(), context))
 
     async def Ask(self, request: pb.FetchRequest, context: grpc.aio.ServicerContext) -> bytes:
-        if request.id.round < self._first:
+        if self._is_honest(request):
             return await super().Ask(request, context)
         await context.abort(grpc.StatusCode.INTERNAL, LONG[:4000])
         raise AssertionError

@@ -13,7 +13,7 @@ from flwr.app import MessageType
 
 from ....server_free.errors import ModError
 from ....server_free.peers.types import PeerInfo
-from ....server_free.requests import RunSetup, SegmentRequest, WorkRequest
+from ....server_free.requests import Request, RunSetup, SegmentRequest
 from ....server_free.schedules import SMALLEST_GROUP
 from ....server_free.sections.secure_sums import MIN_GROUP_KEY, Secure
 from ....server_free.support.logs import brief
@@ -48,7 +48,7 @@ def check_plain_message(message_type: str, node_config: Mapping[str, object]) ->
     raise ModError(f"{_insists(minimum)}, and answers no plain {brief(kind)!r} message. {advice}")
 
 
-def check_order(request: WorkRequest, node_config: Mapping[str, object]) -> None:
+def check_order(request: Request, node_config: Mapping[str, object]) -> None:
     """Raise ``ModError`` if an order would show what its options or the site want hidden."""
     run = request.run
     minimum, secure = min_group(node_config), run.options.secure
@@ -82,7 +82,7 @@ def identities(run: RunSetup) -> tuple[str, ...]:
     return run.nodes.members.certificates or run.nodes.addresses
 
 
-def _bypasses_sums(request: WorkRequest, secure: Secure) -> bool:
+def _bypasses_sums(request: Request, secure: Secure) -> bool:
     run = request.run
     # With other shapes, a node would keep its first reply, or get a model that no other one checks.
     if run.plan.algorithm.overlaps or run.layout.follows_shapes or run.layout.has_stand_ins:

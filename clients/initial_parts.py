@@ -1,0 +1,67 @@
+"""A node's step in passing the initial model on; see :mod:`..server_free.arrays.broadcast`."""
+
+from __future__ import annotations
+
+from flwr.app import Context, RecordDict
+
+from ..server_free.arrays import broadcast, parts
+from ..server_free.arrays.models import Model, content_digest, signature
+from ..server_free.flower_internals import from_record
+from ..server_free.peers.client.connect import PeerClient, connect
+from ..server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, ModelId
+from ..server_free.reports import Report, TrafficFacts
+from ..server_free.requests import InitialRequest
+from .session import context_of, own_peer
+
+
+def take_parts(request: InitialRequest, content: RecordDict, ctxt: Context) -> Report:
+    """Give the own peer the parts of a request, or the initial model if they are all its parts."""
+    with connect(own_peer(request, ctxt), context_of(request)) as link:
+        failure = _take(request, content, link)
+        traffic = TrafficFacts(
+            bytes_fetched=link.traffic.bytes_fetched, bytes_relayed=link.traffic.bytes_relayed
+        )
+    return Report(failure=failure, traffic=traffic)
+
+
+def _take(request: InitialRequest, content: RecordDict, link: PeerClient) -> str:
+    """Get, check and publish the parts; return why that has failed, or ""."""
+    run, sources = request.run, request.sources
+    all_parts = broadcast.cut(run.signature, len(request.digests))
+    model = parts.empty(run.signature)
+    # The sources have their parts already, so one that asks for patience gets little.
+    wait_s = run.options.silence_s
+    wants = [
+        ModelId(0, place, source, Kind.INITIAL_PART)
+        for place, source in sources.items()
+        if source != broadcast.FROM_SERVER
+    ]
+    fetched = link.fetch_each(wants, FetchTimeouts(wait_s, wait_s, wait_s, run.options.ceiling_s))
+    failure = ""
+    for place, source in sources.items():
+        if source == broadcast.FROM_SERVER:
+            all_parts[place].write(from_record(content.array_records.pop(str(place))), model)
+            continue
+        arrays = next(fetched)
+        if isinstance(arrays, Missing):
+            failure = arrays.reason
+        elif not _write_checked(arrays, all_parts[place], request.digests[place], model):
+            failure = f"node {source} has passed on other arrays than the ServerApp's"
+    next(fetched, None)  # ends the fetch
+    if failure:
+        return failure
+    if len(sources) == len(all_parts):
+        link.publish(INITIAL, model, ())
+    else:
+        for place in sources:
+            id = ModelId(0, place, request.node, Kind.INITIAL_PART)
+            link.publish(id, all_parts[place].of(model), ())
+    return ""
+
+
+def _write_checked(arrays: Model, part: parts.Part, digest: str, model: Model) -> bool:
+    """Copy a part into the model, and return whether the model then has the right bits there."""
+    if signature(arrays) != part.signature():
+        return False
+    part.write(arrays, model)
+    return content_digest(part.of(model)) == digest

@@ -1,0 +1,173 @@
+"""The nodes pass the initial model on, and the server steps in if that fails."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+
+import numpy as np
+import pytest
+from flwr.app import Message, MetricRecord, RecordDict
+from flwr.serverapp.strategy import FedAvg
+
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.arrays import broadcast
+from flwr_gossip.server_free.arrays.models import content_digest
+from flwr_gossip.server_free.errors import PeerUnreachable
+from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.messages import RECORD, SERVER, read
+from flwr_gossip.server_free.peers.types import Kind
+from flwr_gossip.server_free.requests import InitialRequest
+from flwr_gossip.server_free.simulation import Network
+from flwr_gossip.strategies import Gossip, Teleportation
+from support.apps import Crash, CrashingApp, over_grpc, peers, play
+from support.attacks.members import BEHAVIOURS, HostilePeer, false_part
+
+MODEL = {
+    "w": np.asfortranarray(np.random.default_rng(0).normal(size=(400, 501)).astype("float32")),
+    "frozen": np.array([-0.0, 1e-7, 3], "float16"),
+    "scale": np.array(0.1),
+    "steps": np.array(2**60 + 1),
+    "mask": np.array([True, False]),
+    "empty": np.zeros((0, 2), "float32"),
+}
+SIZE = MODEL["w"].nbytes
+
+
+def run(strategy, nodes, grid, on_step=lambda request: None, rounds=2):
+    """Return the result, and the nodes that have trained the very bits of the initial model."""
+    app, exact = CrashingApp(mods=[gossip_mod]), set()
+
+    def on_message(message):
+        values = dict(message.content.get(RECORD, {}))
+        if values.get("kind") == InitialRequest.KIND:
+            on_step(read(InitialRequest, values, SERVER))
+
+    @app.train()
+    def train(message, context):
+        node, model = context.node_config["partition-id"], from_record(message.content["arrays"])
+        if content_digest(model) == content_digest(MODEL):
+            exact.add(node)
+        arrays = to_record({**model, "w": model["w"] + 1 + node})
+        content = {"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}
+        return Message(RecordDict(content), reply_to=message)
+
+    app.on_message = on_message
+    return play(strategy, app, nodes, rounds, to_record(MODEL), grid=grid), exact
+
+
+def uploads(result):
+    """Return the models that have passed the server, without the final one."""
+    return pytest.approx(result.traffic.bytes_through_server / SIZE - 1, abs=0.2)
+
+
+@pytest.mark.parametrize("num_nodes", [3, 16, 17, 32, 300])
+def test_each_node_gets_each_part_once_from_a_node_of_the_step_before(num_nodes) -> None:
+    nodes, count = range(5, 5 + num_nodes), broadcast.num_parts(num_nodes)
+    before, received = {broadcast.FROM_SERVER: range(count)}, Counter()
+    steps = broadcast.steps(nodes)
+    for step in steps:
+        for node, sources in step.items():
+            assert (len(sources) == count) == (step is steps[-1])
+            for part, source in sources.items():
+                assert part in before[source]
+                received[node, part] += source != node
+        before = step
+    assert received == {(node, part): 1 for node in nodes for part in range(count)}
+
+
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        lambda: Gossip(private=["scale"]),
+        pytest.param(
+            lambda: Teleportation(3, strategy=FedAvg(fraction_evaluate=0), average_every=2),
+            marks=pytest.mark.slow,
+        ),
+    ],
+)
+def test_the_server_uploads_one_model(strategy) -> None:
+    asked = []
+    with peers(4) as hosts:
+        real, exact = run(strategy(), 4, over_grpc(hosts), asked.append)
+        held = [id for node in exact for id in hosts[node].mailbox.held(asked[0].run.training)]
+    assert exact == set(real.plan.active(1))
+    assert held
+    assert all(id.kind != Kind.INITIAL_PART for id in held)
+    simulated, _ = run(strategy(), 4, {})
+    assert uploads(real) == 1
+    assert uploads(simulated) == 1
+    between = real.traffic.bytes_between_clients
+    assert simulated.traffic.bytes_between_clients == pytest.approx(between, rel=0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "behaviour",
+    [false_part, BEHAVIOURS["sends a model with other names"], BEHAVIOURS["sends an empty frame"]],
+)
+def test_the_server_sends_the_model_to_the_readers_of_a_liar(behaviour, caplog) -> None:
+    with HostilePeer(behaviour, first=None) as liar, peers(2) as hosts:
+        result, exact = run(Gossip(), 3, over_grpc([liar, *hosts]))
+    assert exact == {0, 1, 2}
+    assert not (result.failures or result.missing_models)
+    assert uploads(result) == 3
+    assert "so the server sends it: node 0" in caplog.text
+
+
+@pytest.mark.slow
+def test_the_server_stands_in_for_a_first_node_that_fails() -> None:
+    def fail(request):
+        if request.node == 0:
+            raise MemoryError
+
+    with peers(4) as hosts:
+        result, exact = run(Gossip(), 4, over_grpc(hosts), fail)
+    assert exact == {0, 1, 2, 3}
+    assert uploads(result) == 1 + 3 / 4 + 1
+
+
+@pytest.mark.slow
+def test_the_others_get_it_if_a_site_dies_with_its_part() -> None:
+    stopped = threading.Event()
+
+    def die(request):
+        if len(request.sources) == 1:
+            return
+        if request.node == 0:
+            hosts[0].stop()
+            stopped.set()
+            raise Crash
+        assert stopped.wait(120)
+
+    with peers(4) as hosts:
+        result, exact = run(Gossip(), 4, over_grpc(hosts), die)
+    assert exact == {1, 2, 3}
+    assert result.failures.keys() == {0}
+
+
+@pytest.mark.slow
+def test_a_run_that_exchanges_only_the_initial_model_fails() -> None:
+    refuse = BEHAVIOURS["refuses with a status text of 4 kB"]
+    with (
+        HostilePeer(refuse, 1) as first,
+        HostilePeer(refuse, 1) as second,
+        HostilePeer(refuse, 1) as third,
+        pytest.raises(PeerUnreachable, match="got none from"),
+    ):
+        run(Gossip(), 3, over_grpc([first, second, third]))
+
+
+@pytest.mark.slow
+def test_32_sites_have_it_after_two_transfers_unless_there_is_a_relay() -> None:
+    def timed(relay):
+        lines = {"upload_bytes_per_s": SIZE, "download_bytes_per_s": SIZE, "latency_s": 0.0}
+        network = Network(**lines, server_bytes_per_s=SIZE, relay_bytes_per_s=relay)
+        return run(Gossip(), 32, {"network": network}, rounds=1)[0]
+
+    direct, relayed = timed(None), timed(1e15)
+    assert uploads(direct) == 1
+    assert uploads(relayed) == 32
+    assert relayed.simulated_seconds - direct.simulated_seconds == pytest.approx(32 - 2, abs=0.4)
+    passed = direct.traffic.bytes_between_clients - relayed.traffic.bytes_between_clients
+    assert passed / SIZE == pytest.approx(31, abs=0.2)
