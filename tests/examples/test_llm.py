@@ -43,7 +43,8 @@ def test_only_adapters_travel_and_the_result_loads_with_from_pretrained() -> Non
     assert together < alone < before
     sent_alone, sent = map(float, re.findall(r"best node [\d.]+, ([\d.]+) MB", output))
     # Each node fetches from two neighbours in two rounds, and two copies for the final average.
-    assert sent_alone < sent <= (2 * 2 + 2) * 4 * MATRICES_B_MB
+    # The nodes also pass three copies of the initial model on.
+    assert sent_alone < sent <= ((2 * 2 + 2) * 4 + 3) * MATRICES_B_MB
 
     model = AutoModelForCausalLM.from_pretrained("final_model")
     blocks = runpy.run_path(str(APP / "lora" / "task.py"))["load_common_test_data"](MODEL)

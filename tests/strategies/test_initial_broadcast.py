@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
+from contextlib import ExitStack
 
 import numpy as np
 import pytest
@@ -16,6 +17,8 @@ from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.errors import PeerUnreachable
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.messages import RECORD, SERVER, read
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.requests import InitialRequest
 from flwr_gossip.server_free.simulation import Network
@@ -128,6 +131,7 @@ def test_the_server_stands_in_for_a_first_node_that_fails() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("running_clock", "impatient_clients")
 def test_the_others_get_it_if_a_site_dies_with_its_part() -> None:
     stopped = threading.Event()
 
@@ -141,9 +145,23 @@ def test_the_others_get_it_if_a_site_dies_with_its_part() -> None:
         assert stopped.wait(120)
 
     with peers(4) as hosts:
-        result, exact = run(Gossip(), 4, over_grpc(hosts), die)
+        result, exact = run(Gossip(peer_timeout=2), 4, over_grpc(hosts), die)
     assert exact == {1, 2, 3}
     assert result.failures.keys() == {0}
+
+
+@pytest.mark.slow
+def test_a_resumed_run_passes_it_on_again_and_no_part_is_stored(tmp_path) -> None:
+    def on_stores(strategy, rounds):
+        with ExitStack() as stack:
+            hosts = [stack.enter_context(PeerHost(store=Store(tmp_path / name))) for name in "abc"]
+            return run(strategy, 3, over_grpc(hosts), rounds=rounds)[0]
+
+    on_stores(Gossip("complete", checkpoint=tmp_path / "saved"), 1)
+    resumed = on_stores(Gossip("complete", resume=tmp_path / "saved"), 2)
+    np.testing.assert_allclose(from_record(resumed.arrays)["w"], MODEL["w"] + 4, atol=1e-5)
+    assert uploads(resumed) == 3  # with the final model of the first run
+    assert not list(tmp_path.rglob(f"*{Kind.INITIAL_PART}*"))
 
 
 @pytest.mark.slow
