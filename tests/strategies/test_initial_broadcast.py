@@ -39,12 +39,18 @@ SIZE = MODEL["w"].nbytes
 
 def run(strategy, nodes, grid, on_step=lambda request: None, rounds=2):
     """Return the result, and the nodes that have trained the very bits of the initial model."""
-    app, exact = CrashingApp(mods=[gossip_mod]), set()
+    app, exact, dead = CrashingApp(mods=[gossip_mod]), set(), set()
 
     def on_message(message):
         values = dict(message.content.get(RECORD, {}))
         if values.get("kind") == InitialRequest.KIND:
-            on_step(read(InitialRequest, values, SERVER))
+            try:
+                on_step(read(InitialRequest, values, SERVER))
+            except Crash:
+                dead.add(message.metadata.dst_node_id)
+                raise
+        if message.metadata.dst_node_id in dead:
+            raise ConnectionError("its machine is off")
 
     @app.train()
     def train(message, context):
@@ -131,7 +137,7 @@ def test_the_server_stands_in_for_a_first_node_that_fails() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("running_clock", "impatient_clients")
+@pytest.mark.usefixtures("running_clock")
 def test_the_others_get_it_if_a_site_dies_with_its_part() -> None:
     stopped = threading.Event()
 
