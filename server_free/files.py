@@ -135,7 +135,13 @@ def write_whole(
         with suppress(OSError):
             beside.unlink()
         raise
-    if durable and hasattr(os, "O_DIRECTORY"):  # the new name too; Windows cannot open folders
+    if durable:
+        sync_name(path)
+
+
+def sync_name(path: Path) -> None:
+    """Make the new name of a file survive a power failure."""
+    if hasattr(os, "O_DIRECTORY"):  # Windows cannot open folders
         folder = os.open(path.parent, os.O_RDONLY)
         try:
             os.fsync(folder)

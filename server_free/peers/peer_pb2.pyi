@@ -479,12 +479,14 @@ class Publications(_message.Message):
     def __init__(self, headers: _Optional[_Iterable[_Union[PublishHeader, _Mapping]]] = ..., checksums: _Optional[_Iterable[_Union[Checksums, _Mapping]]] = ..., open_files: _Optional[_Iterable[str]] = ..., begin: _Optional[_Union[BeginRequest, _Mapping]] = ...) -> None: ...
 
 class PublishReply(_message.Message):
-    __slots__ = ("paths", "begun")
+    __slots__ = ("paths", "begun", "offsets")
     PATHS_FIELD_NUMBER: _ClassVar[int]
     BEGUN_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
     paths: _containers.RepeatedScalarFieldContainer[str]
     begun: BeginReply
-    def __init__(self, paths: _Optional[_Iterable[str]] = ..., begun: _Optional[_Union[BeginReply, _Mapping]] = ...) -> None: ...
+    offsets: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, paths: _Optional[_Iterable[str]] = ..., begun: _Optional[_Union[BeginReply, _Mapping]] = ..., offsets: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReportMissingRequest(_message.Message):
     __slots__ = ("training", "segment", "missing", "found", "run")

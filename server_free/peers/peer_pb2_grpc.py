@@ -602,7 +602,7 @@ class LocalPeerServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def HandOver(self, request_iterator, context):
-        """Like Publish, for one or more models in files in shared memory: the client sends the headers,
+        """Like Publish, for one or more models in files of the peer: the client sends the headers,
         the peer replies with paths, the client writes the models there and sends the checksums. If the
         peer names no paths, the client uses Publish.
         """

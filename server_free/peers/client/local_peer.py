@@ -38,7 +38,7 @@ LOAD_S = 120.0
 MIN_BYTES_PER_S = 10e6
 """The deadline of a publication allows for at least this speed."""
 MIN_FILE_BYTES = 1 << 19
-"""Models of this size or more go through shared memory; for smaller ones gRPC is as fast."""
+"""Models of this size or more go through files; for smaller ones gRPC is as fast."""
 MAX_BATCH_BYTES = 2 << 20
 """Limits the headers and the small models of one call, which gRPC copies several times."""
 
@@ -125,7 +125,7 @@ class LocalPeerClient:
         """Store models in the peer's mailbox, in their order, and try to announce round ``begins``.
 
         A call costs more than the bytes of a small model, so several models share one. Small ones
-        go in a single message. Large ones go through files in shared memory if possible, or else
+        go in a single message. Large ones go through files of the peer if possible, or else
         each as a stream.
         """
         outgoing = [_outgoing(context, one, keep) for one in publications]
@@ -140,7 +140,7 @@ class LocalPeerClient:
                 reply = await self._answer(self._hand_over(batch, begin, timeout_s))
                 if reply is not None:
                     continue
-            # Most likely the peer runs in another container, and it would fail again.
+            # Most likely the peer runs in another container or its disk is full, which will last.
             self._takes_files = False
             for one in batch:
                 _, _, chunks = stream(one.model)
@@ -161,9 +161,10 @@ class LocalPeerClient:
             if offer is grpc.aio.EOF or len(offer.paths) != len(batch):
                 return None
             models = {path: one.model for path, one in zip(offer.paths, batch, strict=True)}
+            offsets = dict(zip(offer.paths, offer.offsets, strict=True))
             try:
                 owner = os.stat(self._local.removeprefix("unix:")).st_uid
-                checksums = await self._files.write(models, owner)
+                checksums = await self._files.write(models, offsets, owner)
             except OSError:
                 return None
             await call.write(pb.Publications(checksums=[pb.Checksums(crc32=c) for c in checksums]))

@@ -67,7 +67,7 @@ def files(base: Path) -> list[Path]:
 
 def write(writer: FileWriter, path: Path, data: bytes) -> list[int]:
     models = {str(path): {"w": np.frombuffer(data, np.uint8)}}
-    return asyncio.run(writer.write(models, os.geteuid()))[0]
+    return asyncio.run(writer.write(models, {str(path): 0}, os.geteuid()))[0]
 
 
 def check_read(host: PeerHost) -> None:
@@ -385,7 +385,7 @@ def test_a_forked_child_does_not_empty_the_files_of_its_parent(
     assert len(writer.open_files()) == 1
 
 
-def test_the_store_has_the_models_of_reused_files(base: Path, tmp_path_factory: Any) -> None:
+def test_the_store_has_the_models_of_the_last_rounds(base: Path, tmp_path_factory: Any) -> None:
     folder = tmp_path_factory.mktemp("store")
     sent = {ModelId(t, 0, 0): np.random.default_rng(t).random(100_000) for t in range(1, 7)}
     with PeerHost(store=Store(folder)) as host, link_to(host) as link:
