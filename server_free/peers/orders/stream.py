@@ -22,6 +22,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
+from io import BytesIO
 from typing import Any, NamedTuple
 
 from cryptography.exceptions import InvalidTag
@@ -169,7 +170,7 @@ class Stream:
         self._told = 0  # the value of ``_received`` in the latest frame that was sent
         self._missed = False
         self._begun: FrameHeader | None = None  # the first frame of an incomplete message
-        self._pieces = bytearray()
+        self._pieces = BytesIO()  # unlike a bytearray, it becomes bytes without a copy
         self._waiting = 0
         self._waiting_bytes = 0
 
@@ -299,19 +300,19 @@ class Stream:
                 return None  # the next frame shows a gap, so it comes again
             self._begun = header
         begun = self._begun
-        left = begun.size - len(self._pieces)
+        left = begun.size - self._pieces.tell()
         if len(chunk) > left or (left and not chunk):
             raise WireError(f"it sent a chunk of {len(chunk)} bytes where {left} were left")
         self._received += 1
         self._missed = False
         if begun.content == Content.END or self._received - self._told >= _ACKNOWLEDGE_AFTER:
             self._owes_answer = True
-        self._pieces += chunk
+        self._pieces.write(chunk)
         if len(chunk) < left:
             return None
-        parcel = Parcel(Content(begun.content), begun.number, bytes(self._pieces))
+        parcel = Parcel(Content(begun.content), begun.number, self._pieces.getvalue())
         self._begun = None
-        self._pieces = bytearray()
+        self._pieces = BytesIO()
         self._waiting += 1
         self._waiting_bytes += begun.size
         return parcel

@@ -39,7 +39,7 @@ import msgspec
 from flwr.app import ArrayRecord
 
 from ....server_free.arrays.model_files import to_parts
-from ....server_free.arrays.serialization import encode
+from ....server_free.arrays.serialization import EncodedModel, stream
 from ....server_free.errors import CheckpointError, RunError
 from ....server_free.files import (
     FolderInUse,
@@ -281,7 +281,9 @@ class Checkpoint:
         self._journal.append(msgspec.to_builtins(line, str_keys=True))
 
     def _write_model(self, name: str, arrays: ArrayRecord) -> None:
-        write_whole(self.folder / name, to_parts(encode(from_record(arrays)), {}), durable=True)
+        tensors, nbytes, views = stream(from_record(arrays))
+        model = EncodedModel(tensors, nbytes, tuple(views))
+        write_whole(self.folder / name, to_parts(model, {}), durable=True)
 
     @contextmanager
     def _required(self) -> Iterator[None]:
