@@ -24,7 +24,7 @@ x-image: &image
 x-hospital: &hospital
   <<: *image
   depends_on: [coordinator]
-  # A ClientApp passes large models to its peer through shared memory.
+  # A ClientApp passes the messages of secure sums to its peer through shared memory.
   shm_size: 4gb
 
 services:

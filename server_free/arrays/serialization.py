@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
@@ -187,10 +187,8 @@ class Decoder:
     tensors : Sequence[TensorSpec]
         Tensor specs that the sender states, after :func:`check_specs`.
     nbytes : int
-        Size of the buffer.
-    memory : Callable[[int], NDArray[np.uint8]] (default: numpy allocates it)
-        Allocates a buffer of the given size. It is called when the first chunk has arrived, so that
-        a header alone cannot make this process allocate memory.
+        Size of the buffer. It is allocated when the first chunk has arrived, so that a header alone
+        cannot make this process allocate memory.
     into : Model (default: none)
         Writable arrays that receive the tensors instead of a buffer, if there is one in C order
         with the name, shape and dtype of each. After an error they may have any content.
@@ -198,7 +196,6 @@ class Decoder:
 
     tensors: Sequence[TensorSpec]
     nbytes: int
-    memory: Callable[[int], NDArray[np.uint8]] = lambda nbytes: np.empty(nbytes, np.uint8)
     into: Model = field(default_factory=dict)
     _received: int = 0
     _buffer: bytes | memoryview | NDArray[np.uint8] = b""
@@ -229,7 +226,7 @@ class Decoder:
         self._unfilled.clear()
         self._is_in_place = all(_can_hold(self.into.get(one.name), one) for one in self.tensors)
         if not self._is_in_place:
-            self._buffer = self.memory(self.nbytes)
+            self._buffer = np.empty(self.nbytes, np.uint8)
             self._unfilled.append((0, self._buffer.data))
             return
         for spec, start in zip(self.tensors, _offsets(self.tensors)[:-1], strict=True):

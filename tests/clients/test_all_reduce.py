@@ -19,10 +19,10 @@ from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free.arrays import models, parts
 from flwr_gossip.server_free.arrays.mixing import mix
 from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.serialization import Decoder
 from flwr_gossip.server_free.compression import Codec, Direct
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.connect import connect
-from flwr_gossip.server_free.peers.client.receive import ReceiveBuffers
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId, RunContext
 from flwr_gossip.server_free.plans import Plan
@@ -234,7 +234,7 @@ def large_model(seed: int) -> Model:
 def test_averages_are_received_in_their_places(
     hosts: list[PeerHost], monkeypatch: Any, is_invalid: bool
 ) -> None:
-    publish, allocate, buffers = OmittingLink.publish, ReceiveBuffers.allocate, []
+    publish, choose, buffers = OmittingLink.publish, Decoder._choose_memory, []
 
     def publish_nan(
         link: OmittingLink, id: ModelId, message: Model, *rest: Any, keep: bool
@@ -244,12 +244,13 @@ def test_averages_are_received_in_their_places(
             message = models.with_metadata(arrays, **models.metadata_of(message))
         publish(link, id, message, *rest, keep=keep)
 
-    def counted(self: ReceiveBuffers, nbytes: int) -> Any:
-        buffers.append(nbytes)
-        return allocate(self, nbytes)
+    def counted(self: Decoder) -> None:
+        choose(self)
+        if not self._is_in_place:
+            buffers.append(self.nbytes)
 
     monkeypatch.setattr(OmittingLink, "publish", publish_nan)
-    monkeypatch.setattr(ReceiveBuffers, "allocate", counted)
+    monkeypatch.setattr(Decoder, "_choose_memory", counted)
     plan = Plan(from_spec("complete", 4), AllActive(4), 2)
     found, _ = one_round(hosts, plan, f"in place {is_invalid}", model_of=large_model)
     mean = mix({slot: large_model(slot) for slot in range(4)}, dict.fromkeys(range(4), 0.25), 0)

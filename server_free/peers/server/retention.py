@@ -16,7 +16,8 @@ a week after their last use, when the peer starts or another run begins. ``flwr-
 them deleted as soon as it has finished; see :meth:`.Trainings.release`.
 
 Beyond its limit, a peer needs up to 256 MB for files that it reuses, and a buffer for each
-connection.
+connection. Large models in a store count toward the limit, although the system may drop them from
+memory, since a restarted peer loads them.
 """
 
 from __future__ import annotations
