@@ -253,8 +253,9 @@ def test_closed_and_old_trainings_are_deleted_from_disk(
 
 def test_files_of_the_user_are_left_alone(tmp_path: Path) -> None:
     own = [tmp_path / "downloads" / "data.part", tmp_path / ("a" * 32) / "notes.part"]
+    own.append(tmp_path / "download.model.part")
     for path in own:
-        path.parent.mkdir(0o700)
+        path.parent.mkdir(0o700, exist_ok=True)
         path.touch()
         os.utime(path.parent, (0, 0))
     with opened(tmp_path):
