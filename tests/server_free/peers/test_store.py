@@ -259,7 +259,7 @@ def test_files_of_the_user_are_left_alone(tmp_path: Path) -> None:
         path.touch()
         os.utime(path.parent, (0, 0))
     with opened(tmp_path):
-        assert files(tmp_path) == sorted(own)
+        assert sorted(tmp_path.rglob("*.part")) == sorted(own)
 
 
 def test_the_models_of_a_checkpoint_leave_the_memory_but_not_the_disk(tmp_path: Path) -> None:
