@@ -1,6 +1,8 @@
 """Compare a deployed round with what a user could run instead. Linux only.
 
-Four sites on loopback, without TLS, "train" by sleeping for 0.2 s. The systems are:
+Four sites on loopback "train" by sleeping for 0.2 s. All systems use TLS. The SuperNodes are those
+of ``flwr-gossip join``, with a store and an open port, and ``flwr-gossip run`` gives our strategies
+a checkpoint. The systems are:
 
 - gossip, teleportation (all four active), serverless: this package, on real SuperNodes;
 - fedavg: plain FedAvg on the same SuperNodes, for two rounds, since each takes many seconds;
@@ -9,17 +11,21 @@ Four sites on loopback, without TLS, "train" by sleeping for 0.2 s. The systems 
   fault handling. They average in pairs, as Gossip does, or exactly, as ``serverless`` does.
 
 With "+eval" after a name, the sites and the server also evaluate in each round; the floors cannot.
+Gossip and Teleportation are then converted projects, with ``strategy=`` and ``average_every=1``.
 "gossip+new" is the first run on these SuperNodes, in which the ServerApp knows none of their peers.
 The systems take turns, and each figure is the median of the repeats. A run in which the sites do
 not average their models is an error.
 
 - The CPU time of a round is that of all the system's processes, without the training. The first
   five rounds and the last two do not count. A SuperNode and the SuperLink include their SuperExec.
+  They poll all the time, so a second figure leaves them out. Neither has the commands that
+  supervise them and the run.
 - The gap is the median time from the end of a site's training to the start of its next. It means
   little on a busy machine.
-- The first round has begun when all sites train. That time counts from ``flwr run``, with the
-  SuperNodes already running, or from the start of the other systems' processes.
-- Memory is the anonymous and shared memory of the largest site during a training.
+- The first round has begun when all sites train. That time counts from ``flwr-gossip run``, with
+  the SuperNodes already running, or from the start of the other systems' processes.
+- Memory is the highest peak of a site's anonymous and shared memory in these rounds. The files of
+  its store are beside it: the system keeps them in the page cache while it has room.
 
 The SuperNodes and their peers run throughout. So their memory includes what they keep of earlier
 runs, and their polling takes a little of the machine from the other systems.
@@ -28,7 +34,8 @@ The default takes about ten minutes on two idle cores. It fails if a ratio misse
 with ``--quick``. The results are in docs/deployment-measured.md.
 
     python benchmarks/speed.py [--quick] [--systems gossip+eval,...] [--repeats 3] [--rounds 30]
-    python benchmarks/speed.py --parameters 5000000 --systems gossip,start_server,floor-pairs
+    python benchmarks/speed.py --parameters 5000000 --systems gossip,gossip+eval,floor-pairs
+    python benchmarks/speed.py --parameters 25000000 --systems gossip,floor-pairs
 """
 
 from __future__ import annotations
@@ -59,18 +66,20 @@ SYSTEMS = (
 )
 DEFAULT = (
     "gossip+new,gossip,start_server,teleportation,floor-pairs,serverless,floor-mean,"
-    "serverless+eval,start_server+eval,fedavg"
+    "gossip+eval,serverless+eval,start_server+eval,fedavg"
 )
 QUICK = "gossip,start_server,floor-pairs"
-SMALL, LARGE = 60_000, 5_000_000
+SMALL, MEDIUM, LARGE = 60_000, 5_000_000, 25_000_000
 MIN_ROUNDS, MAX_ROUNDS = 10, 30
 PARAMETERS_PER_RUN = 80_000_000
 COLUMNS = {
     "cpu_ms": "CPU of a round, ms",
+    "own_cpu_ms": "CPU without polling, ms",
     "gap_ms": "gap, ms",
     "first_round_s": "first round, s",
     "start_cpu_s": "CPU until then, s",
     "site_mb": "a site, MB",
+    "store_mb": "its store, MB",
     "load": "load",
 }
 
@@ -94,7 +103,9 @@ AIMS = (
     Aim("gap_ms", "gossip", "start_server", SMALL, 1.0),
     Aim("gap_ms", "teleportation", "start_server", SMALL, 1.0),
     Aim("cpu_ms", "serverless+eval", "start_server+eval", SMALL, 2.0),
-    Aim("cpu_ms", "gossip", "floor-pairs", LARGE, 1.7),
+    Aim("own_cpu_ms", "gossip+eval", "start_server+eval", SMALL, 3.6),
+    Aim("own_cpu_ms", "gossip+eval", "floor-pairs", MEDIUM, 8.0),
+    Aim("own_cpu_ms", "gossip", "floor-pairs", LARGE, 1.7),
     Aim("first_round_s", "gossip", "fedavg", SMALL, 1.2),
     Aim("first_round_s", "gossip+new", "fedavg", SMALL, 1.2),
 )

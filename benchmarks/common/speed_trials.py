@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import subprocess
 import sys
 import threading
 import time
@@ -12,15 +13,28 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from itertools import pairwise
+from datetime import timedelta
+from functools import partial
+from itertools import chain, pairwise
 from pathlib import Path
 from statistics import mean, median
 
 import numpy as np
 
 from common.speed_app.speed_app.task import POLL_S, SITES, Note, Trial
-from harness.local_processes import free_port, private_folder, processes_of, start, tail, wait_until
-from support.local_flower import LocalError, SuperLink, run_app, superlink, supernodes
+from flwr_gossip.server_free.files import flower_home
+from flwr_gossip.tools.deploy import certificates
+from flwr_gossip.tools.deploy.local import local_deployment
+from harness.local_processes import (
+    LocalError,
+    free_port,
+    private_folder,
+    processes_of,
+    program_path,
+    start,
+    tail,
+    wait_until,
+)
 from support.local_servers import environment
 from support.workers import Process, anonymous_bytes, family, file_bytes, processes
 
@@ -39,27 +53,21 @@ TIMEOUT_S = 900.0
 
 @dataclass(frozen=True, slots=True)
 class Roots:
-    """The processes from which all others of a system descend."""
+    """The processes from which all others of a system descend; a deployment has a ``home``."""
 
-    sites: list[int]
+    sites: list[list[int]]
     server: list[int]
-
-
-@dataclass(frozen=True, slots=True)
-class Deployment:
-    """A SuperLink, and SuperNodes with peers."""
-
-    link: SuperLink
-    roots: Roots
+    home: Path | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The trainings and each program's CPU seconds so far, and the largest site's memory."""
+    """The trainings and each program's CPU seconds so far, and the peaks since the last sample."""
 
     trainings: int
     cpu_s: Counter[str]
     site_bytes: int
+    store_bytes: int
     load: float
 
 
@@ -74,21 +82,38 @@ class Figures:
     site_mb: float
     load: float
     by_program: dict[str, float]
+    store_mb: float = 0.0
+
+    @property
+    def own_cpu_ms(self) -> float:
+        """The CPU time without Flower's services, which poll whether or not a round runs."""
+        return self.cpu_ms - sum(
+            self.by_program.get(name, 0.0) for name in ("SuperNode", "SuperLink")
+        )
 
 
 @contextmanager
-def deployment() -> Iterator[Deployment]:
-    """Run the SuperLink and the SuperNodes that all trials share."""
-    with superlink() as link, supernodes(link, SITES, peers=True) as sites:
-        roots = Roots([site.process.pid for site in sites], processes_of(link.log.parent))
-        yield Deployment(link, roots)
+def deployment() -> Iterator[Roots]:
+    """Run the coordinator and the sites that all trials share, as ``run --local`` does."""
+    with local_deployment([{}] * SITES, partial(print, file=sys.stderr), lambda: 0):
+        home = flower_home().resolve()
+        sites = [processes_of(store.parent) for store in stores_in(home)]
+        if len(sites) != SITES or not all(sites):
+            raise LocalError(f"the processes of {SITES} sites were not found in {home}: {sites}")
+        children = {one.pid for one in processes().values() if one.parent == os.getpid()}
+        yield Roots(sites, list(children.difference(*sites)), home)
 
 
-def measure(name: str, parameters: int, rounds: int, deployed: Deployment | None) -> Figures:
+def stores_in(home: Path | None) -> list[Path]:
+    """Return the folder of each site's store."""
+    return list(home.glob("gossip/sites/*/store")) if home else []
+
+
+def measure(name: str, parameters: int, rounds: int, deployed: Roots | None) -> Figures:
     """Run a system; raise ``RuntimeError`` if it fails or does not average the models."""
     system = name.partition("+")[0]
     if deployed and name.endswith("+new"):
-        for path in deployed.link.home.rglob("known-peers.json"):
+        for path in deployed.home.rglob("known-peers.json"):
             path.unlink()
     window = (WARM_UP, rounds - COOL_DOWN)
     if system == "fedavg":  # a round takes many seconds, and starts new processes like any other
@@ -100,7 +125,7 @@ def measure(name: str, parameters: int, rounds: int, deployed: Deployment | None
         ports = [free_port() for _ in range(SITES)]
         trial = Trial(system, name.endswith("+eval"), parameters, rounds, str(notes), ports)
         if deployed and system in ON_SUPERNODES:
-            before_s = cpu_by_program(deployed.roots).total()
+            before_s = cpu_by_program(deployed).total()
             began = time.time()
             samples = run_on_supernodes(trial, folder, deployed, window)
         else:
@@ -114,6 +139,8 @@ def measure(name: str, parameters: int, rounds: int, deployed: Deployment | None
     counted = [site[window[0] - 1 : window[1]] for site in by_site]
     gaps = [later.begins - earlier.ends for site in counted for earlier, later in pairwise(site)]
     by_program = cpu_ms_of_round(early, late, noted)
+    if system in ON_SUPERNODES and system != "fedavg" and not by_program["peer"]:
+        raise RuntimeError("no process was recognized as a peer; see program_of")
     return Figures(
         cpu_ms=sum(by_program.values()),
         gap_ms=1e3 * median(gaps),
@@ -122,22 +149,29 @@ def measure(name: str, parameters: int, rounds: int, deployed: Deployment | None
         site_mb=late.site_bytes / 1e6,
         load=late.load,
         by_program=by_program,
+        store_mb=late.store_bytes / 1e6,
     )
 
 
 def run_on_supernodes(
-    trial: Trial, folder: Path, deployed: Deployment, window: tuple[int, int]
+    trial: Trial, folder: Path, deployed: Roots, window: tuple[int, int]
 ) -> list[Sample]:
     """Run the app, and wait until its processes have ended."""
     app = Path(shutil.copytree(APP, folder / "app", ignore=shutil.ignore_patterns("__pycache__")))
     if trial.system == "fedavg":
         settings = app / "pyproject.toml"
         settings.write_text(settings.read_text().replace(".decentralized:", ".fedavg:"))
-    with sampled(trial, deployed.roots, window) as samples:
-        run_app(app, deployed.link, {"trial": trial.to_json()}, timeout_s=TIMEOUT_S)
+    config = folder / "config.toml"
+    config.write_text(f"trial = {json.dumps(trial.to_json())}")
+    command = [program_path("flwr-gossip"), "run", app, "--run-config", config]
+    log = folder / "run.log"
+    with sampled(trial, deployed, window) as samples, log.open("w") as out:
+        run = subprocess.run(command, cwd=folder, stdout=out, stderr=out, timeout=TIMEOUT_S)
+    if run.returncode:
+        raise LocalError(f"{trial.system} has failed.\n{tail(log)}")
 
     def is_idle() -> bool:
-        members = family([*deployed.roots.sites, *deployed.roots.server], processes())
+        members = family([*chain(*deployed.sites), *deployed.server], processes())
         return not any(one.is_alive and one.name.endswith("app") for one in members)
 
     if not wait_until(is_idle, TIMEOUT_S):
@@ -147,6 +181,8 @@ def run_on_supernodes(
 
 def run_alone(trial: Trial, folder: Path, window: tuple[int, int]) -> list[Sample]:
     """Run a system that needs no SuperNodes, until its last training has begun."""
+    certificates.create_authority(folder)
+    certificates.renew(folder, "127.0.0.1", timedelta(0))
     module = "speed_app.floor"
     roles = [str(site) for site in range(SITES)]
     if trial.system not in FLOORS:
@@ -163,7 +199,9 @@ def run_alone(trial: Trial, folder: Path, window: tuple[int, int]) -> list[Sampl
         def is_complete() -> bool:
             return trainings(trial) == SITES * trial.rounds
 
-        with sampled(trial, Roots(pids[:SITES], pids[SITES:]), window) as samples:
+        with sampled(
+            trial, Roots([[pid] for pid in pids[:SITES]], pids[SITES:]), window
+        ) as samples:
             wait_until(lambda: is_complete() or not all(p.running for p in programs), TIMEOUT_S)
         if not is_complete():
             logs = "\n".join(tail(program.log) for program in programs)
@@ -180,16 +218,22 @@ def trainings(trial: Trial) -> int:
 def sampled(trial: Trial, roots: Roots, window: tuple[int, int]) -> Iterator[list[Sample]]:
     """Yield a list that gets a sample in round 1, and one at each end of the window."""
     samples: list[Sample] = []
+    stores = stores_in(roots.home)
     is_over = threading.Event()
 
     def watch() -> None:
         for round in (1, *window):
+            table = processes()  # only once, since it is slow; the clients of a lease stay
+            memory = stored = 0
             while trainings(trial) < SITES * round:
                 if is_over.wait(POLL_S):
                     return
-            memory = max(map(site_bytes, roots.sites))
+                if round == window[1]:
+                    table = processes() if trial.system == "fedavg" else table
+                    memory = max(memory, *(site_bytes(family(site, table)) for site in roots.sites))
+                    stored = max([stored, *map(store_bytes, stores)])
             load = os.getloadavg()[0]
-            samples.append(Sample(trainings(trial), cpu_by_program(roots), memory, load))
+            samples.append(Sample(trainings(trial), cpu_by_program(roots), memory, stored, load))
 
     thread = threading.Thread(target=watch)
     thread.start()
@@ -205,25 +249,34 @@ def cpu_by_program(roots: Roots) -> Counter[str]:
     table = processes()
     seconds: Counter[str] = Counter()
     for pids, app, flower in (
-        (roots.sites, "client", "SuperNode"),
+        ([*chain(*roots.sites)], "client", "SuperNode"),
         (roots.server, "server", "SuperLink"),
     ):
         for process in family(pids, table):
-            seconds[program_of(process, app, flower)] += process.cpu_s
+            seconds[program_of(process, app, flower) if roots.home else app] += process.cpu_s
             seconds[app] += process.children_cpu_s  # only the apps end during the benchmark
     return seconds
 
 
 def program_of(process: Process, app: str, flower: str) -> str:
-    """Return "peer", ``flower`` for Flower's services with their SuperExec, or else ``app``."""
-    if process.name == "flwr-gossip":
+    """Return "peer", ``app``, or ``flower`` for all other programs of a deployment."""
+    if process.name == "flwr-gossip" and app == "client":
         return "peer"
-    return flower if process.name.startswith("flower-") else app
+    return app if process.name in ("flwr-clientapp", "flwr-serverapp") else flower
 
 
-def site_bytes(root: int) -> int:
-    """Return the anonymous and shared memory of a site."""
-    pids = [process.pid for process in family([root], processes())]
+def store_bytes(store: Path) -> int:
+    """Return the size of the models in a store, also of those that are being written."""
+    total = 0
+    with suppress(FileNotFoundError):  # a model was dropped; the next look sees the others
+        for path in store.rglob("*.model*"):
+            total += path.stat().st_size
+    return total
+
+
+def site_bytes(members: Sequence[Process]) -> int:
+    """Return the anonymous and shared memory of a site's processes."""
+    pids = [process.pid for process in members]
     total = file_bytes(*pids)
     for pid in pids:
         with suppress(OSError):  # it has ended

@@ -44,7 +44,7 @@ def test_an_ended_process_counts_before_and_after_it_is_reaped():
     with subprocess.Popen([sys.executable, "-c", busy]) as child:
         os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
         reaped_s = processes()[os.getpid()].children_cpu_s
-        zombie_s = speed_trials.cpu_by_program(speed_trials.Roots([child.pid], []))["client"]
+        zombie_s = speed_trials.cpu_by_program(speed_trials.Roots([[child.pid]], []))["client"]
     assert zombie_s > 0.05
     assert processes()[os.getpid()].children_cpu_s - reaped_s == pytest.approx(zombie_s, abs=0.05)
 

@@ -20,11 +20,9 @@ server_app = ServerApp()
 def main(grid: Grid, context: Context) -> None:
     """Run the strategy that the trial names."""
     trial = fedavg.trial_of(context)
-    options = {
-        "evaluate_every": 1,
-        "fraction_evaluate": float(trial.evaluates),
-        "min_available_nodes": task.SITES,
-    }
+    options = {"fraction_evaluate": 0.0, "min_available_nodes": task.SITES}
+    if trial.evaluates:  # the most that a converted project can cost
+        options = {"strategy": fedavg.strategy_of(trial), "average_every": 1}
     if trial.system == "gossip":
         strategy = flwr_gossip.Gossip(**options)
     elif trial.system == "teleportation":

@@ -1,4 +1,4 @@
-"""The least that averaging over gRPC costs: one process for each site, and lasting streams.
+"""The least that averaging over gRPC with TLS costs: a process for each site, and lasting streams.
 
 There is no server and no fault handling, and the only check is that the numbers are finite.
 
@@ -23,7 +23,10 @@ CHUNK = 1 << 18  # numbers in a message
 class Site:
     """A stream to each other site, and one from it. A stream's first message names its sender."""
 
-    def __init__(self, site: int, ports: Sequence[int]) -> None:
+    def __init__(self, site: int, trial: task.Trial) -> None:
+        ports = trial.ports
+        key = trial.pem("server-key")
+        trust = grpc.ssl_channel_credentials(trial.pem("ca"))
         self._site = site
         self._others = [one for one in range(task.SITES) if one != site]
         self._inboxes = {other: SimpleQueue() for other in self._others}
@@ -31,11 +34,13 @@ class Site:
         handlers = {"Push": grpc.stream_unary_rpc_method_handler(self._serve)}
         service = grpc.method_handlers_generic_handler("floor", handlers)
         self.server = grpc.server(ThreadPoolExecutor(task.SITES), [service])
-        self.server.add_insecure_port(f"127.0.0.1:{ports[site]}")
+        self.server.add_secure_port(
+            f"127.0.0.1:{ports[site]}", grpc.ssl_server_credentials([(key, key)])
+        )
         self.server.start()
         self._streams = []  # gRPC cancels a call that nothing refers to
         for other, outbox in self._outboxes.items():
-            channel = grpc.insecure_channel(task.wait_for_port(ports[other]))
+            channel = grpc.secure_channel(task.wait_for_port(ports[other]), trust)
             outbox.put(bytes([site]))
             call = channel.stream_unary("/floor/Push").future(iter(outbox.get, None))
             self._streams.append((channel, call))
@@ -88,7 +93,8 @@ class Site:
 
 def main(trial: task.Trial, number: int) -> None:
     """Run the rounds of one site, and stay for the others."""
-    site = Site(number, trial.ports)
+    np.empty(30 << 20, np.uint8)  # glibc then reuses the memory of messages
+    site = Site(number, trial)
     model = np.concatenate(task.initial(trial))
     for round in range(trial.rounds):
         (model,) = task.train(trial, number, [model])

@@ -46,13 +46,18 @@ def serve(trial: task.Trial) -> None:
         server_address=f"127.0.0.1:{trial.ports[0]}",
         config=flwr.server.ServerConfig(trial.rounds),
         strategy=strategy,
+        certificates=(trial.pem("ca"), trial.pem("server-key"), trial.pem("server-key")),
     )
 
 
 def take_part(trial: task.Trial, site: int) -> None:
     """Run a client."""
     address = task.wait_for_port(trial.ports[0])
-    flwr.client.start_client(server_address=address, client=Client(trial, site).to_client())
+    flwr.client.start_client(
+        server_address=address,
+        client=Client(trial, site).to_client(),
+        root_certificates=trial.pem("ca"),
+    )
 
 
 if __name__ == "__main__":

@@ -12,14 +12,17 @@ from typing import NamedTuple
 import numpy as np
 
 SITES = 4
-NUM_ARRAYS = 5
+NUM_ARRAYS = 24
 TRAIN_S = 0.2
 POLL_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """One run of one system. Programs without SuperNodes listen on ``ports``."""
+    """One run of one system. Programs without SuperNodes listen on ``ports``.
+
+    They find the files for TLS beside the ``notes``.
+    """
 
     system: str
     evaluates: bool
@@ -27,6 +30,10 @@ class Trial:
     rounds: int
     notes: str
     ports: list[int]
+
+    def pem(self, name: str) -> bytes:
+        """Return "ca", or "server-key", which has both the key and its certificate."""
+        return Path(self.notes).with_name(f"{name}.pem").read_bytes()
 
     def to_json(self) -> str:
         """Return the trial as an argument for another program."""
