@@ -50,7 +50,9 @@ def test_the_group_can_only_write_shared_memory(tmp_path: Path) -> None:
     with files.create(0) as file:
         assert (mode(file.path.parent), mode(file.path)) == (0o710, 0o620)
         with pytest.raises(OSError, match="not an empty file of the peer's user"):
-            asyncio.run(FileWriter().write({str(file.path): {}}, os.geteuid() + 1))
+            asyncio.run(
+                FileWriter().write({str(file.path): {}}, {str(file.path): 0}, os.geteuid() + 1)
+            )
     files.close()
 
 
