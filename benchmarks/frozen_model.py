@@ -36,8 +36,10 @@ from rich.console import Console
 from rich.table import Table
 
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.arrays.broadcast import MIN_NODES
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip
+from flwr_gossip.strategies.planning.initial_model import MIN_PASSED_BYTES
 from support.workers import peak_bytes, reset_peak, rss_bytes
 
 
@@ -48,6 +50,7 @@ class Measured:
     before: int
     peak: int
     between_clients: int
+    initial: int  # the part of that which passes the initial model on
     trained_alone: int  # between the clients, for a model without the frozen arrays
     through_server: int
     cpu_s: float
@@ -99,10 +102,12 @@ def measure(initial: ArrayRecord, has_server: bool, nodes: int, rounds: int) -> 
         name: float(np.abs(result.arrays[name].numpy() - array.numpy()).max())
         for name, array in initial.items()
     }
+    size = sum(array.numpy().nbytes for array in initial.values())
     return Measured(
         before=before,
         peak=peak,
         between_clients=0 if has_server else result.traffic.bytes_between_clients,
+        initial=(nodes - 1) * size if nodes >= MIN_NODES and size >= MIN_PASSED_BYTES else 0,
         trained_alone=alone.traffic.bytes_between_clients,
         through_server=sum(sizes) if has_server else result.traffic.bytes_through_server,
         cpu_s=cpu_s,
@@ -155,8 +160,8 @@ def main() -> None:
             runs.append(pool.submit(measure_pretrained, *arguments).result())
     fedavg, gossip = runs
     Console().print(table_of(fedavg, gossip))
-    ratio = gossip.between_clients / gossip.trained_alone
-    print(f"The clients send {ratio:.2f} times as much as with the trained array alone.")
+    ratio = (gossip.between_clients - gossip.initial) / gossip.trained_alone
+    print(f"The rounds send {ratio:.2f} times as much as with the trained array alone.")
     if gossip.frozen_change or abs(gossip.trained_change - fedavg.trained_change) > 1e-5:
         sys.exit(f"The final models differ.\nFedAvg: {fedavg}\nGossip: {gossip}")
 

@@ -79,6 +79,10 @@ class Kind(StrEnum):
     """The peer's list of the models that it holds for a node; see :mod:`.inventory`."""
 
 
+NEVER_STORED = (Kind.MASKED, Kind.INITIAL_PART)
+"""The kinds that stay off the disk."""
+
+
 EXPIRING, RELEASED, CLEARED = -2, -3, -4
 """Instead of a checkpoint's round: from now on the training counts as one without a checkpoint.
 With the second, only the node's accounts and the final model stay; with the third, its accounts."""

@@ -20,8 +20,13 @@ from simulated_nodes import Deployment
 from support.apps import over_grpc, peers, play, shifting_app
 
 
-@pytest.mark.parametrize("has_leases", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_a_model_passes_the_superlink_as_one_array(has_leases, monkeypatch):
+@pytest.mark.parametrize(
+    ("has_leases", "is_huge"),
+    [(False, False), *(pytest.param(True, one, marks=pytest.mark.slow) for one in (False, True))],
+)
+def test_a_model_passes_the_superlink_as_one_array(has_leases, is_huge, monkeypatch):
+    if is_huge:
+        monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment._MAX_STORED", 100)
     counts = []
 
     def counted(messages):
@@ -44,7 +49,7 @@ def test_a_model_passes_the_superlink_as_one_array(has_leases, monkeypatch):
         grid = over_grpc(hosts) if hosts else None
         result = play(strategy, shifting_app(), 2, 2, model, grid=grid, grid_type=Counting)
     assert result.digest == expected.digest
-    assert set(counts) == {1}
+    assert set(counts) == (set() if is_huge else {1})
 
 
 def test_the_first_model_of_a_client_passes_the_superlink_as_one_array(monkeypatch):
