@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from flwr.app import Context, RecordDict
+from flwr.app import ArrayRecord, Context, RecordDict
 
 from ..server_free.arrays import broadcast, parts
 from ..server_free.arrays.models import Model, content_digest, signature
+from ..server_free.arrays.trees import MOST_IN_CELL
 from ..server_free.flower_internals import from_record
 from ..server_free.peers.client.connect import PeerClient, connect
 from ..server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, ModelId
@@ -27,7 +28,10 @@ def take_parts(request: InitialRequest, content: RecordDict, ctxt: Context) -> R
 def _take(request: InitialRequest, content: RecordDict, link: PeerClient) -> str:
     """Get, check and publish the parts; return why that has failed, or ""."""
     run, sources = request.run, request.sources
-    all_parts = broadcast.cut(run.signature, len(request.digests))
+    count = len(request.digests)
+    if not 0 < count <= MOST_IN_CELL or not set(sources) <= set(range(count)):
+        return f"the ServerApp has asked for parts that a model of {count} parts cannot have"
+    all_parts = broadcast.cut(run.signature, count)
     model = parts.empty(run.signature)
     # The sources have their parts already, so one that asks for patience gets little.
     wait_s = run.options.silence_s
@@ -39,14 +43,17 @@ def _take(request: InitialRequest, content: RecordDict, link: PeerClient) -> str
     fetched = link.fetch_each(wants, FetchTimeouts(wait_s, wait_s, wait_s, run.options.ceiling_s))
     failure = ""
     for place, source in sources.items():
+        arrays: Model | Missing
         if source == broadcast.FROM_SERVER:
-            all_parts[place].write(from_record(content.array_records.pop(str(place))), model)
-            continue
-        arrays = next(fetched)
+            sender = "the ServerApp"
+            arrays = from_record(content.array_records.pop(str(place), ArrayRecord()))
+        else:
+            sender = f"the peer of node {source}"
+            arrays = next(fetched)
         if isinstance(arrays, Missing):
             failure = arrays.reason
         elif not _write_checked(arrays, all_parts[place], request.digests[place], model):
-            failure = f"node {source} has passed on other arrays than the ServerApp's"
+            failure = f"{sender} has sent a part that does not match its digest"
     next(fetched, None)  # ends the fetch
     if failure:
         return failure

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from collections import Counter
 from contextlib import ExitStack
@@ -22,7 +23,7 @@ from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.requests import InitialRequest
 from flwr_gossip.server_free.simulation import Network
-from flwr_gossip.strategies import Gossip, Teleportation
+from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from support.apps import Crash, CrashingApp, over_grpc, peers, play
 from support.attacks.members import BEHAVIOURS, HostilePeer, false_part
 
@@ -121,11 +122,11 @@ def test_the_server_sends_the_model_to_the_readers_of_a_liar(behaviour, caplog) 
     assert exact == {0, 1, 2}
     assert not (result.failures or result.missing_models)
     assert uploads(result) == 3
-    assert "so the server sends it: node 0" in caplog.text
+    assert re.search("so the server sends it: (the peer of )?node 0", caplog.text)
 
 
 @pytest.mark.slow
-def test_the_server_stands_in_for_a_first_node_that_fails() -> None:
+def test_the_server_stands_in_for_a_first_node_that_fails(caplog) -> None:
     def fail(request):
         if request.node == 0:
             raise MemoryError
@@ -134,6 +135,20 @@ def test_the_server_stands_in_for_a_first_node_that_fails() -> None:
         result, exact = run(Gossip(), 4, over_grpc(hosts), fail)
     assert exact == {0, 1, 2, 3}
     assert uploads(result) == 1 + 3 / 4 + 1
+    assert "The initial model has not reached node 0" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "strategy", [Gossip, lambda: serverless(FedAvg(fraction_evaluate=0), wait_for=0.9)]
+)
+def test_a_huge_model_comes_before_the_order_even_if_nobody_passes_it_on(strategy, monkeypatch):
+    monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment._MAX_STORED", 100)
+    asked = []
+    with peers(2) as hosts:
+        _, exact = run(strategy(), 2, over_grpc(hosts), asked.append)
+    assert exact == {0, 1}
+    assert [request.sources for request in asked] == [{0: broadcast.FROM_SERVER}] * 2
 
 
 @pytest.mark.slow

@@ -5,7 +5,9 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -124,3 +126,18 @@ def test_a_model_that_the_disk_does_not_return_is_missing(tmp_path, monkeypatch)
         link.publish(FIRST, MODEL, [1])
         monkeypatch.setattr(os, "pread", no_space)
         assert link.fetch([FIRST], PATIENT)[0].kind == "damaged"
+
+
+def test_a_model_outside_the_cache_is_read_beside_the_event_loop(tmp_path, monkeypatch):
+    threads, pread = set(), os.pread
+
+    def noted(*arguments):
+        threads.add(threading.current_thread().name)
+        return pread(*arguments)
+
+    with PeerHost(store=Store(tmp_path)) as host, link_to(host) as link:
+        link.publish(FIRST, MODEL, [1])
+        monkeypatch.setattr(os, "preadv", Mock(side_effect=BlockingIOError))
+        monkeypatch.setattr(os, "pread", noted)
+        np.testing.assert_equal(link.fetch([FIRST], PATIENT), [MODEL])
+    assert threads == {"flwr-gossip-call_0"}
