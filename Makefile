@@ -22,8 +22,8 @@ NEW_ENOUGH := 'import sys; sys.exit(sys.version_info < (3, 11))'
 ARGS ?=
 
 # compare_choice runs the projects in benchmarks/compare_apps/.
-BENCHMARKS := codecs compare_choice edge_crossover edge_scale exact_average faults hostile \
-    in_process peer_throughput relay robust shared_noise site_memory slow_site soak speed
+BENCHMARKS := codecs compare_choice edge_scale exact_average faults hostile \
+    in_process peer_throughput race relay robust shared_noise site_memory slow_site soak speed
 
 # More processes than two cores, since many tests wait. The quick ones wait little, and each process
 # has to import everything. tests/conftest.py groups and orders them.

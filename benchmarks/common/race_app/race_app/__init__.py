@@ -1,0 +1,1 @@
+"""The app that both sides of the race run."""

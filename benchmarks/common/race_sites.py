@@ -1,0 +1,97 @@
+"""Run both sides of ``race.py`` on real sockets, with a network namespace for each machine."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+from common.race_app.race_app.task import Trial
+from harness.local_processes import LocalError, private_folder, tail
+from support.commands import CALL_S, ONLINE, READY, Operator, wait_for
+from support.machines import Link, machines
+from support.sites import PEER_PORT
+
+APP = Path(__file__).parent / "race_app"
+MODEL_BYTES = 10_000_000
+LINK = Link("20mbit", tcp="cubic", burst="32kb")
+STEP_S = 0.5
+"""An eighth of a model's transfer, as in the simulations, so that their settings apply."""
+
+
+@dataclass(frozen=True)
+class Timing:
+    """The seconds until the last site begins round 1 and until the end, and the final accuracy."""
+
+    start_s: float
+    seconds: float
+    accuracy: float
+
+
+def _timing(file: Path, began: float | None = None) -> Timing:
+    """Read what the app wrote. By default, times count from the evaluation of the initial model."""
+    curve = json.loads(file.with_suffix(".json").read_text())
+    began = began or curve[0][0]
+    ended, accuracy = curve[-1]
+    return Timing(file.with_suffix(".began").stat().st_mtime - began, ended - began, accuracy)
+
+
+def with_server(trials: Sequence[Trial]) -> Iterator[Timing]:
+    """Run FedAvgM on ``start_server``. Trials mostly wait, so they overlap, on separate links."""
+    roles = ["server", *map(str, range(len(trials[0].task.y)))]
+    names = [f"{trial.task.seed}-{role}" for trial in trials for role in roles]
+    variables = {"PYTHONPATH": str(APP), "FLWR_TELEMETRY_ENABLED": "0"}
+    with private_folder() as folder, machines(names, LINK) as network, ExitStack() as stack:
+        operators = (
+            Operator(folder / machine.name, machine, variables, [sys.executable, "-m"])
+            for machine in network.all
+        )
+        servers = {}
+        for trial in trials:
+            file = folder / f"{trial.task.seed}.npz"
+            trial.save(file)
+            hub = next(operators)
+            command = ("race_app.scripts", str(file), f"{hub.machine.address}:8080")
+            servers[file] = stack.enter_context(hub.start(*command, "server"))
+            wait_for(servers[file], "[INIT]")
+            for site in roles[1:]:
+                stack.enter_context(next(operators).start(*command, site))
+        for file, server in servers.items():
+            if server.process.wait(CALL_S):
+                raise LocalError(f"start_server failed:\n{tail(server.log)}")
+            yield _timing(file)
+
+
+def without_server(trials: Sequence[Trial]) -> Iterator[Timing]:
+    """Deploy with ``coordinator`` and ``join``, and time ``flwr-gossip run`` for each trial."""
+    names = [f"site{site}" for site in range(len(trials[0].task.y))]
+    with (
+        private_folder() as folder,
+        machines(["hub", *names], LINK) as network,
+        ExitStack() as stack,
+    ):
+        hub, *sites = (Operator(folder / machine.name, machine) for machine in network.all)
+        shutil.copytree(APP, hub.folder / "app")
+        coordinator = hub.start("coordinator", hub.machine.address, "--sites", ",".join(names))
+        wait_for(stack.enter_context(coordinator), READY)
+        joins = []
+        for name, site in zip(names, sites, strict=True):
+            advertise = f"--advertise={site.machine.address}:{PEER_PORT}"
+            joins.append(
+                stack.enter_context(site.start("join", site.receive(name, hub), advertise))
+            )
+        for join in joins:
+            wait_for(join, ONLINE)
+        for trial in trials:
+            file = folder / f"{trial.task.seed}.npz"
+            trial.save(file)
+            began = time.time()
+            code, _ = hub.call("run", "app", f"--run-config=trial='{file}'")
+            if code:
+                raise LocalError(f"flwr-gossip run ended with code {code}; its log is above.")
+            yield _timing(file, began)
