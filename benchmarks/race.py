@@ -9,7 +9,7 @@ Both sides run ``common/race_app``; docs/race.md has the conditions and the resu
 shortest run whose final model has the target accuracy, so no time is rounded up to an evaluation.
 A copy of the rounds in numpy finds that length. The time and the accuracy then come from a run of
 the app. On phones, outages change the models: there, FedAvgM's length comes from a run that
-evaluates in each round, and Gossip's is raised until it suffices.
+evaluates in each round, and Gossip may end below the target, so that its time is a lower bound.
 
 ``--tune`` searches from the stored settings and ``MORE_STARTS``; the fastest of its results belongs
 in ``SETTINGS``. ``--initial`` shows how much longer Gossip's first round takes than a later one.
@@ -63,14 +63,14 @@ def rounds_to_target(case: Case, setting: Setting, seed: int) -> int:
 
 
 def arrival(case: Case, setting: Setting, seed: int) -> Outcome:
-    """Return the shortest simulated run that ends at the target."""
+    """Return the shortest simulated run that ends at the target, except for Gossip on phones."""
     needed = rounds_to_target(case, setting, seed)
     lengths: Sequence[int] = [needed]
     if case.has_phones and setting.sampled:
         curve = simulate(case, setting, seed, 4 * needed, evaluations=4 * needed).curve
         lengths = [rounds for rounds, (_, accuracy) in enumerate(curve) if accuracy >= case.target]
     elif case.has_phones:
-        lengths = range(needed, 4 * needed)
+        return simulate(case, setting, seed, needed)
     for rounds in lengths:
         outcome = simulate(case, setting, seed, rounds)
         if outcome.accuracy >= case.target:
@@ -86,13 +86,14 @@ def race(name: str, seeds: Sequence[int], figure: Path | None) -> float:
     for side, setting in zip(SIDES, SETTINGS[name], strict=True):
         runs = outcomes[side] = [arrival(case, setting, seed) for seed in seeds]
         middle = sorted(runs, key=lambda run: run.seconds)[len(runs) // 2]
-        parts = time_parts(case, setting, middle.rounds)
-        print(f"  {side}:", ", ".join(f"{run.seconds:.0f} s" for run in runs))
+        print(f"  {side}:", ", ".join(f"{run.accuracy:.1%} at {run.seconds:.0f} s" for run in runs))
         print(
             f"    median run: {middle.rounds} rounds, {len(middle.curve) - 1} evaluations, "
             f"{middle.total:.0f} models sent, {middle.through_server:.0f} by server or relay"
         )
-        print("    estimated:", ", ".join(f"{part} {parts[part]:.0f} s" for part in parts))
+        if not case.has_phones:  # their rounds differ too much
+            parts = time_parts(case, setting, middle.rounds)
+            print("    estimated:", ", ".join(f"{part} {parts[part]:.0f} s" for part in parts))
     theirs, ours = (median(run.seconds for run in outcomes[side]) for side in SIDES)
     print(f"  ratio: {theirs:.0f} s / {ours:.0f} s = {theirs / ours:.2f}", flush=True)
     if figure:
