@@ -113,6 +113,12 @@ def patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def initial_from_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the server send each initial model, so that the clients' bytes are those of rounds."""
+    monkeypatch.setattr("flwr_gossip.strategies.planning.initial_model.MIN_PASSED_BYTES", 10**12)
+
+
+@pytest.fixture
 def patient_fetches() -> Iterator[None]:
     """Apply a short ``peer_timeout`` only to connections that fail; a slow peer gets a minute."""
     from support.patience import patient_with

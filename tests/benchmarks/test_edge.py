@@ -14,6 +14,7 @@ def _runs(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("initial_from_server")  # as without leases
 def test_the_simulated_times_are_near_those_of_real_supernodes():
     """The real times are of the default setting without leases; a message took 10.6 s."""
     real = {"FedAvg": 318.3, "Gossip": 102.5, "Teleportation": 114.6}

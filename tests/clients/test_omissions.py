@@ -110,6 +110,7 @@ SETTINGS = [
 
 @pytest.mark.parametrize("options", SETTINGS, ids=str)
 @pytest.mark.slow
+@pytest.mark.usefixtures("initial_from_server")
 def test_a_frozen_backbone_costs_no_bytes_and_changes_no_bit(
     hosts: list[PeerHost], options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -145,6 +146,7 @@ def test_an_array_travels_from_the_round_in_which_it_changes(
 
 @pytest.mark.parametrize("codec", ["none", "block-int8:lossy", "choco:block-int8"])
 @pytest.mark.slow
+@pytest.mark.usefixtures("initial_from_server")
 def test_tied_and_private_arrays_cost_nothing_on_a_simulated_network(codec: str) -> None:
     model = {**MODEL, **TIED, "own.weight": np.ones(100, np.float32)}
     options = {"topology": "ring", "codec": codec}
@@ -212,6 +214,7 @@ def test_a_rehearsal_counts_no_frozen_array(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("initial_from_server")
 def test_the_mean_that_simulated_nodes_share_counts_the_bytes_that_travel() -> None:
     found, head = (play(Gossip(**EXACT), app(), 9, 2, to_record(one)) for one in (MODEL, HEAD))
     assert found.traffic.bytes_between_clients == head.traffic.bytes_between_clients

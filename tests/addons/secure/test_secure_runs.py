@@ -90,7 +90,7 @@ def test_narrow_updates_save_bytes(hosts):
         model = ArrayRecord({"w": Array(np.linspace(-1, 1, 200_000, dtype=np.float32))})
         strategy = Gossip(secure=True, codec=codec, fraction_evaluate=0.0)
         result = play(strategy, shifting_app(), 3, 1, model, grid=over_grpc(hosts[:3]))
-        return result.traffic.bytes_between_clients
+        return result.traffic.bytes_between_clients - 2 * 800_000  # without the initial model
 
     whole = sent("none")
     assert sent("update:int8") / whole == pytest.approx(1 / 2, abs=0.02)
