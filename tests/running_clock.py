@@ -52,6 +52,8 @@ class RunningClock:
 
     def __call__(self) -> float:
         """Return the seconds in which the process has run, from an arbitrary start."""
+        if self._closed.is_set():  # a test's own patch of the clock may put this one back later
+            return self._real()
         return _at(self._real(), self._tick)
 
     def _run(self) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -250,8 +251,10 @@ def test_a_second_peer_is_refused_until_the_first_is_dead(make_peer: MakePeer) -
 
 
 @pytest.mark.slow
-def test_with_a_full_disk_models_are_served_from_memory(make_peer: MakePeer) -> None:
+def test_with_a_full_disk_models_are_served_from_memory(make_peer: MakePeer, monkeypatch) -> None:
     peer = make_peer(limit_blocks=128)  # no file may have more than 64 kB
+    full = Mock(side_effect=OSError(28, "No space left on device"))  # for the client as well
+    monkeypatch.setattr("flwr_gossip.server_free.peers.shared_memory._write_chunks", full)
     small, large = {"w": np.arange(1000.0)}, {"w": np.zeros(100_000)}
     with connect(peer.local_address, member(0, "s", peer.address)) as link:
         link.publish(ModelId(1, 0, 0), small, readers=[1])

@@ -54,7 +54,7 @@ from support.apps import (
 )
 from support.reference import dense
 
-pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
+pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
 JOIN, LEASE, SEGMENT = "join request", "lease request", "segment"
 
