@@ -43,3 +43,8 @@ def steps(nodes: Sequence[int]) -> list[Sources]:
             for member in cell.terms(part):
                 found[-1 - cell.level].setdefault(nodes[member], {})[part] = nodes[owner]
     return found
+
+
+def transfers(step: Sources) -> list[tuple[int, int]]:
+    """Return (reader, sender) for each part that travels in a step."""
+    return [(node, one) for node in step for one in step[node].values() if one != node]

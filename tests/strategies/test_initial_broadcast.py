@@ -152,7 +152,7 @@ def test_a_huge_model_comes_before_the_order_even_if_nobody_passes_it_on(strateg
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("running_clock")
+@pytest.mark.usefixtures("running_clock", "patient_fetches")
 def test_the_others_get_it_if_a_site_dies_with_its_part() -> None:
     stopped = threading.Event()
 
