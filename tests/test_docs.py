@@ -3,154 +3,77 @@
 from __future__ import annotations
 
 import re
-import shlex
 import shutil
 import time
-from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
-from flwr.app import Context, Message, MetricRecord, RecordDict
-from flwr.clientapp import ClientApp
 
-from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, Teleportation
-from support.apps import initial
+from harness.local_processes import LocalError
 from support.browser import CHROMIUM, Browser
-from support.code_blocks import Block, blocks_of
-from support.simulated_apps import run_app_in_process, run_command
+from support.code_blocks import blocks_of
+from support.pages import follow, missing_line
 from support.source_tree import ROOT
 
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
-PAGES = [*DOCS, *sorted((ROOT / "examples").glob("**/README.md")), ROOT / "CONTRIBUTING.md"]
+PAGES = [*DOCS, *sorted((ROOT / "examples").glob("**/README.md"))]
+PAGES += [ROOT / "README.md", ROOT / "CONTRIBUTING.md"]
 
-ELSEWHERE = {
-    "docs/security.md": "tests/test_security_docs.py",
-    "docs/simulate.md": "tests/test_readme.py",
-    "docs/tutorial.md": "tests/test_tutorial.py",
-}
-"""Pages whose blocks have tests of their own."""
-
-SHOWN = {"text", "diff", "toml"}
-"""Languages of blocks that are never run: output, diffs and settings."""
-
-SCRIPTS = {
-    "python examples/topologies/six.py": "tests/examples/test_six_topologies.py",
-}
-"""Scripts that their own tests run at a small size."""
-
-SMALL = {
-    "fedavg": "num-server-rounds=2",
-    "decentralized": "num-server-rounds=2",
-    "with_sklearn": "num-server-rounds=2",
-    "with_numpy": "num-server-rounds=2",
-}
-"""Run config for each app, so that the commands finish quickly here."""
-
-BLOCKS = [block for page in PAGES for block in blocks_of(page)]
+RUN = {"python", "sh"}
+SHOWN = {"text", "diff", "toml", "json", "csv", "yaml"}
 
 
 def name_of(page: Path) -> str:
     return str(page.relative_to(ROOT))
 
 
-def unmarked(language: str) -> list[Block]:
-    """Return the blocks of a language that are to be run here."""
-    return [
-        block
-        for block in BLOCKS
-        if block.language == language and not block.why_not and name_of(block.path) not in ELSEWHERE
-    ]
+def has_code(page: Path) -> bool:
+    return any(block.language in RUN and not block.why_not for block in blocks_of(page))
 
 
 def test_every_block_is_of_a_kind_that_is_run_or_shown() -> None:
-    kinds = {"python", "sh", *SHOWN}
-    others = [
-        (name_of(block.path), block.line, block.language)
-        for block in BLOCKS
-        if block.language not in kinds and name_of(block.path) not in ELSEWHERE
-    ]
-    assert others == []
-
-
-@pytest.mark.parametrize("page, test", ELSEWHERE.items())
-def test_pages_tested_elsewhere_are_named_there(page: str, test: str) -> None:
-    parts = Path(page).parts
-    words = (parts[-2], parts[-1]) if parts[-1] == "README.md" else parts[-1:]
-    text = (ROOT / test).read_text()
-    assert any(word in text for word in words)
-
-
-def idle_app() -> ClientApp:
-    """Return an app whose nodes send their model back."""
-    app = ClientApp(mods=[gossip_mod])
-    metrics = MetricRecord({"loss": 1.0, "num-examples": 1})
-
-    @app.train()
-    def train(msg: Message, _: Context) -> Message:
-        content = RecordDict({"arrays": msg.content["arrays"], "metrics": metrics})
-        return Message(content, reply_to=msg)
-
-    @app.evaluate()
-    def evaluate(msg: Message, _: Context) -> Message:
-        return Message(RecordDict({"metrics": metrics}), reply_to=msg)
-
-    return app
-
-
-@pytest.fixture
-def given() -> Iterator[dict[str, Any]]:
-    """The names that code blocks of the docs use without defining them."""
-    with InProcessGrid(idle_app(), num_nodes=4) as grid:
-        yield {
-            "grid": grid,
-            "initial_arrays": initial(),
-            "context": Context(1, 1, node_config={}, state=RecordDict(), run_config={}),
-            "Gossip": Gossip,
-            "Teleportation": Teleportation,
-        }
+    blocks = [block for page in PAGES for block in blocks_of(page) if not block.why_not]
+    others = [block for block in blocks if block.language not in RUN | SHOWN]
+    assert [(name_of(block.path), block.line, block.language) for block in others] == []
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", sorted({name_of(block.path) for block in unmarked("python")}))
-def test_the_python_of_a_page_runs(
-    page: str, given: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    for block in unmarked("python"):
-        if name_of(block.path) == page:
-            code = "\n" * block.line + block.code
-            exec(compile(code, str(block.path), "exec"), given)
-    assert not getattr(given.get("result"), "failures", None)
+@pytest.mark.timeout(1500)
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(page, id=name_of(page), marks=pytest.mark.xdist_group(name_of(page)))
+        for page in PAGES
+        if has_code(page)
+    ],
+)
+def test_a_page_runs_and_prints_what_it_shows(page: Path, tmp_path: Path) -> None:
+    if page not in DOCS and page != ROOT / "README.md":  # their commands are for a clone
+        shutil.copytree(ROOT / "examples", tmp_path / "examples")
+    problems = follow(blocks_of(page), tmp_path)
+    assert not problems, "\n".join(problems)
 
 
-COMMANDS = sorted({command for block in unmarked("sh") for command in block.commands})
+@pytest.mark.parametrize(
+    "shown, missing",
+    [
+        ("12 nodes\n...\naccuracy 93.5% after ...", ""),
+        ("2 nodes", "2 nodes"),
+        ("accuracy 93.7% after ...", "accuracy 93.7% after ..."),
+        ("... 3 s\n12 nodes", "12 nodes"),
+    ],
+)
+def test_output_is_compared_by_its_numbers_and_order(shown: str, missing: str) -> None:
+    assert missing_line(shown, "INFO :   12  nodes\naccuracy 93.4% after 3 s\n") == missing
 
 
-@pytest.mark.parametrize("command", COMMANDS)
-@pytest.mark.slow
-@pytest.mark.usefixtures("offline_convert")
-def test_a_command_runs(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    if command in SCRIPTS:
-        assert Path(command.split()[1]).parent.name in (ROOT / SCRIPTS[command]).read_text()
-        return
-    program, *arguments = shlex.split(command)
-    monkeypatch.chdir(tmp_path)
-    if program == "make":
-        assert re.search(rf"^{arguments[0]}:", (ROOT / "Makefile").read_text(), re.MULTILINE)
-        return
-    assert program == "flwr-gossip", f"{command}: run it here, or add <!-- no-run: REASON -->"
-    if arguments[0] == "simulate":
-        folder = ROOT / arguments[1]
-        run_app_in_process(folder, int(arguments[3]), SMALL[folder.name])
-    else:
-        if arguments[0] == "convert":  # a copy, since it may write
-            shutil.copytree(ROOT / arguments[1], tmp_path / arguments[1])
-        run_command(arguments)
+def test_a_page_gets_no_name_that_it_does_not_define(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("```python\nx = 1\n```\n```python\nprint(x, grid)\n```\n")
+    with pytest.raises(LocalError, match="name 'grid' is not defined"):
+        follow(blocks_of(page), tmp_path)
 
 
 def test_every_page_is_in_the_navigation() -> None:
@@ -164,7 +87,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
-OTHER_PAGES = ["README.md", "CHANGELOG.md", "benchmarks/README.md", "tests/security_claims.md"]
+OTHER_PAGES = ["CHANGELOG.md", "benchmarks/README.md", "tests/security_claims.md"]
 
 
 @pytest.mark.slow

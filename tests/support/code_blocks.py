@@ -1,4 +1,4 @@
-"""Find the code blocks of a Markdown file, and the comments that exclude some from the tests."""
+"""Find the code blocks of a Markdown file, and the comments that tell the tests about them."""
 
 from __future__ import annotations
 
@@ -7,20 +7,27 @@ from dataclasses import dataclass
 from pathlib import Path
 
 FENCE = re.compile(
-    r"(?:<!-- no-run: (?P<why>[^>]+) -->\n)?^```(?P<language>\w*)\n(?P<code>.*?)^```$",
+    r"(?P<comments>(?:^ *<!-- [^\n]* -->\n+)*)"
+    r"^(?P<indent> *)```(?P<language>\w*)(?P<attributes>[^\n]*)\n(?P<code>.*?)^(?P=indent)```$",
     re.MULTILINE | re.DOTALL,
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """A code block. ``why_not`` is the reason in its ``no-run`` comment, "" if there is none."""
+    """A code block. ``marks`` has NAME -> TEXT for each ``<!-- NAME: TEXT -->`` above it."""
 
     path: Path
     line: int
     language: str
     code: str
-    why_not: str
+    title: str
+    marks: dict[str, str]
+
+    @property
+    def why_not(self) -> str:
+        """The reason why the block is not run, or "" if it is."""
+        return self.marks.get("no-run", "")
 
     @property
     def commands(self) -> list[str]:
@@ -38,8 +45,9 @@ def blocks_of(path: Path) -> list[Block]:
             path,
             text[: found.start("code")].count("\n"),
             found["language"],
-            found["code"],
-            (found["why"] or "").strip(),
+            re.sub(rf"(?m)^{found['indent']}", "", found["code"]),
+            "".join(re.findall(r'title="([^"]*)"', found["attributes"])),
+            dict(re.findall(r"<!-- ([a-z-]+)(?:: (.*))? -->", found["comments"])),
         )
         for found in FENCE.finditer(text)
     ]
