@@ -26,6 +26,9 @@ def test_an_app_that_lists_this_package(tmp_path: Path, monkeypatch: pytest.Monk
     shutil.copytree(APP, app)
     project = app / "pyproject.toml"
     listed = project.read_text().replace(" @ {root:uri}/vendored-flwr-gossip", "")
+    # Use the installed Ray and scikit-learn. New copies would have to be compiled first, and Ray
+    # gives its own start only 30 s.
+    listed = listed.replace("flwr[simulation]", "flwr").replace('"scikit-learn>=1.4",', "")
     project.write_text(listed)
     with simulation_superlink(num_supernodes=4) as link:
         failed = run_app(app, link, check=False)
