@@ -21,9 +21,9 @@ so Flower's FedAvg would weight them differently. All methods take the same numb
 five in each local update: 8,000 with 16 nodes, and 32,000 with 64. Teleportation trains 4 of the 16
 nodes, or 8 of the 64. "one-peer" is the one-peer exponential graph.
 
-These are the results that docs/accuracy.md does not have. A cell has the accuracy of the mean model
-and of the worst node, as means of five seeds. The standard deviations are mostly below 1 for the
-mean model, up to 5 with MNIST-1D, and up to 22 for the worst node of plain averaging.
+These are the results that benchmarks/README.md does not have. A cell has the accuracy of the mean
+model and of the worst node, as means of five seeds. The standard deviations are mostly below 1 for
+the mean model, up to 5 with MNIST-1D, and up to 22 for the worst node of plain averaging.
 
     16 nodes, alpha 0.1                        digits      MNIST-1D         MNIST
     FedAvg                                97.8 / 97.8   54.2 / 54.2   91.4 / 91.4

@@ -12,7 +12,7 @@ with the "choco" codecs, at 5e-07 with "fp16", and at 3e-05 with "bf16".
 ``--updates`` prints another table instead: the accuracy and the traffic of a ClientApp that trains
 a network on MNIST-1D, without a codec and with those that send updates. The bytes are all between
 the clients, with those of the uncompressed final mean, so shorter runs save a little less.
-docs/accuracy.md has the results for whole models. Averaged in parts, one seed reaches 54.2 %
+benchmarks/README.md has the results for whole models. Averaged in parts, one seed reaches 54.2 %
 without a codec, 54.2 % with "update:int8" and 53.9 % with "update:int4", for 3.8 and 7.2 times
 fewer bytes.
 

@@ -6,7 +6,7 @@ on the simulated clock. Nothing is fitted to the times that are compared: the si
 rates of the links, the time of the sleep, and the cost of a Flower message. That cost is measured
 between the strategies, as a round of FedAvg with one parameter and no training. Needs root.
 
-The errors in docs/deployment-measured.md are from these single runs with four nodes. The first is
+The errors in benchmarks/README.md are from these single runs with four nodes. The first is
 ``--strategies FedAvg --parameters 1000000 --rate 6 --server-rate 8 --rounds 6``.
 
                          model    rounds        node, server Mbit/s   message   real    error

@@ -12,7 +12,7 @@
     The CPU seconds of a whole run with a tiny model: an ordered one without and with a network, and
     a planned one, which has no ``evaluate_fn``.
 
-The times are in docs/deployment-measured.md. A round with a server has two transfers in a row. For
+The times are in benchmarks/README.md. A round with a server has two transfers in a row. For
 20 of 500 devices on ``home``, they take 0.37 s. Without one, the average in two levels and the
 upload take 0.74 s, and the orders and the hand-over to the next devices 0.35 s. A server also waits
 for offline devices only once in a round. Without one, each level can wait ``peer_timeout`` on the

@@ -74,7 +74,7 @@ UNSOLVED = {
     "opens 5,000 connections that are valid",
     "accepts no answer",
 }
-"""Behaviours that may cost models of honest nodes; docs/security-model.md says so."""
+"""Behaviours that may cost models of honest nodes; see docs/reference/security-model.md."""
 STRATEGIES: dict[str, Callable[..., Decentralized]] = {
     "ring": lambda seed, **options: Gossip("ring", seed=seed, **options),
     "one-peer-exponential": lambda seed, **options: Gossip(

@@ -20,10 +20,11 @@ Each event gets a run of its own, which is then recomputed in numpy. It passes i
 ``--soak`` has one long run for each strategy instead, with a random event every few minutes. The
 time that the run needs to recover comes on top. Memory, disk and processes must then stay flat.
 
-The main results are in docs/deployment-measured.md. Its single runs train for 0.5 s in a round. In
-its soaks, a round took 3.6 s with ``serverless`` and 3.1 s with Gossip, and the rest of the time
-went into the recoveries. The number of processes, and the sites' memory and disk, stayed flat.
-The table has the seconds that their events cost, and in brackets the rounds that a site missed:
+The main results are in docs/benchmarks.md. Its single runs train for 0.5 s in a round. In the soaks
+of benchmarks/README.md, a round took 3.6 s with ``serverless`` and 3.1 s with Gossip, and the rest
+of the time went into the recoveries. The number of processes, and the sites' memory and disk,
+stayed flat. The table has the seconds that their events cost, and in brackets the rounds that a
+site missed:
 
                                     serverless            Gossip
     NATs forget their connections   4                     6

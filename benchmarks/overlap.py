@@ -13,9 +13,9 @@ its start and its final mean.
 long as a training, 60 rounds with overlap take the time of 30 without. The learning rate of each
 row is tuned on training data that are held out from all nodes.
 
-docs/accuracy.md sums up the results of ``accuracy --rates 0.8``, with MNIST-1D, alpha 0.1 and five
-steps in a round. They are the test accuracies of the mean model, over three seeds whose deviation
-is 1 to 5 points:
+benchmarks/README.md sums up the results of ``accuracy --rates 0.8``, with MNIST-1D, alpha 0.1 and
+five steps in a round. They are the test accuracies of the mean model, over three seeds whose
+deviation is 1 to 5 points:
 
     topology                 momentum   60 rounds   60 rounds with overlap   30 rounds
     "complete"                      0      45.3 %                   39.6 %      34.5 %

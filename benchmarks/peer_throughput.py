@@ -23,7 +23,7 @@ The last row is the CPU time of two idle peers, with a model and two attached cl
 seconds.
 
 With a model of 1 GB, a fetch needs no memory beyond the client's models. The rates that
-docs/deployment-measured.md does not have, and the CPU times, are:
+benchmarks/README.md does not have, and the CPU times, are:
 
                                       GB/s   CPU s per GB
     publish to the node's own peer    4.89           0.20

@@ -5,11 +5,12 @@
     python benchmarks/race.py --initial
     sudo python benchmarks/race.py --real [--quick]
 
-Both sides run ``common/race_app``; docs/race.md has the conditions and the results. Each gets the
-shortest run whose final model has the target accuracy, so no time is rounded up to an evaluation.
-A copy of the rounds in numpy finds that length. The time and the accuracy then come from a run of
-the app. On phones, outages change the models: there, FedAvgM's length comes from a run that
-evaluates in each round, and Gossip may end below the target, so that its time is a lower bound.
+Both sides run ``common/race_app``; docs/benchmarks.md has the results, and benchmarks/README.md the
+method. Each gets the shortest run whose final model has the target accuracy, so no time is rounded
+up to an evaluation. A copy of the rounds in numpy finds that length. The time and the accuracy then
+come from a run of the app. On phones, outages change the models: there, FedAvgM's length comes from
+a run that evaluates in each round, and Gossip may end below the target, so that its time is a lower
+bound.
 
 ``--tune`` searches from the stored settings and ``MORE_STARTS``; the fastest of its results belongs
 in ``SETTINGS``. ``--initial`` shows how much longer Gossip's first round takes than a later one.

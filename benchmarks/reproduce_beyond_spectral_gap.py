@@ -8,10 +8,10 @@ spectral gap. Prints two tables, and writes a figure and the numbers.
 
     python benchmarks/reproduce_beyond_spectral_gap.py [--data mnist1d] [--quick] [--out runs]
 
-The figure in docs/accuracy.md is from ``--rounds 400 --seeds 1``. All nodes have the whole training
-set of MNIST-1D. They train an MLP with 100 hidden units, and a round has one step and one exchange.
-The fitted gamma is 0.82; with the paper's 0.951, the rank correlation is 0.97. The table has the
-mean training loss of the nodes' models at the end, with the best learning rate (lr):
+The figure in benchmarks/README.md is from ``--rounds 400 --seeds 1``. All nodes have the whole
+training set of MNIST-1D. They train an MLP with 100 hidden units, and a round has one step and one
+exchange. The fitted gamma is 0.82; with the paper's 0.951, the rank correlation is 0.97. The table
+has the mean training loss of the nodes' models at the end, with the best learning rate (lr):
 
                            measured loss     lr     n_W   loss predicted from n_W   spectral gap
     complete                       0.453   2.83   32.00                     0.453         1.0000

@@ -14,7 +14,7 @@ Y. Takezawa, S. U. Stich, ICLR 2025, arXiv:2501.15259. Prints the tables and wri
 
 Each takes minutes. The experiments ``quadratics`` and ``networks`` follow those of the paper, on
 other data. ``--data`` selects these, such as ``mnist5k``, or ``fashion-mnist`` with ``--data-dir``.
-The main results are in docs/accuracy.md, and the others below. "one-peer" is the one-peer
+The main results are in benchmarks/README.md, and the others below. "one-peer" is the one-peer
 exponential graph.
 
 **Quadratics.** Node i minimizes |x - b_i|^2 / 2 in 16 dimensions. The variance of the gradient
@@ -44,8 +44,8 @@ gets some of others. A local update is one step of SGD with 16 examples. The lea
 tried are 0.25, 0.5, 1, 2 and 4. The final model is the mean of at most 16 slots, as with
 ``fetch_models=16``. FedAvg is computed with the topology "complete": the active nodes are drawn at
 random, and start from the mean of the models of the round before. Since all nodes have equally many
-examples, that is FedAvg's weighted mean. In the table of docs/accuracy.md, the learning rate is 1
-for Teleportation, and otherwise 2.
+examples, that is FedAvg's weighted mean. In the table of benchmarks/README.md, the learning rate is
+1 for Teleportation, and otherwise 2.
 
     alpha 0.1             active   rounds   lr   final model   worst node
     Gossip, ring             100       60    1    31.2 ± 0.3   16.8 ± 0.7

@@ -4,9 +4,9 @@
 
 All nodes train a small network on handwritten digits, with a fixed learning rate. The table shows
 the test accuracy of the models that the honest nodes have in the end. Each node has four
-neighbours. docs/accuracy.md has the main results. With alpha 1 and only honest nodes, the accuracy
-is 99.0 % without ``robust`` and 98.7 % with it. If the two have mixed-up labels, it is 97.9 % and
-98.5 %.
+neighbours. benchmarks/README.md has the main results. With alpha 1 and only honest nodes, the
+accuracy is 99.0 % without ``robust`` and 98.7 % with it. If the two have mixed-up labels, it is
+97.9 % and 98.5 %.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ side runs the same ClientApp in this process, with the same clipping norm, on th
 
 The aim is to be within two points of Flower. A seed fixes the split and Flower's noise. Shared
 noise has no seed, so each split is trained several times, and the figures vary from run to run. The
-results are in docs/accuracy.md. With its noise multiplier of 8, epsilon is 4.98 for replacing a
+results are in benchmarks/README.md. With its noise multiplier of 8, epsilon is 4.98 for replacing a
 site's data.
 
     python benchmarks/shared_noise.py [--noise-multiplier 8] [--repeats 8]

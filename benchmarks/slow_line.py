@@ -19,7 +19,7 @@ ServerApp derives from the transfers so far. The clock plays both, and gets only
 links. The limit is the time in which a slow line sends one model and then receives one, as it would
 with a server. Times are medians.
 
-The ranges in docs/deployment-measured.md span both kinds of rounds of one run; ``one-slow`` has the
+The ranges in benchmarks/README.md span both kinds of rounds of one run; ``one-slow`` has the
 second kind. The clock leaves out the CPU time, so ``levels`` needs cores that are otherwise idle.
 
     sudo python benchmarks/slow_line.py [--cases one-slow] [--parameters 2000000] [--rate 20]

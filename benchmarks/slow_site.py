@@ -12,7 +12,7 @@ A training takes 2 s at the other sites. The runs use a simulated network of 100
 ``--real``, they use a SuperLink and SuperNodes on loopback instead, where a training sleeps. That
 leaves out the runs that would only wait, and the second table.
 
-The simulated results are in docs/accuracy.md.
+The simulated results are in benchmarks/README.md.
 
     python benchmarks/slow_site.py [--real] [--seeds 3] [--rounds 100] [--seconds 2] [--quick]
 """

@@ -31,7 +31,7 @@ The SuperNodes and their peers run throughout. So their memory includes what the
 runs, and their polling takes a little of the machine from the other systems.
 
 The default takes about ten minutes on two idle cores. It fails if a ratio misses its aim, except
-with ``--quick``. The results are in docs/deployment-measured.md.
+with ``--quick``. The results are in docs/benchmarks.md.
 
     python benchmarks/speed.py [--quick] [--systems gossip+eval,...] [--repeats 3] [--rounds 30]
     python benchmarks/speed.py --parameters 5000000 --systems gossip,gossip+eval,floor-pairs

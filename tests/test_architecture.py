@@ -17,9 +17,10 @@ def statements(code):
     return [line for line in lines if line]
 
 
-def test_both_loops_are_shown():
+def test_both_loops_and_the_grpc_call_are_shown():
     files = {block.why_not.split()[-1] for block in EXCERPTS}
     assert {"strategies/loop/segments.py", "clients/one_round.py"} <= files
+    assert "server_free/peers/client/fetch.py" in files
 
 
 @pytest.mark.parametrize("block", EXCERPTS, ids=lambda block: block.why_not.split()[-1])
@@ -31,7 +32,7 @@ def test_an_excerpt_is_in_its_file(block):
 
 @pytest.mark.parametrize("page", [PAGE, ROOT / "CONTRIBUTING.md"], ids=lambda p: p.name)
 def test_the_files_that_a_page_names_exist(page):
-    tops = "strategies|clients|server_free|src|tests|tools|addons"
+    tops = "strategies|clients|server_free|src|tests|tools|addons|proto"
     named = re.findall(rf"`((?:{tops})/[\w/.]*)`", page.read_text())
     assert named
     places = (ROOT, ROOT / "src" / "flwr_gossip")
