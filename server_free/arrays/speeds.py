@@ -17,6 +17,9 @@ timed from the request on, and only if it was ready then."""
 MIN_TIMED_S = 0.1
 """Small parts that take less count alike: their times tell more about processors than lines."""
 
+SLOW_BYTES_PER_S = 1e6
+"""The rate that deadlines assume for a link that has not been measured."""
+
 _USUAL = 2.0
 """A line within this factor of the median counts as a usual one, since measurements are rough."""
 

@@ -11,6 +11,7 @@ from random import Random
 
 from flwr.app import ArrayRecord, Error
 
+from ....server_free.arrays.speeds import SLOW_BYTES_PER_S
 from ....server_free.flower_internals import ErrorCode
 from ....server_free.lease_messages import LeaseReply
 from ....server_free.messages import MAX_COUNT, MAX_TEXT
@@ -48,24 +49,23 @@ _SLOW_START_S = 120.0
 
 REFUSED = "Flower accepts no message for it: its SuperNode has left, or Flower's log says why"
 
-_SLOW_BYTES_PER_S = 1e6
 
 _ABANDONED = LeaseReply(ending="cut", reason="the node is absent", taken=MAX_COUNT)
 
 _EXPIRED = "Error: Message Unavailable - The message has expired before its reply came."
 
 _UNCALLED = (
-    "The ServerApp cannot call the peer of {name}: {why}. Flower's messages carry its orders "
+    "The ServerApp cannot call the peer of {name}: {why}. Flower's messages carry its tasks "
     "instead, which takes several seconds for each. Check that peer's --advertise. Let the "
     "ServerApp's machine reach that port, or start 'flwr-gossip relay' and give the strategy "
     'relay="HOST:PORT".'
 )
 
 _CRASHED = (
-    "The ClientApp of {name} has died. Flower saves Context.state only when a lease ends. With a "
-    "checkpoint, as under 'flwr-gossip run', the node gets it back from its peer. Without one, "
-    "what it has stored there in this lease is lost, private layers included; rounds_per_message "
-    "makes leases shorter."
+    "The ClientApp of {name} has died. Flower saves Context.state only when a ClientApp ends "
+    "normally. With a checkpoint, as under 'flwr-gossip run', the node gets it back from its peer. "
+    "Without one, what it has stored there since its start is lost, private layers included; "
+    "rounds_per_message lets Flower save it more often."
 )
 
 
@@ -311,7 +311,7 @@ class Control:
             self._remove(node_id, lease.successor)
         elif ending.ending != "uncalled":
             why = brief(ending.reason, MAX_TEXT)
-            self._log(INFO, f"The lease of {lease.site.name} has ended early: {why}")
+            self._log(INFO, f"The ClientApp of {lease.site.name} has ended early: {why}")
             calls.is_cut |= not lease.waiting
             self._remove(node_id, None)
         elif calls.retries(self.now, had_outage, self._terms.lease_s):
@@ -497,7 +497,7 @@ class Control:
 
     def _gate_for(self, sites: Mapping[int, LeaseSite]) -> Gate:
         initial = next((site.initial for site in sites.values() if site.initial), ArrayRecord())
-        transfer_s = sum(len(array.data) for array in initial.values()) / _SLOW_BYTES_PER_S
+        transfer_s = sum(len(array.data) for array in initial.values()) / SLOW_BYTES_PER_S
         deadline = self.now - self.detector.stood_s(self.now) + self._terms.turn_s
         return Gate(set(sites), self._terms.longest_wait_s, deadline, self._random, transfer_s)
 
