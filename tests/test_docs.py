@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.reachability import Unreachable, pairs_table
 from harness.local_processes import LocalError
 from support.browser import CHROMIUM, Browser
 from support.code_blocks import blocks_of
@@ -74,6 +76,24 @@ def test_a_page_gets_no_name_that_it_does_not_define(tmp_path: Path) -> None:
     page.write_text("```python\nx = 1\n```\n```python\nprint(x, grid)\n```\n")
     with pytest.raises(LocalError, match="name 'grid' is not defined"):
         follow(blocks_of(page), tmp_path)
+
+
+def test_the_table_of_pairs_is_the_one_logged() -> None:
+    blocks = blocks_of(ROOT / "docs/troubleshooting.md")
+    (table,) = (block.code for block in blocks if "pairs cannot" in block.code)
+    closed = "nobody listens on port 9400 of 10.0.0.4"
+    wrong = "wrong host name: its certificate is not for 10.0.0.3"
+    pairs = [
+        Unreachable(0, 2, "10.0.0.4:9400", "refused", closed, relay=1),
+        Unreachable(2, 1, "10.0.0.3:9400", "certificate", wrong, relay=0),
+    ]
+    assert table.splitlines() == pairs_table(pairs, num_probed=6)
+
+
+def test_the_topologies_are_those_that_exist() -> None:
+    text = (ROOT / "docs/reference/topologies.md").read_text()
+    listed = re.findall(r"^\| `([a-zA-Z:,-]+)` \|", text, flags=re.MULTILINE)
+    assert sorted(listed) == sorted(topologies.SPECS)
 
 
 def test_every_page_is_in_the_navigation() -> None:
