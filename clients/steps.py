@@ -138,7 +138,7 @@ def train_mixed(
         closes_gap = pauses and mixed.is_average and not session.run.options.weighted_by
         leaves_gap = reason and not (session.plan._passes_on or (training.fault and closes_gap))
         if leaves_gap or (trained is None and session.plan.mixer and session.plan.mixer.shares):
-            reason = reason or "it pauses after failed trainings"  # and so has no metrics to share
+            reason = reason or "it pauses after repeated failures"  # and so has no metrics to share
             return NoModel(reason, start.unchanged), LocalStep(training, observation)
         trained = trained or start.untrained()
         del start  # the algorithm needs the memory

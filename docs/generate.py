@@ -1,4 +1,4 @@
-"""Write the pages of docs/reference/ that follow from the code. ``make docs`` runs this file.
+"""Write the pages of the manual that follow from the code. ``make docs`` runs this file.
 
 The prose of each page is in docs/templates/, and calls the functions here for its facts. The pages
 are committed, so that they can be read in a clone. Nothing in them may depend on the versions of
@@ -13,8 +13,8 @@ import json
 import re
 import runpy
 import textwrap
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
 from enum import EnumType
 from importlib import import_module
 from itertools import pairwise
@@ -44,7 +44,9 @@ USUAL_REMEDY = re.compile(
     r"[:.] [Ll]eave (it|one of them) out(, or run the app on an InProcessGrid)?\."
 )
 """The end of many messages about options, which their page states only once."""
-(NO_CLIENTS,) = TABLE["configrecord_key"]
+RESULTS = {"Refused": "not supported", "Ignored": "ignored", "Limited": "limited"}
+FOLDERS = {"formats.md": "development"}
+"""Page -> its folder, if that is not the reference."""
 
 
 # --- docstrings -----------------------------------------------------------------------------------
@@ -99,47 +101,31 @@ def comment(module: str, name: str) -> str:
 
 @dataclass(frozen=True)
 class Entry:
-    """An option on its page. ``named_by`` has links to the options with a rule about this one."""
+    """An option on its page."""
 
     name: str
     kind: str
     default: str
     text: str
-    exceptions: list[str]
-    named_by: list[str]
 
 
 def options() -> dict[str, list[Entry]]:
     """Return heading -> its options."""
-    shared = [_entry(Settings, name) for name in parameters(Settings) if name != "mixer"]
-    own = [_topology(), _entry(Teleportation, "num_active")]
-    return {
-        "Common options": own + shared[:NUM_COMMON],
-        "Other options": shared[NUM_COMMON:],
-        "Your own rules": [
-            _entry(Settings, "mixer"),
-            _hook("configure_round", "A method that you override.", like="mixer"),
-            _hook("schedule", "Your own `Schedule`, in a `plan`.", like="configure_round"),
-        ],
-    }
-
-
-def without_clients() -> str:
-    """Return the options that need Flower's clients, which their page lists only once."""
-    return ", ".join(f"`{name}`" for name, row in TABLE.items() if NO_CLIENTS in row)
-
-
-def _hook(name: str, text: str, like: str) -> Entry:
-    """Return the entry of a hook, without the rules that it shares with the option ``like``."""
-    but = [_where(rule) for rule in TABLE[like] if rule not in TABLE[name]]
-    text += f" The exceptions of [`{like}`](#{like}) apply, but not {', or '.join(but)}."
-    own = [rule for rule in TABLE[name] if rule not in TABLE[like]]
-    return Entry(name, "", "", text, _exceptions(own), [])
+    shared = [_entry(Settings, name) for name in parameters(Settings)]
+    own = [_topology(), _entry(Teleportation, "num_active"), _strategy()]
+    return {"Common options": own + shared[:NUM_COMMON], "Other options": shared[NUM_COMMON:]}
 
 
 def _entry(owner: Callable[..., Any], name: str) -> Entry:
     kind, text = parameters(owner)[name]
-    return Entry(name, kind, _default(owner, name), text, _exceptions(TABLE[name]), _named_by(name))
+    return Entry(name, kind, _default(owner, name), text)
+
+
+def _strategy() -> Entry:
+    """Return Gossip's entry, and that of Teleportation without its reference to Gossip."""
+    entry = _entry(Gossip, "strategy")
+    _, more = _entry(Teleportation, "strategy").text.split("`Gossip`. ")
+    return replace(entry, text=f"{entry.text}\n\n{more}")
 
 
 def _topology() -> Entry:
@@ -150,7 +136,7 @@ def _topology() -> Entry:
     ]
     kind = parameters(Gossip)["topology"][0]
     default = _default(Gossip, "topology")
-    return Entry("topology", kind, default, "\n\n".join(texts), [], _named_by("topology"))
+    return Entry("topology", kind, default, "\n\n".join(texts))
 
 
 def _default(owner: Callable[..., Any], name: str) -> str:
@@ -158,35 +144,23 @@ def _default(owner: Callable[..., Any], name: str) -> str:
     return f'"{value}"' if isinstance(value, str) else repr(value)
 
 
-def _named_by(name: str) -> list[str]:
-    links = []
-    for other, row in TABLE.items():
-        named = [rule.where.name for rule in row if isinstance(rule.where, Option)]
-        if other not in (name, "configure_round", "schedule") and {
-            name,
-            f"Teleportation's {name}",
-        } & set(named):
-            links.append(f"[`{other}`](#{other})")
-    return links
+def conflicts() -> list[tuple[str, str, str, str]]:
+    """Return the rows of the table of conflicts: options, where, the result, and why.
 
-
-def _exceptions(rules: Iterable[Rule]) -> list[str]:
-    """Return an option's rules, each as its result, where it holds, and why.
-
-    Rules that differ only in where they hold are joined.
+    Options with the same rule share a row, and so do rules that differ only in where they hold.
     """
-    places: dict[tuple[str, str], list[str]] = {}
-    for rule in rules:
-        if rule is not NO_CLIENTS:
-            places.setdefault((_result(rule), _why(rule)), []).append(_where(rule))
-    return [f"{result} {', or '.join(where)}. {why}" for (result, why), where in places.items()]
-
-
-def _result(rule: Rule) -> str:
-    result = type(rule).__name__
-    if rule.only:
-        return f"`{rule.only.name}` {rule.only.values} is **{result.lower()}**"
-    return f"**{result}**"
+    owners: dict[Rule, list[str]] = {}
+    for name, rules in sorted(TABLE.items()):
+        for rule in rules:
+            values = f" {rule.only.values}" if rule.only else ""
+            owners.setdefault(rule, []).append(f"`{name}`{values}")
+    rows: dict[tuple[str, str, str], list[str]] = {}
+    for rule, names in owners.items():
+        key = ", ".join(names), RESULTS[type(rule).__name__], _why(rule)
+        rows.setdefault(key, []).append(_where(rule))
+    return [
+        (names, ", or ".join(where), result, why) for (names, result, why), where in rows.items()
+    ]
 
 
 def _where(rule: Rule) -> str:
@@ -268,7 +242,7 @@ def commands() -> Iterator[Command]:
                 flags.append(_flag(one))
         usage = ["flwr-gossip", command.name, *(["[OPTIONS]"] if flags else []), *arguments]
         text = inspect.getdoc(command.callback) or ""
-        text = text.replace("```sh", "```text")  # help is quoted here, and the tests run sh blocks
+        text = text.replace("```sh", "<!-- no-run: needs a SuperLink -->\n```sh")
         shared: dict[str, list[Flag]] = {}
         for flag in flags:
             first = first_in.setdefault(repr(flag), command.name)
@@ -373,12 +347,14 @@ def pages() -> dict[Path, str]:
     )
     templates.filters.update(cell=cell, size=size, count="{:,}".format)
     facts = [aggregated, commands, comment, constant, corrections, formats, old_names, options]
-    facts += [prometheus_metrics, public_names, releases, without_clients]
+    facts += [prometheus_metrics, public_names, releases, conflicts]
     templates.globals.update({fact.__name__: fact for fact in facts})
-    return {
-        DOCS / "reference" / Path(name).stem: FIRST_LINE + templates.get_template(name).render()
-        for name in templates.list_templates(["j2"])
-    }
+    found = {}
+    for name in templates.list_templates(["j2"]):
+        page = Path(name).stem
+        path = DOCS / FOLDERS.get(page, "reference") / page
+        found[path] = FIRST_LINE + templates.get_template(name).render()
+    return found
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ def fetches(plan: Plan, round: int, slots: Mapping[int, int]) -> Counter[Pair]:
     """Return how many models go from node to node when the models of ``round`` are mixed.
 
     ``slots`` maps each node that mixes to the slot for which it does. Each part of the state of a
-    slot counts as a model of its own; only the next holder fetches it.
+    slot counts as a model of its own; only the slot's next node fetches it.
     """
     found: Counter[Pair] = Counter()
     for node, slot in slots.items():

@@ -13,7 +13,7 @@ _MIXER = (
     "docs/own-rules.md."
 )
 INSTEAD = (
-    "Keep the server, or use serverless(FedAvg(...)), in which robust=1 tolerates false models, "
+    "Keep the server, or use serverless(FedAvg(...)), in which robust=1 tolerates poisoned models, "
     f"and algorithm=... changes what the nodes exchange. {_MIXER}"
 )
 

@@ -1,6 +1,6 @@
 """The table of which option works with which strategy, runtime and other option.
 
-An option is applied wherever its row has no rule. docs/reference/options.md shows the rules.
+An option is applied wherever its row has no rule. docs/reference/compatibility.md lists them.
 """
 
 from __future__ import annotations
@@ -206,7 +206,7 @@ _ONE_SUM = "a secure sum needs all nodes of a round at once"
 _SAME_START = "the nodes of a secure sum must all start from the same model"
 _USE_GRID = "Leave it out, or run the app on an InProcessGrid."
 _USE_FIXED = (
-    "Differences need readers that never change: use Gossip over a fixed topology, or "
+    "Differences need neighbours that never change: use Gossip over a fixed topology, or "
     "codec='bf16' or codec='block-int8:lossy'."
 )
 
@@ -292,14 +292,16 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     "peer_timeout": (Ignored(_SIMULATE, "has an argument peer_timeout for networks. Use that."),),
     "join_timeout": (_NO_CLIENTS,),
     "weighting": (
-        Refused(Option("robust"), f"a liar could claim any number of examples: {_ONE_OUT}"),
+        Refused(
+            Option("robust"), f"a Byzantine client could claim any number of examples: {_ONE_OUT}"
+        ),
         Refused(
             Option("mixer"),
             "the mixer decides on the weights: leave weighting out, and give the mixer shares = "
             "('num-examples',).",
         ),
         Refused(_CORRECTING, f"its corrections need equal weights: {_ONE_OUT}"),
-        Refused(_BY_SPEED, "all devices count alike: use Teleportation without for_devices."),
+        Refused(_BY_SPEED, "all devices have equal weight: use Teleportation without for_devices."),
         Refused(
             Option("topology", "that is directed", _is_directed),
             "only symmetric graphs keep a weighted mean: leave the topology out, or take one such "
@@ -324,7 +326,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
         Refused(
             _LOPSIDED,
-            "its corrections need nodes that count alike: use 'push-sum' or momentum=0.7.",
+            "its corrections need nodes of equal weight: use 'push-sum' or momentum=0.7.",
             Option("algorithm", "with corrections, except push-sum", _needs_equal_shares),
         ),
         Refused(
@@ -352,7 +354,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
         Refused(Option("robust"), f"its rule is not known to be stable with clipping: {_ONE_OUT}"),
         Refused(Option("max_staleness"), f"its rule is made for a delay of one round: {_ONE_OUT}"),
-        Refused(_LOPSIDED, f"its rule needs nodes that count alike: {_ONE_OUT}"),
+        Refused(_LOPSIDED, f"its rule needs nodes of equal weight: {_ONE_OUT}"),
         Refused(
             Option("travelling"),
             f"those records would arrive after the training that needs them: {_ONE_OUT} A node "
@@ -369,19 +371,20 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
     ),
     "robust": (
-        Refused(Option("travelling"), f"nothing protects those records from liars: {_ONE_OUT}"),
+        Refused(Option("travelling"), f"nothing protects those records from poisoning: {_ONE_OUT}"),
         Refused(
             _CORRECTING,
-            f"false models can disturb the corrections: {_ONE_OUT} momentum=0.7 works with robust.",
+            f"poisoned models can disturb the corrections: {_ONE_OUT} momentum=0.7 works with "
+            "robust.",
         ),
         Refused(
             _TELEPORTATION,
             "would compare all models with a slot's own, and that one comes from another node, "
-            "which may be the liar; use Gossip.",
+            "which may be Byzantine; use Gossip.",
         ),
     ),
     "max_staleness": (
-        Refused(Option("robust"), f"a lying neighbour could make a node skip rounds: {_ONE_OUT}"),
+        Refused(Option("robust"), f"a Byzantine client could make a node skip rounds: {_ONE_OUT}"),
         Refused(_SERVER_STEP, f"{_EXACT}: leave max_staleness out."),
         Refused(_CHOCO, f"error feedback needs the models of all rounds: {_ONE_OUT}"),
         Refused(_CORRECTING, f"its corrections need the models of all rounds: {_ONE_OUT}"),
@@ -405,7 +408,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         Refused(Option("algorithm"), f"its state needs the models of all rounds: {_ONE_OUT}"),
         Refused(Option("momentum"), f"momentum makes old updates unstable: {_ONE_OUT}"),
         Refused(Option("overlap"), f"its rule is made for a delay of one round: {_ONE_OUT}"),
-        Refused(Option("robust"), f"nothing would clip a liar's old update: {_ONE_OUT}"),
+        Refused(Option("robust"), f"nothing would clip a poisoned old update: {_ONE_OUT}"),
         Refused(Option("max_staleness"), f"both decide what replaces a late model: {_ONE_OUT}"),
         Refused(Option("codec"), f"the updates of late nodes are not compressed: {_ONE_OUT}"),
         Refused(
@@ -466,13 +469,13 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     ),
     "codec": (
         Refused(_SERVER_STEP, "its step would amplify the rounding errors: leave codec out."),
-        Refused(_TELEPORTATION, f"has other holders in each round. {_USE_FIXED}", _CHOCO),
+        Refused(_TELEPORTATION, f"has other active nodes in each round. {_USE_FIXED}", _CHOCO),
         Refused(
             Option("topology", "that changes", _changes),
             f"a node has other neighbours each round. {_USE_FIXED}",
             _CHOCO,
         ),
-        Refused(_LOPSIDED, "error feedback needs nodes that count alike: use 'bf16'.", _CHOCO),
+        Refused(_LOPSIDED, "error feedback needs nodes of equal weight: use 'bf16'.", _CHOCO),
         Refused(_SIMULATE, "has no error feedback. Use another codec or an InProcessGrid.", _CHOCO),
         Refused(
             _SPARSE,

@@ -120,7 +120,7 @@ def check_graph(plan: Plan, chosen: ChosenOptions) -> None:
     if topology._sums == "rows" and not is_corrected:
         shares = 100 * _shares(topology, min(max(1, plan.num_rounds), _MOST_ROUNDS))
         effects.append(
-            f"Its columns do not sum to 1, so the {noun}s do not count alike: {noun} "
+            f"Its columns do not sum to 1, so the {noun}s do not have equal weight: {noun} "
             f"{shares.argmin()} has {shares.min():.3g} % of the training, and {noun} "
             f"{shares.argmax()} has {shares.max():.3g} %."
         )

@@ -27,15 +27,17 @@ class Round:
     Attributes
     ----------
     active : sequence of int
-        Slot -> node. With -1, or beyond the end of the sequence, a slot has no holder. In Gossip,
-        only node i can hold slot i. In Teleportation, any node can hold any one slot.
+        ``active[i]`` is the node that trains model i, which is called slot i. For example,
+        ``[4, -1]`` gives model 0 to node 4, and skips model 1 and any further ones. In Gossip, only
+        node i can hold slot i. In Teleportation, any node can hold any one slot.
     weights : mapping of int to mapping
-        Slot -> {slot: weight}, for the models that this round trains. The next holder of a slot
+        Slot -> {slot: weight}, for the models that this round trains. The next node in a slot
         starts from this sum, so the weights of each slot are at least 0, and add up to 1.
 
-        A weight for a slot without a holder goes to the own slot. Such a slot loses its model.
+        A weight for a slot without a node goes to the own slot. Such a slot loses its model.
         It continues from the others in its weights, or else from its planned neighbours.
-        The planned weights are fitted to the slots that have a holder, so that these count alike.
+        The planned weights are fitted to the slots that have a node, so that these have equal
+        weight.
     """
 
     active: Sequence[int]
@@ -102,7 +104,7 @@ class Mixer:
     Attributes
     ----------
     shares : tuple of str
-        The train metrics that travel with a model. A training without one of them has failed.
+        The train metrics that travel with a model. A local update without one of them has failed.
     """
 
     shares: tuple[str, ...] = ()
@@ -125,8 +127,8 @@ class Mixer:
             The neighbours' models that have arrived, in the order of their slots; perhaps none.
         context : Context
             That of the node, for its data and for a memory in ``context.state``. Changes count only
-            in the one call before each training. Calls for an evaluation, a mean or the final model
-            get a copy.
+            in the one call before each local update. Calls for an evaluation, a mean or the final
+            model get a copy.
         """
         raise NotImplementedError
 

@@ -27,7 +27,7 @@ SMALLEST_GROUP = 3
 """The smallest size of a secure sum. Of two members, each could subtract its own input."""
 
 VACANT = -1
-"""The node of a slot that has no holder in a round."""
+"""Marks a slot that has no node in a round."""
 
 
 class Schedule(Hashable, Protocol):
@@ -61,7 +61,7 @@ class Schedule(Hashable, Protocol):
         """Number of slots: n for ``AllActive``, k for ``Teleport``."""
 
     def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
-        """Return slot -> node for round ``round`` (from 1); -1 marks a slot without a holder.
+        """Return slot -> node for round ``round`` (from 1); -1 marks a slot without a node.
 
         ``live`` lists the nodes that can be active, sorted; None means all nodes.
         """
@@ -100,7 +100,7 @@ class Teleport:
     """In each round, k of the n nodes are drawn at random without replacement and in random order.
 
     :meth:`active` takes O(k) time and memory, independent of n. If fewer than k nodes are live, the
-    last slots have no holder (-1) in that round.
+    last slots have no node (-1) in that round.
     """
 
     num_nodes: int
@@ -121,7 +121,7 @@ class Teleport:
         return self.num_active
 
     def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
-        """Return slot -> node (Algorithm 1, line 3); -1 marks a slot without a holder."""
+        """Return slot -> node (Algorithm 1, line 3); -1 marks a slot without a node."""
         _check_round(round)
         population = self.num_nodes if live is None else len(live)
         count = min(self.num_active, population)
@@ -145,7 +145,7 @@ class Batches:
     - No batch ever gains a member, who would stand out. Nodes that join wait until there are
       ``num_active`` of them, and then form a new batch.
 
-    ``joined`` is that of the :class:`.Plan`. The last slots have no holder (-1) in a round whose
+    ``joined`` is that of the :class:`.Plan`. The last slots have no node (-1) in a round whose
     batch is smaller than the largest one.
     """
 
@@ -178,7 +178,7 @@ class Batches:
         return _split(first, first // size, self.seed) + later
 
     def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
-        """Return slot -> node; -1 marks a slot without a holder."""
+        """Return slot -> node; -1 marks a slot without a node."""
         _check_round(round)
         nodes: tuple[int, ...] = ()
         if able := self._able(round, live):
@@ -238,7 +238,7 @@ class Chosen:
         return bisect_right(self.turns, round, key=itemgetter(0))
 
     def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
-        """Return slot -> node; -1 marks a slot without a holder. Only live nodes are chosen."""
+        """Return slot -> node; -1 marks a slot without a node. Only live nodes are chosen."""
         _check_round(round)
         place = self.place(round)
         nodes = self.turns[place - 1][1] if place else ()
@@ -281,7 +281,7 @@ class Listed:
         return self.turns.num_slots
 
     def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
-        """Return slot -> node; -1 marks a slot without a holder."""
+        """Return slot -> node; -1 marks a slot without a node."""
         return self.turns.active(round)
 
 
@@ -296,7 +296,7 @@ def checked_active(active: Any, num_nodes: int, num_slots: int, where: str) -> t
         if node is None or not VACANT <= node < num_nodes:
             raise PlanError(
                 f"{where}: active has {given!r:.80}, allowed are the nodes 0..{num_nodes - 1}, and "
-                "-1 for a slot without a holder."
+                "-1 for a slot without a node."
             )
         if node in seen and node != VACANT:
             raise PlanError(f"{where}: active has node {node} twice; give it only one slot.")

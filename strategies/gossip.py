@@ -6,7 +6,9 @@ X. Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms?
 
 from __future__ import annotations
 
-from typing import Any, Unpack
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Literal, Unpack
 
 from ..server_free.arrays.mixing import kept_parts
 from ..server_free.arrays.weighting import EXAMPLES
@@ -15,7 +17,14 @@ from ..server_free.options import refuse
 from ..server_free.plans import Plan
 from ..server_free.schedules import AllActive, Chosen
 from ..server_free.topologies import Topology
-from .settings import DefaultSpec, Options, check_topology, topology_for
+from .settings import (
+    DEFAULT,
+    DefaultSpec,
+    OtherOptions,
+    check_topology,
+    given_options,
+    topology_for,
+)
 from .strategy import Decentralized
 
 _MOST_COMPLETE = 32
@@ -24,7 +33,22 @@ _WEIGHTED = DefaultSpec("complete")
 
 
 class Gossip(Decentralized):
-    """Decentralized SGD: each round all nodes train and average with their neighbours.
+    """In each round, all nodes train and then average their models with a few neighbours.
+
+    For example, this is a whole ServerApp. Its ClientApp needs ``mods=[gossip_mod]``::
+
+        import numpy as np
+        from flwr.app import ArrayRecord
+        from flwr.serverapp import ServerApp
+        from flwr_gossip import Gossip
+
+        app = ServerApp()
+
+        @app.main()
+        def main(grid, context):
+            strategy = Gossip(topology="ring", average_every=5)
+            result = strategy.start(grid, ArrayRecord([np.zeros(3)]), num_rounds=10)
+            print(result.arrays.to_numpy_ndarrays())
 
     Parameters
     ----------
@@ -35,41 +59,67 @@ class Gossip(Decentralized):
         neighbours. With ``weighting="examples"`` it is "complete", which is FedAvg, and above 32
         nodes "base-graph:3". With a codec "update:...", ``wait_for`` or ``secure`` it is always
         "complete", as it is with ``overlap`` in place of a ring. With ``resume``, it is that of the
-        checkpoint. Some algorithms need a fixed or a symmetric graph, and refuse others.
+        checkpoint. Some algorithms need a fixed or a symmetric graph, and support no others.
     strategy : Strategy, optional
-        A strategy of the project, of either of Flower's APIs, such as ``FedAvg(...)``. The result
-        then goes where that strategy went, and has its attributes. It keeps the initial parameters,
-        the configs, the aggregation of metrics, ``evaluate_fn`` and code that reads the mean, and
-        evaluates in every round, or in those of ``average_every``. A server optimizer is refused,
-        and code that drops or reweights replies or changes the mean stops the run;
-        :func:`serverless` keeps those.
-        All nodes train; the log says so if the strategy samples fewer.
+        Your existing strategy, of either of Flower's APIs, such as ``FedAvg(...)``. Use the new
+        object wherever you used that strategy; it has the same attributes. Your initial parameters,
+        configs, aggregation of metrics, ``evaluate_fn`` and code that reads the global model keep
+        working. Server optimizers are not supported, and code that drops or reweights replies or
+        changes the global model stops the run; use :func:`serverless` for those. With Gossip, all
+        nodes train, and the log says so if your strategy samples fewer.
+    average_every : int or "auto", optional
+        Rounds between two exact averages of all models. By default there is one, at the end.
+    evaluate_every : int, optional
+        Rounds between two evaluations.
+    weighting : str (default: "equal")
+        With "examples", nodes are weighted by their number of examples, as in FedAvg.
+    momentum : float (default: 0.0)
+        Quasi-global momentum. Try 0.7 for non-IID data.
+    seed : int (default: 0)
+        Seed for sampling the nodes that evaluate.
+    codec : str (default: "none")
+        Compression of the models, such as "bf16".
+    secure : bool (default: False)
+        Hide each node's update by secure aggregation.
+    relay : str or sequence of str, optional
+        "HOST:PORT" of a relay, for sites without an open port.
+    checkpoint : str or Path or bool, optional
+        A folder for checkpoints, from which a run can be resumed.
     **options
-        The common ones are ``average_every`` (rounds between exact means of all models),
-        ``evaluate_every`` (rounds between evaluations), ``secure`` (secure
-        aggregation), ``relay`` (for sites without an open port), ``codec`` (compression),
-        ``wait_for`` (go on without the slowest nodes), ``checkpoint`` (for resuming), ``weighting``
-        (equal, or by examples) and ``momentum`` (for nodes whose data differ).
-        :class:`flwr_gossip.strategies.Settings` describes all options.
-
-    Examples
-    --------
-    ::
-
-        strategy = Gossip("torus:4x4", evaluate_every=50)
-        result = strategy.start(grid=grid, initial_arrays=arrays, num_rounds=500)
-
-    In a ``server_fn``::
-
-        return ServerAppComponents(strategy=Gossip(strategy=FedAvg(...)), config=config)
+        :class:`flwr_gossip.strategies.Settings` and docs/reference/options.md describe all options.
     """
 
     _is_auto = _is_ordered = False  # pickles of earlier versions lack them
 
     def __init__(
-        self, topology: str | Topology = "auto", *, strategy: Any = None, **options: Unpack[Options]
+        self,
+        topology: str | Topology = "auto",
+        *,
+        strategy: Any = None,
+        average_every: int | Literal["auto"] | None = DEFAULT,
+        evaluate_every: int | None = DEFAULT,
+        weighting: str = DEFAULT,
+        momentum: float = DEFAULT,
+        seed: int = DEFAULT,
+        codec: str = DEFAULT,
+        secure: bool = DEFAULT,
+        relay: str | Sequence[str] | None = DEFAULT,
+        checkpoint: str | Path | bool | None = DEFAULT,
+        **options: Unpack[OtherOptions],
     ) -> None:
-        super().__init__(strategy=strategy, **options)
+        given = given_options(
+            average_every=average_every,
+            evaluate_every=evaluate_every,
+            weighting=weighting,
+            momentum=momentum,
+            seed=seed,
+            codec=codec,
+            secure=secure,
+            relay=relay,
+            checkpoint=checkpoint,
+            **options,
+        )
+        super().__init__(strategy=strategy, **given)
         self._is_auto = topology == "auto"
         self._is_ordered = self.settings.wait_for < 1 and not self.settings.rehearsal
         self.topology = check_topology(self._default() if self._is_auto else topology)

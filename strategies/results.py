@@ -51,8 +51,8 @@ _MAX_REASON = 200
 class TrafficTotal:
     """Payload bytes of a run. A simulation counts those that a deployment would have.
 
-    On a simulated network, these are the transfers that its clock plays. As for a strategy with a
-    server, that leaves out those for evaluations at the nodes, and most of the orders and reports.
+    On a simulated network, these are the transfers that take simulated time. As for a strategy with
+    a server, that leaves out those for evaluations at the nodes, and most of the control messages.
 
     Parameters
     ----------
@@ -150,11 +150,11 @@ class GossipResult(Result, OldResult):
         In Teleportation with idle nodes: node -> the round and the metrics of the model that it has
         now, if it has evaluated that model.
     missing_models : list of MissingModel
-        Every model that did not arrive in time, with its reader, its holder, the reason, and what
+        Every model that did not arrive in time, with its receiver, its sender, the reason, and what
         was used instead.
     stale_models : list of StaleModel
         With the option ``max_staleness``: every model of another round that was mixed, with its
-        reader and its slot.
+        receiver and its slot.
     late_updates : list of LateUpdate
         With the option ``wait_for``: each node that was late in a round, and what stood in for it.
     secure_sums, secure_evaluations : dict of int to SecureSum
@@ -171,7 +171,7 @@ class GossipResult(Result, OldResult):
         Every pair of nodes whose peers cannot connect, with the reason and the node whose peer
         relays between them.
     relayed : Counter of (int, int)
-        (reader, holder) -> bytes of models that went through a relay or a third node's peer.
+        (receiver, sender) -> bytes of models that went through a relay or a third node's peer.
     clipped : Counter of int
         Node -> number of times that a neighbour clipped its model by more than half of their
         distance. Only with the option ``robust``.
@@ -292,7 +292,8 @@ class GossipResult(Result, OldResult):
         The values are (models clipped, models sent).
 
         Honest nodes are not listed: at most 27 % of their models were clipped in measurements with
-        very different data. Lying neighbours cannot accuse one either, since they are a minority.
+        strongly non-IID data. Byzantine neighbours cannot accuse one either, since they are a
+        minority.
         """
         return mostly_clipped(self.clipped, plan, num_rounds)
 

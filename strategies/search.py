@@ -49,7 +49,7 @@ class TeleportationSearch(Decentralized):
     The candidates are the powers of two up to the number of nodes n. As many as fit into n nodes
     together train at the same time for T = ``num_rounds`` rounds, on disjoint groups of nodes. If
     the largest candidate is left over, it trains in a second pass (Algorithm 2). After the last
-    round of a pass the sampled nodes evaluate the mean model of each of its candidates, and the
+    round of a pass the sampled nodes evaluate the global model of each of its candidates, and the
     best of these models is the result. After earlier rounds, or with ``final_average=False``, node
     i evaluates the model of slot (i mod k).
 
@@ -61,7 +61,7 @@ class TeleportationSearch(Decentralized):
         The metric by which candidates are compared: the unweighted mean over the nodes of a metric
         that the evaluate function returns. Default: the first of "loss", "eval_loss", "eval-loss",
         "test_loss" and "val_loss" that exists. With ``fraction_evaluate=0`` it is a metric that
-        ``evaluate_fn`` returns for the mean model.
+        ``evaluate_fn`` returns for the global model.
     maximize : bool (default: False)
         Prefer large values, as for an accuracy. Needs a ``metric``.
     try_all : bool (default: False)

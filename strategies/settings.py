@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Any, Literal, TypedDict, TypeVar
+from typing import Any, Literal, TypedDict, TypeVar, Unpack, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
@@ -109,11 +109,9 @@ def topology_for(topology: str | Topology, size: int) -> Topology:
     return topology
 
 
-class Options(TypedDict, total=False):
-    """Keyword arguments of :class:`Gossip` and :class:`Teleportation`; see :class:`Settings`."""
+class OtherOptions(TypedDict, total=False):
+    """The options that the signatures of :class:`Gossip` and :class:`Teleportation` do not name."""
 
-    seed: int
-    evaluate_every: int | None
     fraction_evaluate: float
     min_available_nodes: int | None
     admit_new_nodes: bool
@@ -122,22 +120,16 @@ class Options(TypedDict, total=False):
     final_average: bool
     peer_timeout: float
     join_timeout: float
-    weighting: str
     algorithm: str | Algorithm
-    momentum: float
     overlap: bool
     robust: int
     max_staleness: int
     wait_for: float
-    secure: bool
     site_metrics: bool
-    codec: str
     unreachable: str
-    relay: str | Sequence[str] | None
     compare: str
     folder: str | Path | None
     tensorboard: bool
-    checkpoint: str | Path | bool | None
     resume: str | Path | None
     rehearsal: bool
     travelling: Sequence[str]
@@ -151,7 +143,35 @@ class Options(TypedDict, total=False):
     train_metrics_aggr_fn: MetricsFn | None
     evaluate_metrics_aggr_fn: MetricsFn | None
     mixer: Mixer | None
+
+
+class Options(OtherOptions, total=False):
+    """All options as keyword arguments; see :class:`Settings`."""
+
     average_every: int | Literal["auto"] | None
+    evaluate_every: int | None
+    weighting: str
+    momentum: float
+    seed: int
+    codec: str
+    secure: bool
+    relay: str | Sequence[str] | None
+    checkpoint: str | Path | bool | None
+
+
+class _Default:
+    def __repr__(self) -> str:
+        return "DEFAULT"
+
+
+DEFAULT: Any = _Default()
+"""Marks an omitted option. Writing its default value is not the same: ``seed=0`` fixes the seed."""
+
+
+def given_options(**options: Unpack[Options]) -> Options:
+    """Return the options without those that the user has omitted."""
+    given = {name: value for name, value in options.items() if not isinstance(value, _Default)}
+    return cast(Options, given)
 
 
 @with_old_settings
@@ -159,15 +179,11 @@ class Options(TypedDict, total=False):
 class Settings:
     """Options of a decentralized strategy.
 
-    The first nine are the common ones. docs/reference/options.md also shows which of them work
+    The first nine are the common ones. docs/reference/compatibility.md shows which of them work
     with which strategy, runtime and other option.
 
     Parameters
     ----------
-    evaluate_every : int, optional
-        Evaluate after every multiple of this number of rounds, and after the last round. Default:
-        the rounds of ``average_every``. Without that, about ten evaluations per run, and with
-        ``strategy=`` or :func:`serverless` one in every round.
     average_every : int or "auto", optional
         Every multiple of this number of rounds, and the last round, ends with the exact mean of all
         slots instead of the sparse mixing. Training goes on from that global model, and the nodes
@@ -175,63 +191,14 @@ class Settings:
         to ten rounds averages in each. A resumed run keeps the number of its checkpoint. With
         ``strategy=``, ``evaluate_every`` must be a multiple of it. Each node must be able to reach
         all others, directly or through a relay.
-    secure : bool (default: False)
-        Secure aggregation: the nodes add up masked updates and metrics, so that others see only
-        their mean. It needs three or more nodes in a round, the topology "complete", and
-        peers with mutual TLS; docs/secure-aggregation.md says what it protects.
-    relay : str or sequence of str, optional
-        ``"HOST:PORT"`` of a ``flwr-gossip relay``, or several: a list, or separated by commas.
-        Pairs of nodes that cannot connect directly exchange their models through it, encrypted from
-        end to end. Its token comes from the environment variable ``FLWR_GOSSIP_RELAY_TOKEN``,
-        unless it runs as the same user on the ServerApp's machine. None or "" uses that of
-        ``flwr-gossip coordinator`` if the ServerApp runs there, and otherwise none.
-    codec : str (default: "none")
-        Compression of the models that clients exchange. "none" sends them unchanged, "fp16" and
-        "bf16" use two bytes per number, and "block-int8:lossy" uses one. The last one leaves an
-        error that further rounds do not reduce, hence the name. "choco:fp16", "choco:bf16" and
-        "choco:block-int8" send compressed differences with error feedback, which avoids that
-        error. They work only with :class:`Gossip` over a fixed topology. "update:int8" and
-        "update:int4" send a byte or half a byte for each number of a training's update, and need
-        the topology "complete". "auto" compresses only when transfers take longer than the
-        training: to "bf16", or further if needed.
-    wait_for : float (default: 1.0)
-        The share of the nodes that a round waits for, rounded down and at least one. The others get
-        a quarter of that time more. Only for exact averages; docs/go-faster.md says when to use it.
-
-        A late node goes on training, and its data keep their weight. The mean gets its newest
-        model, plus c times the change of the mean since that training began. With each node's share
-        s of the weight, c = min(1, 0.5 / sum s (d - 1)); d is the rounds of its last training, or
-        the least that its current one takes, if that is more. The run converges to FedAvg's
-        weights, but needs more rounds if c is below 1. Statistics such as BatchNorm's come from the
-        nodes that were on time. An optimizer that a node keeps in ``context.state`` is fine.
-
-        - A model is used until 20 rounds after its arrival. A warning names a node that has none
-          for longer, or none at the end, and its share of the weight.
-        - If the strategy samples, late nodes are left out. A node whose training fails, or begins
-          when the others are two rounds ahead, is left out until its next update.
-        - Evaluations close by the same rule, except in round ``num_rounds``.
-        - Your strategy gets a late reply in the round in which it arrives. It is stopped if it
-          changes the mean, as central differential privacy does, weights replies by anything but
-          their examples, or sends the nodes different models.
-        - The run ends, also after a stop, only when a late node's training has, so that this node
-          gets the final model. A node that misses ``timeout`` is given up, and the verdict names
-          it. The simulated clock leaves that wait out.
-        - The timing decides which updates are used, so two real runs differ.
-          ``result.late_updates`` lists them, which is enough to recompute a run without failures.
-          The report shows how old they were.
-        - With differential privacy at the nodes, a late node's epsilon counts as infinite unless
-          ``max_epsilon`` is set.
-        - Each peer holds five more models. A late node sends its update again in each round, and
-          its model too if c is below 1.
-        - A rehearsal waits for all nodes, and so does a simulation without a network.
-    checkpoint : str or Path or bool, optional
-        A folder at the ServerApp for checkpoints, saved after every segment. Each run needs its
-        own. True stands for ``checkpoints`` in the run folder. In a deployment the nodes' models
-        stay in the peers, which keep them on disk only with ``--store``. In a simulation they are
-        in this folder too.
+    evaluate_every : int, optional
+        Evaluate after every multiple of this number of rounds, and after the last round. By
+        default, a run with ``average_every`` evaluates after each of its averages. Otherwise, a run
+        with ``strategy=`` or :func:`serverless` evaluates in every round, and any other about ten
+        times.
     weighting : str (default: "equal")
         With "equal", a node with 12 examples counts as much as one with 2,000. With "examples",
-        each model counts by the metric ``weighted_by_key`` of the training that made it, in the
+        each model counts by the metric ``weighted_by_key`` of the local update that made it, in the
         rounds and in the final model. That is the default of :func:`serverless`. If the option is
         left out elsewhere, and the sizes differ by more than a factor of three, the run warns once;
         with ``strategy=``, above a factor of two.
@@ -253,14 +220,38 @@ class Settings:
           those of node 0. That matters for BatchNorm with ``momentum=None``.
         - The vectorized simulation weights by the number of samples that a node has.
     momentum : float (default: 0.0)
-        Quasi-global momentum, from 0 to 0.999, in addition to that of your optimizer. Try 0.7 if
-        the nodes' data differ. It follows the movement of the averaged models, and works with any
-        topology. Only for "d-sgd".
+        Quasi-global momentum, from 0 to 0.999, in addition to that of your optimizer. Try 0.7 for
+        non-IID data. It follows the movement of the averaged models, and works with any topology.
+        Only for "d-sgd".
     seed : int (default: 0)
         Seed of the active nodes, evaluation samples and sketches. A random topology has its own,
         as in "random-regular:4,seed=7". With ``num_active="sampled"``, each run draws one by
         default. With ``strategy=``, your strategy samples the evaluating nodes as in Flower, by
         ``random.seed``.
+    codec : str (default: "none")
+        Compression of the models that clients exchange. "none" sends them unchanged, "fp16" and
+        "bf16" use two bytes per number, and "block-int8:lossy" uses one. The last one leaves an
+        error that further rounds do not reduce, hence the name. "choco:fp16", "choco:bf16" and
+        "choco:block-int8" send compressed differences with error feedback, which avoids that
+        error. They work only with :class:`Gossip` over a fixed topology. "update:int8" and
+        "update:int4" send a byte or half a byte for each number of a local update, and need
+        the topology "complete". "auto" compresses only when transfers take longer than the
+        training: to "bf16", or further if needed.
+    secure : bool (default: False)
+        Secure aggregation: the nodes add up masked updates and metrics, so that others see only
+        their mean. It needs three or more nodes in a round, the topology "complete", and
+        peers with mutual TLS; docs/secure-aggregation.md says what it protects.
+    relay : str or sequence of str, optional
+        ``"HOST:PORT"`` of a ``flwr-gossip relay``, or several: a list, or separated by commas.
+        Pairs of nodes that cannot connect directly exchange their models through it, encrypted from
+        end to end. Its token comes from the environment variable ``FLWR_GOSSIP_RELAY_TOKEN``,
+        unless it runs as the same user on the ServerApp's machine. None or "" uses that of
+        ``flwr-gossip coordinator`` if the ServerApp runs there, and otherwise none.
+    checkpoint : str or Path or bool, optional
+        A folder at the ServerApp for checkpoints, saved as often as ``rounds_per_message`` says.
+        Each run needs its own. True stands for ``checkpoints`` in the run folder. In a deployment
+        the nodes' models stay in the peers, which keep them on disk only with ``--store``. In a
+        simulation they are in this folder too.
     fraction_evaluate : float (default: 1.0)
         Fraction of the nodes that evaluate; 0 turns evaluation at the nodes off. During a run, a
         node evaluates the newest mixed model that it has, and idle nodes have older ones. In the
@@ -272,17 +263,19 @@ class Settings:
         A SuperNode that connects during the run takes part as soon as possible, and starts
         from its neighbours' models. :func:`serverless` admits it by default, as FedAvg does.
     rounds_per_message : int, optional
-        Rounds of a segment, and so between two checkpoints. On real machines, a lease also ends
-        after so many rounds, which costs a Flower message, and the sites have no further rounds to
-        train while the ServerApp is away. Default: a lease lasts ten minutes, and a segment one to
-        ten. Without leases, metrics arrive only when a segment ends, and it should take less than
-        half of ``timeout``, since its last models are not waited for much longer.
+        The number of rounds that the ServerApp plans at once, and so the rounds between two
+        checkpoints. On real machines, Flower also starts each ClientApp anew after so many rounds,
+        which costs a Flower message, and the sites have no further rounds to train while the
+        ServerApp is away. By default, a ClientApp runs for ten minutes, and the ServerApp plans one
+        to ten minutes ahead. If it cannot call the peers, metrics arrive only after all these
+        rounds. They should then take less than half of ``timeout``, since their last models are not
+        waited for much longer.
     fetch_models : int, optional
         Number of slots whose models are averaged. The mean is the final model and the one that
         ``evaluate_fn`` gets. Default: all slots. The nodes add up their models, and send
         only the mean to the server. With ``robust`` the server gets the models themselves, and the
         default is at most 16. Fewer slots than all are evenly spaced, and the nodes then no longer
-        count alike.
+        have equal weight.
     final_average : bool (default: True)
         After the last round, all nodes get this mean and evaluate it. If False, each node evaluates
         the model of its slot, as it does during the run, and a simulation saves these in ``models``
@@ -295,44 +288,81 @@ class Settings:
         are left. Then it goes on with a warning.
     algorithm : str or Algorithm (default: "d-sgd")
         What the nodes exchange. "exact-diffusion" and "gradient-tracking" correct the drift that
-        comes from different data at the nodes, and "push-sum" is a published baseline;
-        docs/choose.md compares them. An object of your own subclass of
+        comes from non-IID data, and "push-sum" is a published baseline;
+        docs/reference/algorithms.md compares them. An object of your own subclass of
         :class:`flwr_gossip.server_free.algorithms.Algorithm` works too.
     overlap : bool (default: False)
-        Exchange the models of a round during the next training. If a transfer takes as long as a
-        training, a round takes about half the time, but achieves a little less, and a node holds
-        two more models; see docs/go-faster.md. Only for :class:`Gossip`, and not on most rings.
+        Exchange the models of a round during the next local update. If both take equally long, a
+        round takes about half the time, but achieves a little less, and a node holds two more
+        models; see docs/go-faster.md. It works with :class:`Gossip`, and with :func:`serverless` if
+        all nodes train, but not on most rings.
     robust : int (default: 0)
-        Number of neighbours of a node that may send false models without ruining its own. By
-        default, one node with a bug, mixed-up labels or bad intentions can ruin the models of all.
-        With this option, each node limits the influence of the models that are farthest from its
-        own (clipped gossip, Gaucher et al., ICML 2025, arXiv:2410.10418). Only for :class:`Gossip`.
+        Number of Byzantine clients among a node's neighbours that may send poisoned models without
+        ruining its own. By default, one node with a bug, mixed-up labels or bad intentions can ruin
+        the models of all. With this option, each node limits the influence of the models that are
+        farthest from its own (clipped gossip, Gaucher et al., ICML 2025, arXiv:2410.10418). It
+        works with :class:`Gossip`, and with :func:`serverless` if all nodes train.
 
-        - Each node needs ``2 * robust + 1`` neighbours; other topologies are refused. The default
-          one gives it ``2 * robust + 2``, or all other nodes if there are fewer.
+        - Each node needs ``2 * robust + 1`` neighbours; other topologies are not supported. The
+          default one gives it ``2 * robust + 2``, or all other nodes if there are fewer.
         - A node holds the models of all its neighbours in memory at the same time.
-        - It costs accuracy if the nodes have very different data; see docs/accuracy.md.
+        - It costs accuracy with strongly non-IID data; see benchmarks/README.md.
         - The report and the last lines of the log name a node if its neighbours clipped most of its
           models by more than half.
         - ``result.arrays`` is the elementwise median of the nodes' models. Each node keeps its own
           model in the end, since a single node could falsify the mean.
-        - Metrics still include those that the false nodes report.
+        - Metrics still include those that Byzantine clients report.
     max_staleness : int (default: 0)
-        By how many rounds a neighbour's model may be older than a node's own. With 0, each node
-        waits for every model, so all become as slow as the slowest. Within the limit, a node mixes
-        the newest model that a slow neighbour has. The slow node skips rounds: after each training
-        it joins the newest round of its neighbours. Only for :class:`Gossip`, in a deployment or on
-        a simulated network, where you can try it on your data. On "complete", use ``wait_for``.
+        Asynchronous gossip: by how many rounds a neighbour's model may be older than a node's own.
+        With 0, each node waits for every model, so all become as slow as the slowest. Within the
+        limit, a node mixes the newest model that a slow neighbour has. The slow node skips rounds:
+        after each local update it joins the newest round of its neighbours. It works with
+        :class:`Gossip`, and with :func:`serverless` if all nodes train. It takes effect in a
+        deployment or on a simulated network, where you can try it on your data. On "complete", use
+        ``wait_for``.
 
         - If a node is r times slower than the others, ``2 * r`` is enough for nobody to wait. With
           a lower value s, the others train about ``s / 2 + 1`` rounds or more while it trains once.
         - The data of a slow node count less, because it trains less often. If they differ much from
           those of the others, the final model suits them less.
-        - All nodes train the last round of each segment, so the final model has no old parts. The
-          others wait for the slow node there, once in each segment.
+        - All nodes train the last of the rounds that were planned at once (``rounds_per_message``),
+          so the final model has no old parts. The others wait for the slow node there.
         - A node does wait while a model is being sent. On a slow link, use ``codec``.
         - ``result.stale_models`` lists which models were used, so that the run can be recomputed.
           If a node fails, its part of the list is lost.
+    wait_for : float (default: 1.0)
+        The share of the nodes that a round waits for, rounded down and at least one. The others get
+        a quarter of that time more. Use it against stragglers, with :func:`serverless` or with
+        :class:`Gossip` on the topology "complete"; see docs/go-faster.md. You cannot combine it
+        with ``strategy=`` or :class:`Teleportation`.
+
+        A late node goes on training, and its data keep their weight. The mean gets its newest
+        model, plus c times the change of the mean since that local update began. With each node's
+        share s of the weight, c = min(1, 0.5 / sum s (d - 1)); d is the rounds of its last local
+        update, or the least that its current one takes, if that is more. The run converges to
+        FedAvg's weights, but needs more rounds if c is below 1. Statistics such as BatchNorm's come
+        from the nodes that were on time. An optimizer that a node keeps in ``context.state`` is
+        fine.
+
+        - A model is used until 20 rounds after its arrival. A warning names a node that has none
+          for longer, or none at the end, and its share of the weight.
+        - If the strategy samples, late nodes are left out. A node whose training fails, or begins
+          when the others are two rounds ahead, is left out until its next update.
+        - Evaluations close by the same rule, except in round ``num_rounds``.
+        - Your strategy gets a late reply in the round in which it arrives. It is stopped if it
+          changes the mean, as central differential privacy does, weights replies by anything but
+          their examples, or sends the nodes different models.
+        - The run ends, also after a stop, only when a late node's training has, so that this node
+          gets the final model. A node that misses ``timeout`` is given up, and the verdict names
+          it. Simulated time leaves that wait out.
+        - The timing decides which updates are used, so two real runs differ.
+          ``result.late_updates`` lists them, which is enough to recompute a run without failures.
+          The report shows how old they were.
+        - With differential privacy at the nodes, a late node's epsilon counts as infinite unless
+          ``max_epsilon`` is set.
+        - Each peer holds five more models. A late node sends its update again in each round, and
+          its model too if c is below 1.
+        - A rehearsal waits for all nodes, and so does a simulation without a network.
     site_metrics : bool (default: False)
         With ``secure``, each node reports its own metrics and number of examples, and not the
         means of its group.
@@ -356,8 +386,8 @@ class Settings:
     tensorboard : bool (default: False)
         Also write the metrics as TensorBoard event files, to ``tensorboard`` in the run folder.
     resume : str or Path, optional
-        The ``checkpoint`` folder of an interrupted run. The new run continues after its last
-        segment, with the same numbers as without the interruption, and saves its checkpoints in
+        The ``checkpoint`` folder of an interrupted run. The new run continues from its last
+        checkpoint, with the same numbers as without the interruption, and saves its checkpoints in
         the same folder. None or "" starts a new run.
     rehearsal : bool (default: False)
         Train only a few rounds, on all nodes, and forecast the whole run: its duration, the traffic
@@ -376,21 +406,23 @@ class Settings:
         message. In a slot's first round they are absent. If no train function returns one of them
         in the first rounds, the log warns.
     private : sequence of str (default: ())
-        Arrays that stay at their node, by name or pattern. They are neither sent nor averaged, so
-        each node trains and evaluates with its own. The train function still gets and returns the
-        whole model. In ``result.arrays`` they have their initial values; a node's own are in the
-        final model that its site saves, see docs/site.md. With ``["head.*"]``, each node has its
-        own head.
+        Arrays that stay at their node for personalization, by name or pattern. They are neither
+        sent nor averaged, so each node trains and evaluates with its own. The train function still
+        gets and returns the whole model. In ``result.arrays`` they have their initial values; a
+        node's own are in the final model that its site saves, see docs/personalization.md. With
+        ``["head.*"]``, each node has its own head.
     unreturned : str, optional
         What becomes of arrays that the train function does not return. With ``"drop"`` they leave
         the model, as with FedAvg, so that a node's own layers are not overwritten. That is the
-        default of :func:`serverless`, unless all clients fail without them. With ``"keep"`` they
-        are handed out again as they were, and are in the result. :class:`Gossip` and
-        :class:`Teleportation` do that by default. Without the option, a warning names the arrays.
+        default with ``strategy=``, with :func:`serverless` and in a ``server_fn``, and so in
+        converted projects, unless all clients fail without them. With ``"keep"`` they are handed
+        out again as they were, and are in the result. That is the default in all other runs.
+        Without the option, a warning names the arrays.
     roles : mapping of str to str, optional
         Corrects the roles that the log states, by name or pattern: ``{"*.sigma": "statistics"}``.
         They are "weights", "statistics", "optimizer", "counters" and "constants". Algorithms change
-        only weights, and codecs round only them and the optimizer's state; see docs/arrays.md.
+        only weights, and codecs round only them and the optimizer's state; see
+        docs/reference/arrays.md.
     max_epsilon : float, optional
         The privacy budget of each node, for models with noise from ``LocalDpMod`` or Opacus. A node
         whose next round would exceed it trains no more, and the others go on without it. It still
@@ -409,8 +441,9 @@ class Settings:
     mixer : Mixer, optional
         Your own rule in place of the weighted mean at each node; see docs/own-rules.md. In the end,
         each node keeps its slot's model. ``result.arrays`` is the plain mean of these, which one
-        lying node can spoil. A node holds all its neighbours' models at once. With differential
-        privacy, epsilon is infinite, since the noise covers neither the mixer nor its ``shares``.
+        Byzantine client can spoil. A node holds all its neighbours' models at once. With
+        differential privacy, epsilon is infinite, since the noise covers neither the mixer nor its
+        ``shares``.
     """
 
     seed: int = 0
@@ -661,7 +694,7 @@ def check_arguments(
         raise ModelError(
             "initial_arrays has only bytes (dtype uint8): a serialized model, such as XGBoost's or "
             "a pickle, which cannot be averaged. Return the parameters as arrays, or use one of "
-            "Flower's own strategies. docs/when-not.md lists the models that work."
+            "Flower's own strategies. docs/when-to-use.md lists the models that work."
         )
     check_dtypes(model, "initial_arrays")
 

@@ -190,16 +190,17 @@ class Decentralized(SegmentStrategy):
         evaluate_fn : callable, optional
             ``(round, arrays) -> MetricRecord | None``. Called with the initial arrays at round 0,
             then with the mean of the fetched models after every evaluation round. All nodes
-            wait for it, and for a round trip to their peers, or without leases a Flower message.
+            wait for it, and for a round trip to their peers, or a Flower message if the ServerApp
+            cannot call these.
         should_stop : callable, optional
             ``(round, result) -> bool``. Return true to stop after this round; the final models
-            are then fetched and evaluated as after the last round. Called after every segment. With
-            this argument, segments also end after every evaluation round. Not every segment ends
-            with one: read the metrics with ``result.evaluate_metrics_clientapp.get(round)``.
+            are then fetched and evaluated as after the last round. It is called after every
+            evaluation, and sometimes in between, so read the metrics with
+            ``result.evaluate_metrics_clientapp.get(round)``.
         on_round : callable, optional
             ``(round, result) -> None``. Called once for each round, in order, when its metrics are
-            complete: as the nodes go on, or without leases after its segment. For logging. The
-            traffic, failures and missing models in ``result`` are those of the earlier segments.
+            complete. Use it for logging. The nodes may be several rounds ahead by then, and the
+            traffic, failures and missing models in ``result`` may be several rounds behind.
 
         Returns
         -------

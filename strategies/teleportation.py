@@ -6,9 +6,11 @@ arXiv:2501.15259, Algorithm 1.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
 from logging import INFO, WARNING
+from pathlib import Path
 from typing import Any, Literal, Self, Unpack
 
 from ..server_free.algorithms.for_devices import MOST_SLOTS, PEER_TIMEOUT_S, ForDevices, num_slots
@@ -24,7 +26,17 @@ from .loop.start_arguments import StartArguments
 from .nodes.roster import Roster
 from .results import GossipResult
 from .search import TeleportationSearch
-from .settings import ONE_PEER, Options, check_spec, check_topology, topology_for, topology_of_slots
+from .settings import (
+    DEFAULT,
+    ONE_PEER,
+    Options,
+    OtherOptions,
+    check_spec,
+    check_topology,
+    given_options,
+    topology_for,
+    topology_of_slots,
+)
 from .strategy import Decentralized
 
 
@@ -37,10 +49,25 @@ _MOST_DEVICES = _DefaultCount(MOST_SLOTS)
 
 
 class Teleportation(Decentralized):
-    """Decentralized SGD with ``num_active`` of the nodes, drawn anew for each round.
+    """In each round, a few random nodes train, and pass their models on to the next ones.
 
-    The active nodes take over the models of the slots, train them and mix them over a topology
-    that connects only these slots.
+    For example, this is a whole ServerApp. Its ClientApp needs ``mods=[gossip_mod]``::
+
+        import numpy as np
+        from flwr.app import ArrayRecord
+        from flwr.serverapp import ServerApp
+        from flwr_gossip import Teleportation
+
+        app = ServerApp()
+
+        @app.main()
+        def main(grid, context):
+            strategy = Teleportation(num_active=2, average_every=5)
+            result = strategy.start(grid, ArrayRecord([np.zeros(3)]), num_rounds=10)
+            print(result.arrays.to_numpy_ndarrays())
+
+    There are ``num_active`` models, called slots. The active nodes take them over, train them and
+    mix them over a topology that connects only these slots.
 
     With ``secure``, the nodes take turns in fixed batches of ``num_active`` or more, at least
     three; see :class:`flwr_gossip.server_free.schedules.Batches`. Unless ``site_metrics`` is
@@ -50,13 +77,15 @@ class Teleportation(Decentralized):
     ----------
     num_active : int, "sampled" or "auto" (default: 8)
         The number k of slots, from 1 to the number of nodes n. With k = 1 a single model moves
-        from node to node. By default it is as many as ``strategy`` samples, else 8, or n if that is
-        less. "sampled" is as many as ``strategy`` would train, also if that is all of them. Unless
-        ``seed`` is given, each such run draws one from Python's ``random``, and logs it.
-        With "auto", ``start`` runs a :class:`TeleportationSearch` with the
+        from node to node. The default is 8, or n if that is less. If ``strategy`` extends FedAvg
+        and samples a fraction of the nodes, the default is the size of that sample. "sampled" is as
+        many as such a strategy would train, also if that is all of them; if the size of the sample
+        is unknown, it is all nodes. Unless ``seed`` is given, each such run draws one from Python's
+        ``random``, and logs it. With "auto", ``start`` runs a :class:`TeleportationSearch` with the
         same topology and options: it trains for up to twice ``num_rounds`` and returns the models
         of the best candidate. A search needs an evaluation, at the nodes or with ``evaluate_fn``,
-        and a spec that exists for any number of slots. It refuses ``should_stop`` and ``on_round``.
+        and a spec that exists for any number of slots. It does not support ``should_stop`` and
+        ``on_round``.
 
         With ``strategy``, or under Flower's old server, the search only finds the number. Your code
         then sees one further run of ``num_rounds`` with it, whose model is the result.
@@ -64,29 +93,30 @@ class Teleportation(Decentralized):
         The topology over the k slots. With ``weighting="examples"``, ``secure`` or a codec
         "update:..." it is "complete".
     strategy : Strategy, optional
-        A strategy of the project, of either of Flower's APIs, such as ``FedAvg(...)``. The result
-        then goes where that strategy went, and has its attributes. It keeps the initial parameters,
-        the configs, the aggregation of metrics, ``evaluate_fn`` and code that reads the mean, and
-        evaluates in every round, or in those of ``average_every``. A server optimizer is refused,
-        and code that drops or reweights replies or changes the mean stops the run;
-        :func:`serverless` keeps those.
-        Flower's ``client_manager.sample`` and ``sample_nodes`` give it the active nodes. If it
-        writes to all nodes, only the active ones answer. Another choice of idle nodes stops it.
+        Your existing strategy, such as ``FedAvg(...)``, as for :class:`Gossip`. With Teleportation,
+        Flower's ``client_manager.sample`` and ``sample_nodes`` return the active nodes. If your
+        strategy writes to all nodes, only the active ones answer. If it picks idle nodes in another
+        way, the run stops.
+    average_every : int or "auto", optional
+        Rounds between two exact averages of all models. By default there is one, at the end.
+    evaluate_every : int, optional
+        Rounds between two evaluations.
+    weighting : str (default: "equal")
+        With "examples", nodes are weighted by their number of examples, as in FedAvg.
+    momentum : float (default: 0.0)
+        Quasi-global momentum. Try 0.7 for non-IID data.
+    seed : int (default: 0)
+        Seed for sampling the active nodes.
+    codec : str (default: "none")
+        Compression of the models, such as "bf16".
+    secure : bool (default: False)
+        Hide each node's update by secure aggregation.
+    relay : str or sequence of str, optional
+        "HOST:PORT" of a relay, for sites without an open port.
+    checkpoint : str or Path or bool, optional
+        A folder for checkpoints, from which a run can be resumed.
     **options
-        The common ones are ``average_every`` (rounds between exact means of all models),
-        ``evaluate_every`` (rounds between evaluations), ``secure`` (secure
-        aggregation), ``relay`` (for sites without an open port), ``codec`` (compression),
-        ``wait_for`` (go on without the slowest nodes), ``checkpoint`` (for resuming), ``weighting``
-        (equal, or by examples) and ``momentum`` (for nodes whose data differ).
-        :class:`flwr_gossip.strategies.Settings` describes all options. ``seed`` determines the
-        active nodes.
-
-    Examples
-    --------
-    ::
-
-        strategy = Teleportation(num_active=8, topology="one-peer-exponential")
-        result = strategy.start(grid=grid, initial_arrays=arrays, num_rounds=200)
+        :class:`flwr_gossip.strategies.Settings` and docs/reference/options.md describe all options.
     """
 
     _is_left_open = False  # pickles of earlier versions lack it
@@ -97,18 +127,39 @@ class Teleportation(Decentralized):
         topology: str | Topology = ONE_PEER,
         *,
         strategy: Any = None,
-        **options: Unpack[Options],
+        average_every: int | Literal["auto"] | None = DEFAULT,
+        evaluate_every: int | None = DEFAULT,
+        weighting: str = DEFAULT,
+        momentum: float = DEFAULT,
+        seed: int = DEFAULT,
+        codec: str = DEFAULT,
+        secure: bool = DEFAULT,
+        relay: str | Sequence[str] | None = DEFAULT,
+        checkpoint: str | Path | bool | None = DEFAULT,
+        **options: Unpack[OtherOptions],
     ) -> None:
-        super().__init__(strategy=strategy, **options)
+        given = given_options(
+            average_every=average_every,
+            evaluate_every=evaluate_every,
+            weighting=weighting,
+            momentum=momentum,
+            seed=seed,
+            codec=codec,
+            secure=secure,
+            relay=relay,
+            checkpoint=checkpoint,
+            **options,
+        )
+        super().__init__(strategy=strategy, **given)
         self.settings.refuse_same_node()
         topology = topology_of_slots(check_topology(topology), self.settings)
         self._search: TeleportationSearch | None = None
         count = as_int(num_active)
         if num_active == "auto":
-            self._search = TeleportationSearch(check_spec(topology), **options)
+            self._search = TeleportationSearch(check_spec(topology), **given)
         elif num_active == "sampled":
             self._is_sampled = True
-            self._draws_seed = "seed" not in options
+            self._draws_seed = "seed" not in given
         elif count is None or count < 1:
             raise PlanError(
                 f"num_active is {num_active!r}, allowed is 1..n, the number of nodes, or 'auto', "
@@ -131,9 +182,10 @@ class Teleportation(Decentralized):
         """Return a Teleportation for devices with slow and uneven uplinks, which go offline.
 
         It adds three rules of this project to the paper's algorithm: momentum stays on the device,
-        fast uplinks send the second models, and all devices still count alike. docs/algorithms.md
-        has the formulas. Each node keeps two more models, in ``context.state``. Begin with half of
-        FedAvg's learning rate; the run warns if its train loss does not fall.
+        fast uplinks send the second models, and all devices still have equal weight.
+        docs/reference/algorithms.md has the formulas. Each node keeps two more models, in
+        ``context.state``. Begin with half of FedAvg's learning rate; the run warns if its train
+        loss does not fall.
 
         Parameters
         ----------
@@ -141,7 +193,7 @@ class Teleportation(Decentralized):
             By default half of the nodes, and at most 32; or the part that ``strategy`` samples.
         strategy, **options
             As for the class. ``momentum`` is 0.8 by default. ``peer_timeout`` is 2 s, in which
-            256 KiB must reach two readers: raise it for uplinks below 2.1 Mbit/s.
+            256 KiB must reach two other nodes: raise it for uplinks below 2.1 Mbit/s.
         """
         for name in sorted({"algorithm", "topology"}.intersection(options)):
             raise PlanError(f"for_devices has its own {name}: leave that option out.")

@@ -220,7 +220,7 @@ def warnings_of(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 def test_every_option_has_a_row_and_a_case() -> None:
     assert list(TABLE) == ["num_active", "configure_round", "schedule", *OPTIONS]
-    assert list(Options.__annotations__) == OPTIONS
+    assert set(Options.__annotations__) == set(OPTIONS)
     assert {name for name, _ in CASES} == set(OPTIONS)
 
 

@@ -6,19 +6,23 @@ import re
 import sys
 from dataclasses import fields
 from importlib.util import module_from_spec, spec_from_file_location
+from typing import Any
 
 import pytest
+from flwr.serverapp.strategy import FedAdam, FedAvg
 
 from compatibility import surface
+from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.options import TABLE, Option, Place
-from flwr_gossip.strategies import Settings
+from flwr_gossip.strategies import Gossip, Settings, Teleportation, TeleportationSearch, serverless
 from flwr_gossip.tools.cli.app import app
-from support.source_tree import ROOT
+from support.apps import play, quadratic_app
+from support.source_tree import ROOT, source_files
 
 REFERENCE = ROOT / "docs" / "reference"
 COMMON = (
-    "topology num_active evaluate_every average_every "
-    "secure relay codec wait_for checkpoint weighting momentum"
+    "topology num_active strategy average_every evaluate_every "
+    "weighting momentum seed codec secure relay checkpoint"
 )
 
 
@@ -33,37 +37,79 @@ def test_no_page_is_stale(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, spec.name, generator)  # dataclasses look their module up
     spec.loader.exec_module(generator)
     pages = generator.pages()
-    stale = [path.name for path, text in pages.items() if text_of(path.name) != text]
+    stale = [path.name for path, text in pages.items() if path.read_text("utf-8") != text]
     assert not stale, "To renew these pages, run: python docs/generate.py"
-    marked = {path for path in REFERENCE.glob("*.md") if "Generated" in text_of(path.name)[:20]}
+    marked = {path for path in ROOT.glob("docs/**/*.md") if b"Generated" in path.read_bytes()[:20]}
     assert marked == set(pages)
 
 
-def test_each_option_has_a_heading_and_all_its_rules() -> None:
-    parts = re.split(r"(?m)^### `(\w+)`$", text_of("options.md"))
-    sections = dict(zip(parts[1::2], parts[2::2], strict=True))
-    assert list(sections)[:11] == COMMON.split()
-    hooks = {"configure_round": "mixer", "schedule": "configure_round"}
-    settings = [one.name for one in fields(Settings)]
-    assert set(sections) == {"topology", "num_active", *hooks, *settings}
+def test_each_option_has_a_heading() -> None:
+    names = re.findall(r"(?m)^### `(\w+)`$", text_of("options.md"))
+    assert names[:12] == COMMON.split()
+    assert set(names[3:]) == {field.name for field in fields(Settings)}
+
+
+def conflicts_of(option: str) -> list[list[str]]:
+    """Return where, result and reason of the rows that have the option in their first column."""
+    simulations = [place.value for place in (Place.SIMULATION, Place.SHARDED, Place.IN_PROCESS)]
+    text = text_of("compatibility.md").replace("any simulation of your app", " ".join(simulations))
+    rows = [line.split(" | ") for line in text.splitlines()]
+    return [row[1:] for row in rows if len(row) == 4 and f"`{option}`" in row[0]]
+
+
+def test_each_rule_is_in_the_table_of_conflicts() -> None:
     stated_once = (
         r"(?i)[:.] leave (?:it|one of them) out(?:, or run the app on an InProcessGrid)?\."
     )
-    (no_clients,) = re.findall(r".*which runs no Flower clients", text_of("options.md"))
-    simulations = [place.value for place in (Place.SIMULATION, Place.SHARDED, Place.IN_PROCESS)]
     for name, rules in TABLE.items():
-        text = sections[name].replace("any simulation of your app", " ".join(simulations))
         for rule in rules:
-            if name in hooks and rule in TABLE[hooks[name]]:
-                assert f"The exceptions of [`{hooks[name]}`]" in text, name
-            elif rule.why.startswith("runs no Flower clients."):
-                assert f"`{name}`" in no_clients
+            reason = re.sub(stated_once, ".", rule.why)[1:]
+            kind = type(rule).__name__.lower().replace("refused", "not supported")
+            rows = conflicts_of(name)
+            text = " ".join(
+                where for where, result, why in rows if result == kind and reason in why
+            )
+            if isinstance(rule.where, Option):
+                assert f"`{rule.where.name.split()[-1]}`" in text, name
             else:
-                assert re.sub(stated_once, ".", rule.why)[1:] in text, name
-                if isinstance(rule.where, Option):
-                    assert f"`{rule.where.name.split()[-1]}`" in text, name
-                else:
-                    assert all(place.value in text for place in rule.where), name
+                assert all(place.value in text for place in rule.where), name
+
+
+@pytest.mark.parametrize(
+    ("option", "other", "make"),
+    [
+        ("strategy=", "wait_for", lambda: Gossip(strategy=FedAvg(), wait_for=0.5)),
+        ("strategy=", "FedAdam", lambda: Gossip(strategy=FedAdam())),
+        (
+            "strategy=",
+            "evaluate_every",
+            lambda: Gossip(strategy=FedAvg(), evaluate_every=3, average_every=2),
+        ),
+        (
+            "strategy=",
+            "learning_rates",
+            lambda: TeleportationSearch(strategy=FedAvg(), learning_rates=[1]),
+        ),
+        ("strategy=", "fraction_evaluate", lambda: Gossip(strategy=FedAvg(), fraction_evaluate=0)),
+        ("serverless", "average_every", lambda: serverless(FedAvg(), average_every=2)),
+        ("serverless", "momentum", lambda: serverless(FedAdam(), momentum=0.5)),
+        ("serverless", "weighting", lambda: serverless(FedAvg(), wait_for=0.5, weighting="equal")),
+        ("serverless", "overlap", lambda: serverless(FedAvg(0.5), overlap=True)),
+        ("serverless", "robust", lambda: serverless(FedAvg(0.5), robust=1)),
+        ("serverless", "max_staleness", lambda: serverless(FedAvg(0.5), max_staleness=1)),
+        ("for_devices", "topology", lambda: Teleportation.for_devices(topology="ring")),
+    ],
+)
+def test_the_conflicts_that_the_template_adds_are_real(option: str, other: str, make: Any) -> None:
+    assert any(f"`{other}`" in where for where, _, _ in conflicts_of(option))
+    with pytest.raises(PlanError, match=other):
+        play(make(), quadratic_app(), 4, 2)
+
+
+def test_each_page_that_the_package_names_exists() -> None:
+    for path in source_files():
+        for page in re.findall(r"\bdocs/[\w/-]+\.md", (ROOT / path).read_text("utf-8")):
+            assert (ROOT / page).is_file(), path
 
 
 def test_each_flag_that_typer_accepts_is_on_a_page() -> None:
@@ -79,4 +125,4 @@ def test_each_flag_that_typer_accepts_is_on_a_page() -> None:
 
 def test_a_rule_about_algorithms_also_names_those_of_users() -> None:
     meaning = '"exact-diffusion", "gradient-tracking", "push-sum", and such algorithms of your own'
-    assert f"| with corrections | {meaning} |" in text_of("options.md")
+    assert f"| with corrections | {meaning} |" in text_of("compatibility.md")

@@ -154,7 +154,7 @@ class _Lease:
             ending = "cut"
             reason = one_line(error)
         if reason:
-            log(WARNING, "gossip_mod: the lease ends, since %s", reason)
+            log(WARNING, "gossip_mod: this ClientApp ends, since %s", reason)
         # Nobody listens any more, so a reply that is still on its way goes through Flower.
         is_delivered = inbox.close(0.0)
         return LeaseReply(

@@ -32,7 +32,7 @@ gives FedAvg's model.
   examples.
 - A node that joins, returns or has lost its state waits for z' once, and trains from it.
 
-Topologies on which long local trainings would diverge are refused. The test assumes that each
+Topologies on which long local updates would diverge are refused. The test assumes that each
 training overshoots the node's optimum by a fifth, and computes the largest eigenvalue of the rule.
 ``"complete"`` passes, and so does ``"one-peer-exponential"`` without ``momentum``. Rings of four
 nodes or more than five do not. Topologies that change from round to round can resonate with the
@@ -173,7 +173,7 @@ def _instability(topology: Topology, beta: float) -> str:
     """Return the text for the user about a topology that is not stable."""
     with_momentum = f" and momentum {beta:g}" if beta else ""
     return (
-        f"with topology {topology.spec!r}{with_momentum}, long local trainings would make the "
+        f"with topology {topology.spec!r}{with_momentum}, long local updates would make the "
         "models diverge. Use 'complete', or 'one-peer-exponential' without momentum, or leave "
         "overlap out."
     )

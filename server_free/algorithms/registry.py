@@ -120,7 +120,7 @@ def warn_of_bias(algorithm: Algorithm) -> None:
     effect = "for good" if lasts else "until the error has faded"
     advice = f", or algorithm={type(algorithm).__name__}(keep=0.99)" if lasts else ""
     text = (
-        "Models were missing, or nodes were away. With algorithm %r, this shifts the common model "
+        "Models were missing, or nodes were away. With algorithm %r, this shifts the global model "
         "%s. If nodes or links are unreliable, use momentum=0.7 instead%s."
     )
     log(WARNING, text, algorithm.name, effect, advice)

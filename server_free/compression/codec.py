@@ -83,7 +83,8 @@ class Codec(OldCodec):
             raise PlanError(
                 f"codec is {self.text!r}: {FOR_MODELS[self.text].description} in every "
                 "exchange, so that training ends at an error floor (mean squared error on "
-                "quadratics: about 1e-4 of the optimum's squared norm; docs/accuracy.md). Write "
+                "quadratics: about 1e-4 of the optimum's squared norm; benchmarks/README.md). "
+                "Write "
                 f"codec={FEEDBACK + self.text!r} for Gossip over a fixed topology, which has no "
                 f"error floor, or accept it with codec={self.text + ACCEPTED!r}."
             )

@@ -45,7 +45,7 @@ _MAX_MISSING = 3
 _SIMULATED_REASONS = {
     "simulated: lost": "its model was lost",
     "simulated: sender offline": "offline",
-    "simulated: receiver offline": "a reader was offline",
+    "simulated: receiver offline": "a receiver was offline",
     "simulated: untrained": "did not train",
 }
 """The reasons that a simulated network records, as people say them."""
@@ -189,7 +189,7 @@ class RunProgress:
             found.append((name, f"{spread}, after round {self.evaluated_after}"))
         if name := find_metric(self.served, MAIN):
             value = f"{name} {metric_text(name, self.served[name])}"
-            found.append(("mean model", f"{value}, after round {self.served_after}"))
+            found.append(("global model", f"{value}, after round {self.served_after}"))
         if self.distance is not None:
             found.append(("consensus distance", f"{self.distance:.3g}"))
         if self.between or self.through:

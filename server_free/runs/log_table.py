@@ -83,7 +83,7 @@ def evaluation_cells(nodes: Mapping[str, Any], server: Mapping[str, Any]) -> Cel
     cells = metric_cells(nodes)
     if "accuracy" in cells:
         cells.pop("loss", None)  # else a row would not fit into 80 columns
-    return cells | {"mean model": next(iter(metric_cells(server).values()), "")}
+    return cells | {"global": next(iter(metric_cells(server).values()), "")}
 
 
 def find_metric(metrics: Mapping[str, Any], parts: Sequence[str]) -> str:

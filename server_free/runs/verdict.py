@@ -111,7 +111,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def _text(self) -> str:
         if self.no_exchange:
-            return "No model was exchanged, so there is no common model."
+            return "No model was exchanged, so there is no global model."
         if self.is_untrained:
             return "The final model is the untrained one."
         texts = [self._gaps_text()] if self.has_gaps else []

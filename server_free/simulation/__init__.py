@@ -14,14 +14,14 @@ Simulations compute the same rounds as a deployment, with these exceptions:
 - With ``max_staleness`` or ``wait_for``, the timing decides which models are mixed, so no
   simulation repeats a deployment exactly.
 - If a node of Gossip gets neither a neighbour's model nor its own, as when all of them were offline
-  for part of a segment, it continues from its own last model on a simulated network. Elsewhere it
-  takes the current model of a node further away. A node that was absent when the segment began
-  starts alike everywhere.
+  for some of the planned rounds, it continues from its own last model on a simulated network.
+  Elsewhere it takes the current model of a node further away. A node that was absent when these
+  rounds were planned starts alike everywhere.
 - With ``"complete"`` and more than 256 active nodes, or at least nine with
   ``weighting="examples"``, each process computes the mean of a round once for all its nodes, so the
   cost grows linearly with the nodes. The last bits may differ from a deployment's. Without a
   network, the reported traffic is that of nodes that each fetch all models, and
-  ``result.missing_models`` lists a missing model once for each process, and not for each reader.
+  ``result.missing_models`` lists a missing model once for each process, and not for each receiver.
 """
 
 from __future__ import annotations

@@ -64,7 +64,7 @@ class InProcessGrid(Grid):
         Whether the strategies of this package display the progress of the run; by default, if
         stderr is a terminal. Other strategies log their rounds instead.
     network : Network, optional
-        The devices and their links. With it, strategies run on a simulated clock, and
+        The devices and their links. With it, strategies run in simulated time, and
         ``result.simulated_seconds`` is the time at the end. Each ``start`` begins at time 0, and
         writes a run folder, also that of a strategy with a server.
     max_seconds : float, optional
@@ -75,7 +75,7 @@ class InProcessGrid(Grid):
     -----
     Flower's ``Message`` needs a task identity, which only Flower's own runtimes set. The grid sets
     one while it is open. When the last open grid is closed (``close`` or ``with``), the previous
-    identity is restored. Likewise, Flower's loops are wrapped only while a grid with a clock is
+    identity is restored. Likewise, Flower's loops are wrapped only while a grid with a network is
     open. A grid that is no longer referenced closes itself.
     """
 

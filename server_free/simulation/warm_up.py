@@ -52,5 +52,8 @@ class WarmUp:
         if measured := [one for one in seconds.values() if one]:
             self._usual_s = median(measured)
         elif len(seconds) < len(calls) and not self._usual_s:
-            log(INFO, "This round's trainings count as 0 s: each was the warm-up of its process.")
+            log(
+                INFO,
+                "This round's local updates count as 0 s: each was the warm-up of its process.",
+            )
         return dict.fromkeys(calls, self._usual_s) | seconds

@@ -35,8 +35,8 @@ _QUADRATICS = (
     "many rounds your model needs."
 )
 _MOMENTUM = (
-    "The predictions are for plain averaging. momentum=0.7 makes Gossip more accurate if the "
-    "nodes' data differ, and sends nothing more."
+    "The predictions are for plain averaging. momentum=0.7 makes Gossip more accurate with non-IID "
+    "data, and sends nothing more."
 )
 _EXACT_DIFFUSION = (
     'With fixed neighbours like these, algorithm="exact-diffusion" is often better than momentum, '
@@ -47,7 +47,7 @@ _SPEED = (
     "plays your own network."
 )
 _TIME_PER_ROUND = (
-    "If the nodes' data are alike, Gossip can still take less time: a node continues from its own "
+    "If the nodes' data are IID, Gossip can still take less time: a node continues from its own "
     "model, while in Teleportation models move to other nodes each round."
 )
 
@@ -297,7 +297,7 @@ def _why_best(ranked: Sequence[Candidate], heterogeneity: float, usual_degree: i
             f"{text}. It averages so fast that differences between the nodes' data do not add up."
         )
     return (
-        f"{text}. The nodes' data differ: in Gossip each model is always trained on the same "
+        f"{text}. The data are non-IID: in Gossip each model is always trained on the same "
         "node's data, while in Teleportation it moves to another node each round, and differences "
         "average out."
     )

@@ -171,7 +171,7 @@ def _scaled(spec: str, rows: list[Weights], tolerance: float = 1e-13) -> list[We
         weights /= columns[senders]
     raise PlanError(
         f"{spec} is a directed graph in which models spread too slowly to find weights with which "
-        "all nodes count alike. Add edges, or make it undirected."
+        "all nodes have equal weight. Add edges, or make it undirected."
     )
 
 
@@ -180,7 +180,7 @@ def from_matrix(matrix: ArrayLike) -> Topology:
 
     ``W[s, r]`` is the weight that receiver s gives to sender r, and round t uses matrix (t - 1) mod
     period. All rows must sum to 1, or for ``algorithm="push-sum"`` all columns. Raises
-    ``PlanError`` otherwise. The nodes count alike only if both do, or with push-sum. Rounding
+    ``PlanError`` otherwise. The nodes have equal weight only if both do, or with push-sum. Rounding
     errors of float32 or float16 are corrected, since they would add up over the rounds.
     """
     try:

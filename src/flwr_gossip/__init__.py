@@ -2,10 +2,11 @@
 
 Two lines of a Flower project change, one in each app::
 
-    strategy = serverless(FedAvg())      # server_app.py
-    app = ClientApp(mods=[gossip_mod])   # client_app.py
+    strategy = Gossip(strategy=FedAvg())  # server_app.py
+    app = ClientApp(mods=[gossip_mod])    # client_app.py
 
-``Gossip`` and ``Teleportation`` are strategies of their own, in which a node has few neighbours.
+With ``Gossip`` all nodes train in each round, and with ``Teleportation`` a few. ``serverless``
+keeps the exact result of your strategy. ``InProcessGrid`` and ``Network`` simulate the nodes.
 
 Names are imported when they are first used, so ``import flwr_gossip`` costs next to nothing.
 """
@@ -18,13 +19,16 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from .clients import gossip_mod
     from .server_free.rules import Mixer, NodeStatus, Received, Round
+    from .server_free.simulation import InProcessGrid, Network
     from .strategies import Gossip, Teleportation, serverless
 
     __version__: str
 
 __all__ = [
     "Gossip",
+    "InProcessGrid",
     "Mixer",
+    "Network",
     "NodeStatus",
     "Received",
     "Round",
@@ -39,6 +43,7 @@ _MODULES = {
     "Teleportation": ".strategies",
     "gossip_mod": ".clients",
     "serverless": ".strategies",
+    **dict.fromkeys(("InProcessGrid", "Network"), ".server_free.simulation"),
     **dict.fromkeys(("Mixer", "NodeStatus", "Received", "Round"), ".server_free.rules"),
 }
 

@@ -351,7 +351,7 @@ class DrivenRun:
         return self.rounds.evaluate(sent, timeout_s)
 
     def add_server_metrics(self, round: int, metrics: MetricRecord) -> None:
-        """Record the metrics of the strategy's own evaluation of the mean model."""
+        """Record the metrics of the strategy's own evaluation of the global model."""
         self.run.apply(MetricChange(server_metrics={round: metrics}))
 
     def end_round(self, round: int) -> None:
@@ -383,5 +383,5 @@ def _log_fetches(name: str, run: TrainingRun, rounds: set[int]) -> None:
         return
     if count := len(rounds - {0, run.state.last}):
         size = size_text(count * run.spec.model_bytes)
-        text = "The code of %s needed the mean model after %s before the last: %s to the server."
+        text = "The code of %s needed the global model after %s before the last: %s to the server."
         log(INFO, text, name, counted(count, "round"), size)

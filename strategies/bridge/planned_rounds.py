@@ -65,7 +65,7 @@ class PlannedMeans:
         self._read: list[tuple[Any, ArrayRecord]] = []  # each with what it was
 
     def mean(self, for_loop: bool = False) -> Any:
-        """Return the content of the mean model. Flower's own loops only pass it on."""
+        """Return the content of the global model. Flower's own loops only pass it on."""
         content = deferred(self, partial(self._lend, self.round), self._strategy.traits.is_old)
         if not for_loop:
             self._handed.append(weakref.ref(content))
@@ -86,7 +86,7 @@ class PlannedMeans:
         return self.mean()
 
     def check(self, content: Any) -> None:
-        """Stop unless ``content`` is the mean model; after a checkpoint, the loop has none yet."""
+        """Stop unless ``content`` is the global model; after a checkpoint, the loop has none."""
         if is_unread(content) or 0 < self._run.spec.resumed == self.round:
             return
         if not has_numbers_of(record_of(content), self._record(self.round)):
@@ -127,8 +127,8 @@ class PlannedMeans:
             mix_again(run, with_mean=True)
         if result.served_round != round:
             raise PeerError(
-                f"{self._strategy.traits.name} needs the mean model of round {round}, but no node "
-                f"has delivered it. The newest one is from round {result.served_round}."
+                f"{self._strategy.traits.name} needs the global model of round {round}, but no "
+                f"node has delivered it. The newest one is from round {result.served_round}."
             )
         plan = run.state.plan
         if plan.average_every and round < plan.num_rounds and not plan._is_complete_in(round):
@@ -277,7 +277,7 @@ class PlannedRounds(Rounds):
             log(WARNING, text)
 
     def _evaluates_mean(self) -> bool:
-        """Return whether the nodes evaluate the mean model, and say so where it matters."""
+        """Return whether the nodes evaluate the global model, and say so where it matters."""
         settings, plan = self._run.spec.settings, self._run.state.plan
         # The policy does not count configure_train as a reader, but it may have read the mean.
         is_read = self._strategy.imposes_nodes and bool(self.fetched - {0})
@@ -401,7 +401,7 @@ def policy_for(strategy: ProjectStrategy, plan: Plan, arguments: StartArguments)
 
 
 def _mean_policy(strategy: ProjectStrategy, plan: Plan, arguments: StartArguments) -> Policy:
-    """Return the part of the policy that lets the nodes evaluate the mean model, if they do."""
+    """Return the part of the policy that lets the nodes evaluate the global model, if they do."""
     traits, settings = strategy.traits, strategy.settings
     # These two options exist to avoid waits, and on_round promises not to cause any.
     is_logged = arguments.on_round and not (settings.overlap or settings.max_staleness)

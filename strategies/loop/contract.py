@@ -81,8 +81,8 @@ class SegmentStrategy(Strategy):
         """Return the nodes that train in ``server_round``, and the weights for their models.
 
         Override this method to decide on each round. ``planned`` is the round as it would be
-        without that, and ``nodes`` has the nodes that can train now. All nodes then wait for an
-        order in each round, and only those that train evaluate during the run.
+        without that, and ``nodes`` has the nodes that can train now. All nodes then wait for the
+        ServerApp in each round, and only those that train evaluate during the run.
 
         A wrong ``Round`` or an exception ends the run with the model of the round before, which is
         saved as a final one. See docs/own-rules.md.

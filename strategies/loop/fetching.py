@@ -1,4 +1,4 @@
-"""Fetches the mean model from the nodes, after the last round so far."""
+"""Fetches the global model from the nodes, after the last round so far."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from ..values.outcome import ModelChange
 from .training_run import TrainingRun
 
 _MAX_TRIES = 3
-"""How many nodes are asked for the mean model if each of them fails."""
+"""How many nodes are asked for the global model if each of them fails."""
 
 
 def mix_again(run: TrainingRun, with_mean: bool) -> None:
-    """Measure the consensus distance, and ``with_mean`` put the mean model into the result.
+    """Measure the consensus distance, and ``with_mean`` put the global model into the result.
 
     Nothing is asked for that has come with the answers to the segment.
     """
@@ -30,7 +30,7 @@ def mix_again(run: TrainingRun, with_mean: bool) -> None:
         # The segment did not end with a mixing step: its clients ran sequentially, or should_stop
         # ended the run where no evaluation was planned.
         for node in sorted(run.roster.removed.intersection(plan.active(last))):
-            run.roster.mark_absent(node, "it was removed, so it has no part in the mean model")
+            run.roster.mark_absent(node, "it was removed, so it has no part in the global model")
         run.request(run.planner.mixing_tasks(spec, run.state, last, with_mean))
     if with_mean and not run.collected.models and (slots := held_slots(plan, last)):
         collect_mean(run, slots)

@@ -48,7 +48,7 @@ from .start_arguments import StartArguments
 from .training_run import TrainingRun
 
 _ONE_ROUND = (
-    "%s overrides configure_train, so in each round all nodes wait for an order of the ServerApp. "
+    "%s overrides configure_train, so in each round all nodes wait for the ServerApp. "
     "That takes a round trip to their peers, or about 6 s if it cannot call them. To avoid it, "
     'compute the values in the train function from config["server-round"], and log with on_round.'
 )
@@ -60,8 +60,8 @@ _NO_MODELS = (
     "%s overrides aggregate_train, but the replies do not have each node's model, and super() "
     "usually or always returns None for the arrays. Arrays that it returns do not reach the nodes. "
     "To save the model, use evaluate_fn or result.arrays; to change it, do so in the ClientApp. "
-    "Metrics that it returns count for the last round of a segment; with rounds_per_message=1 that "
-    "is each round."
+    "Metrics that it returns count for the last of the rounds in the replies; with "
+    "rounds_per_message=1 that is each round."
 )
 _UNSENT = (
     "returns messages that are not sent as written: the plan chooses the nodes and the rounds, and "

@@ -34,7 +34,7 @@ _GOING_ON = "From round %d on, the run has %s, although the strategy's minimum i
 _WAIT_LONGER = " To wait longer for the others, raise join_timeout."
 _ORDERED_BEFORE = (
     "The run has trained %s with fewer nodes than the strategy's minimum of %d, since they were "
-    "ordered before %s left."
+    "planned before %s left."
 )
 
 

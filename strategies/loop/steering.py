@@ -33,7 +33,7 @@ ConfigureRound = Callable[[int, Round, Mapping[int, NodeStatus]], Round]
 
 _UNEQUAL = (
     "configure_round in round %d: the weights for the model of slot %d sum to %.3g, and those for "
-    "slot %d to %.3g. With such weights, the nodes do not count alike in the final model."
+    "slot %d to %.3g. With such weights, the nodes do not have equal weight in the final model."
 )
 _RESTING = (
     "configure_round in round %d: slot %d rests, and has weights only for slots that rest. These "
@@ -193,8 +193,8 @@ def _rows(plan: Plan, round: int, wanted: Round, planned: Round, where: str) -> 
     for slot in slots:
         if not rows[slot] and planned.weights[slot]:
             raise PlanError(
-                f"{where}: slot {slot} has no holder, and no path to a slot that has one, so its "
-                "model would be lost. Give it weights for slots that have a holder."
+                f"{where}: slot {slot} has no node, and no path to a slot that has one, so its "
+                "model would be lost. Give it weights for slots that have a node."
             )
     is_planned = has_same_slots and all(rows[slot] == planned.weights[slot] for slot in slots)
     return () if is_planned else rows

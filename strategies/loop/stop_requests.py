@@ -43,7 +43,7 @@ def stop_requests(runtime: Runtime, folders: Sequence[Path]) -> Iterator[Callabl
         signal.signal(signal.SIGINT, signal.default_int_handler)
         if os.getpid() == process:  # forked workers of a data loader get the signal too
             text = (
-                "Stopping after the rounds in progress, which may take a minute; the common model "
+                "Stopping after the rounds in progress, which may take a minute; the global model "
                 "is kept. Press Ctrl-C again to abort at once."
             )
             log(WARNING, "%s", text)

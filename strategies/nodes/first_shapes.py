@@ -58,7 +58,7 @@ def _disagreement(groups: Mapping[frozenset[TensorSpec], list[int]]) -> str:
     if len(groups) > _MOST_GROUPS:
         parts.append("...")
     return (
-        f"the nodes' first trainings return different arrays, which cannot be averaged. "
+        f"the nodes' first local updates return different arrays, which cannot be averaged. "
         f"{'; '.join(parts)}. Every node must use the same model. With scikit-learn, every node "
         "needs examples of all classes."
     )

@@ -36,10 +36,10 @@ class EarlyEnd:
         try:
             return self.shorten(requests)
         except (GossipError, OSError) as error:
-            text = "The run changes or stops only at the end of the segment, after round %d: %s."
+            text = "The run changes or stops only after round %d: %s."
             if isinstance(error, OrderNotTaken) and self.is_calm:
                 self._next_at = time.monotonic() + AGAIN_S * 2**self._failures
                 self._failures += 1
-                text = "The segment up to round %d cannot end early yet: %s. Trying again soon."
+                text = "The rounds up to %d cannot end early yet: %s. Trying again soon."
             log(WARNING, text, requests[0].last, one_line(error))
             return None

@@ -1,7 +1,7 @@
 """Writes the log of a run for people: a few lines about it, a table that grows, and the result.
 
 The table has the accuracy, or else another metric. In Teleportation, "active" replaces the best
-node: it is the mean without idle nodes. "mean model" is what ``evaluate_fn`` returns, and replaces
+node: it is the mean without idle nodes. "global" is what ``evaluate_fn`` returns, and replaces
 the loss. Traffic and time are measured when a round ends; without leases, they are interpolated
 within its segment. On a simulated network, both are those of its clock. The last lines have the
 result, the traffic, all failures and the command for the report. To log more, use

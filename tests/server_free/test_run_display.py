@@ -110,7 +110,7 @@ def test_a_simulated_network_gives_its_reasons_in_plain_words() -> None:
 def test_the_servers_evaluation_is_shown() -> None:
     progress = RunProgress(sample_config())
     progress.update([ServerEvaluationRow(3, 1.0, {"loss": 0.3, "accuracy": 0.9637})])
-    assert shown(progress)["mean model"] == "accuracy 96.4%, after round 3"
+    assert shown(progress)["global model"] == "accuracy 96.4%, after round 3"
 
 
 def test_a_simulated_run_has_the_same_metrics() -> None:

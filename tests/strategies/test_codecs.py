@@ -346,10 +346,10 @@ def test_a_codec_that_cannot_be_is_refused(codec: Any, says: str) -> None:
 
 def test_error_feedback_needs_readers_that_stay() -> None:
     with pytest.raises(
-        PlanError, match=r"Teleportation has other holders.*codec='block-int8:lossy'"
+        PlanError, match=r"Teleportation has other active nodes.*codec='block-int8:lossy'"
     ):
         Teleportation(4, codec="choco:block-int8")
-    with pytest.raises(PlanError, match=r"holders.*codec='bf16'"):
+    with pytest.raises(PlanError, match=r"active nodes.*codec='bf16'"):
         TeleportationSearch(codec="choco:bf16")
     for topology in ("one-peer-exponential", "random-regular:2"):
         with pytest.raises(PlanError, match=rf"{topology}.* has other neighbours each round"):

@@ -174,7 +174,7 @@ def test_a_resumed_run_names_the_rounds_that_it_repeats(tmp_path, caplog):
             on_round=die,
         )
     train(Gossip("ring", rounds_per_message=3, evaluate_every=9, resume=tmp_path))
-    assert "It ended during the segment up to round 6," in caplog.text
+    assert "It ended during the rounds up to 6," in caplog.text
 
 
 @pytest.mark.slow

@@ -212,7 +212,7 @@ def test_nobody_waits_for_a_node_that_is_at_most_so_many_rounds_behind(
     ("make", "message"),
     [
         (lambda: Gossip(max_staleness=-1), "max_staleness is -1, allowed is a whole number from 0"),
-        (lambda: Gossip(max_staleness=2, robust=1), "lying neighbour could make a node skip"),
+        (lambda: Gossip(max_staleness=2, robust=1), "Byzantine client could make a node skip"),
         (lambda: Gossip(max_staleness=2, codec="choco:fp16"), "codec 'choco:fp16'; error feedback"),
         (lambda: Gossip(max_staleness=2, algorithm="gradient-tracking"), "leave one of them out"),
         (lambda: Teleportation(2, max_staleness=2), "slot's newest model, so it has to wait"),

@@ -221,7 +221,7 @@ def test_the_plan_of_a_run_with_rules_is_not_replayed_without_them():
 def test_unequal_shares_get_one_warning(caplog):
     star = deciding(lambda _, planned, nodes: Round(planned.active, {s: {0: 1.0} for s in nodes}))
     train(star("ring"))
-    assert len(warnings(caplog, "do not count alike in the final model")) == 1
+    assert len(warnings(caplog, "do not have equal weight in the final model")) == 1
 
 
 REFUSED = [
@@ -369,7 +369,7 @@ def test_a_matrix_of_which_only_the_rows_sum_to_1(caplog):
     assert "node 0 has 20.2 % of the training, and node 1 has 29.8 %" in warning
     with pytest.raises(PlanError, match="the theory needs a doubly stochastic W"):
         theory.spectral_gap(topologies.from_matrix(w))
-    with pytest.raises(PlanError, match="corrections need nodes that count alike"):
+    with pytest.raises(PlanError, match="corrections need nodes of equal weight"):
         train(Gossip(topologies.from_matrix(w), algorithm="gradient-tracking"))
 
 

@@ -182,8 +182,8 @@ def test_with_too_few_neighbours_the_own_model_is_kept() -> None:
         (lambda: Gossip(robust=1, algorithm="gradient-tracking"), "leave one of them out"),
         (lambda: Gossip(robust=1, algorithm="exact-diffusion"), "leave one of them out"),
         (lambda: Gossip(robust=1, travelling=["optimizer"]), r"travelling \['optimizer'\]"),
-        (lambda: Teleportation(4, robust=1), "comes from another node, which may be the liar"),
-        (lambda: TeleportationSearch(robust=1), "comes from another node, which may be the liar"),
+        (lambda: Teleportation(4, robust=1), "comes from another node, which may be Byzantine"),
+        (lambda: TeleportationSearch(robust=1), "comes from another node, which may be Byzantine"),
     ],
 )
 def test_what_does_not_work_with_it_is_refused(make: Any, message: str) -> None:

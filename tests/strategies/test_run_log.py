@@ -109,7 +109,7 @@ def test_the_mean_model_has_a_column(log: pytest.LogCaptureFixture) -> None:
     strategy = Gossip("ring", evaluate_every=5, evaluate_metrics_aggr_fn=returning(METRICS))
     play(strategy, quadratic_app(), 4, ROUNDS, evaluate_fn=lambda *_: MetricRecord({"acc": 0.25}))
     header, *rows = table(log)
-    assert "best  mean model  exchanged" in header and len(header) <= WIDTH
+    assert "best  global  exchanged" in header and len(header) <= WIDTH
     assert [row.split()[4] for row in rows] == ["25.0%"] * 4
 
 

@@ -232,7 +232,7 @@ def test_a_node_cannot_pass_on_another_model(
     monkeypatch.setattr(MeanExchange, "offer_final", lie)
     result = train_and_save(Gossip("ring"), tmp_path)
     assert [info.digest for _, info in saved(tmp_path).values()] == [result.digest] * 5
-    assert "no mean model from node 1: its digest is not" in caplog.text
+    assert "no global model from node 1: its digest is not" in caplog.text
 
 
 @pytest.mark.slow

@@ -73,7 +73,7 @@ def test_a_report_compares_it_and_guesses_nothing(grid: Grid, runs: Path) -> Non
     assert fedavg is not None
     saved, other = read_all([fedavg, runs / "gossip"])
     for reading in (saved, other):
-        assert {"first", "first of the mean model"} <= reading.evaluations[-1].metrics.keys()
+        assert {"first", "first of the global model"} <= reading.evaluations[-1].metrics.keys()
     for name in ("updates", "bytes_through"):
         assert math.isnan(getattr(saved, name)) and getattr(other, name) > 0
 

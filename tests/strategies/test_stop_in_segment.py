@@ -228,7 +228,7 @@ def test_the_segment_goes_on_if_a_peer_takes_no_order(
     stopped: StoppedRun, start: Any, monkeypatch, caplog
 ) -> None:
     hosts, tell = [start() for _ in range(3)], SegmentStop.tell
-    why = "node 1 did not take the order"
+    why = "node 1 did not take the request"
 
     async def fail_to_hold(self, node, caller, within_s, hold_s, last):
         if node == 1 and hold_s:
@@ -237,7 +237,7 @@ def test_the_segment_goes_on_if_a_peer_takes_no_order(
 
     monkeypatch.setattr(SegmentStop, "tell", fail_to_hold)
     assert_is_reference(stopped.play(Gossip, hosts, topology="ring"), ROUNDS)
-    assert caplog.text.count("stops only at the end of the segment, after round 24") == 1
+    assert caplog.text.count("stops only after round 24") == 1
     assert why in caplog.text
 
 
@@ -280,7 +280,7 @@ def test_a_peer_that_is_out_of_reach_is_given_up(
     monkeypatch.setattr(SegmentStop, "run", run_without_admission)
     result = stopped.play(Gossip, [start() for _ in range(3)], topology="ring", relay=relay)
     assert_is_reference(result, ROUNDS)
-    assert caplog.text.count("the peer of node 0 did not take the order in 1 s") == 1
+    assert caplog.text.count("the peer of node 0 did not take the request in 1 s") == 1
 
 
 def test_only_the_serverapp_gives_orders_and_a_hold_lapses(start: Any) -> None:

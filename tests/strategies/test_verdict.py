@@ -113,7 +113,7 @@ def test_a_run_without_any_exchange_is_an_error(options: dict[str, Any], tmp_pat
     strategy = Gossip(folder=tmp_path / "run", peer_timeout=5.0, **options)
     with three_sites(closed=range(3)) as grid, pytest.raises(PeerUnreachable) as error:
         run(strategy, nodes=3, grid=grid)
-    said = "No model was exchanged, so there is no common model."
+    said = "No model was exchanged, so there is no global model."
     assert str(error.value).startswith(said)
     assert headline_of(tmp_path / "run").startswith(said)
     (reading,) = read_all([tmp_path / "run"])

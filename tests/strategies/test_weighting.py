@@ -186,7 +186,7 @@ def test_sizes_that_grow_alike_are_not_uneven(caplog):
     check = SizeCheck(is_due=True)
     for size in (100, 200, 400):
         check.add([(0, size), (1, size)])
-    assert "count alike" not in caplog.text
+    assert "have equal weight" not in caplog.text
     check.add([(1, 100)])
     assert "from 100 to 400 examples" in caplog.text
 
@@ -206,7 +206,7 @@ def test_defaults_are_symmetric():
         (lambda **k: Teleportation(4, "ring", **k), "wrong shares"),
         (lambda **k: Teleportation(4, "one-peer-exponential", **k), "wrong shares"),
         (lambda **k: TeleportationSearch("ring", **k), "wrong shares"),
-        (lambda **k: Gossip(robust=1, **k), "a liar could claim"),
+        (lambda **k: Gossip(robust=1, **k), "a Byzantine client could claim"),
         (lambda **k: Gossip(algorithm="gradient-tracking", **k), "need equal weights"),
         (lambda **k: Gossip(weighting="samples"), "allowed is one of"),
     ],

@@ -129,7 +129,7 @@ class SegmentStop:
             return await asyncio.wait_for(caller.deliver(order), within_s)
         except TimeoutError:
             return (
-                f"the peer of node {node} did not take the order in {within_s:g} s "
+                f"the peer of node {node} did not take the request in {within_s:g} s "
                 f"({caller.reason})"
             )
 

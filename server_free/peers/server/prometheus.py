@@ -147,7 +147,7 @@ class PeerMetrics:
             ) from None
         registry = self.registry = CollectorRegistry()
         counter = partial(Counter, registry=registry)
-        self._out = counter(f"{PREFIX}sent_bytes", "Bytes of models sent to readers.")
+        self._out = counter(f"{PREFIX}sent_bytes", "Bytes of models sent to other peers.")
         self._in = counter(
             f"{PREFIX}published_bytes", "Bytes of models published by local clients."
         )

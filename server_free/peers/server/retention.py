@@ -179,7 +179,7 @@ class PeerMemory:
             raise MailboxFull(
                 f"the peer holds {self._trainings.nbytes} bytes{incoming_too} of its limit of "
                 f"{self.max_bytes}, so a model of {nbytes} bytes does not fit. {self._limit_hint}; "
-                f"a model is deleted when all its readers have it.{of_others}"
+                f"a model is deleted when all its receivers have it.{of_others}"
             )
         self._reserved += nbytes
         return Reservation(nbytes)

@@ -1,4 +1,4 @@
-"""Read a matrix of latencies as public data sets have it; docs/files.md shows the format.
+"""Read a matrix of latencies as public data sets have it; see docs/reference/files.md.
 
 A zero, a negative number, ``NaN`` or an empty cell gets the value of the opposite direction, or
 else the median, with a warning. A run uses the first nodes of the matrix, and is refused if there

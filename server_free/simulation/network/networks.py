@@ -101,7 +101,8 @@ class Network:
         is timed. Measured times differ from run to run.
     message_s : float (default: 0.0)
         Seconds that one Flower message and its reply cost beside their transfer, for all strategies
-        alike: polling, and starting the ClientApp. Without a server, only each lease needs one.
+        alike: polling, and starting the ClientApp. Without a server, a node needs one about every
+        ten minutes.
     server_bytes_per_s : float, optional
         Rate of the server's link in each direction. If it is given, Gossip and Teleportation also
         spend time on sending the first model and collecting the final one. By default the link has

@@ -58,7 +58,7 @@ class RunRecord:
             self.writer.write([SimulatedRow(record)])
 
     def finish(self, result: SimulationResult) -> None:
-        """Take the result, of which the folder keeps the mean model and the status."""
+        """Take the result, of which the folder keeps the global model and the status."""
         self._result = result
 
     def end(
@@ -157,7 +157,7 @@ class SimulationResult:
         - ``epoch``: samples that all nodes have used so far, divided by the samples that they have;
         - ``train_loss``: mean over the active nodes and their local steps, each before its update;
         - ``transfers`` and ``bytes``: models sent between nodes after the round, and their size,
-          with what only a slot's next holder gets, such as momentum. These are whole models, also
+          with what only a slot's next node gets, such as momentum. These are whole models, also
           where a deployment would average in parts; with a network, the parts count.
 
         With a network, ``transfers`` is left out and there are instead:
@@ -170,7 +170,7 @@ class SimulationResult:
 
         Evaluation rounds also have ``consensus_distance`` and, with test data, four entries for
         each metric: the mean over the slots, ``test_NAME``; its range, ``test_NAME_min`` and
-        ``test_NAME_max``; and the metric of the mean model, ``served_NAME``. With
+        ``test_NAME_max``; and the metric of the global model, ``served_NAME``. With
         ``evaluate_nodes``, there are also ``nodes_NAME``, ``nodes_NAME_min`` and
         ``nodes_NAME_max`` for the newest models of all nodes.
     models : (k, d) tensor
@@ -187,7 +187,7 @@ class SimulationResult:
         With test data: each metric of each slot's model at the last evaluation. In Gossip, slot i
         belongs to node i.
     shares : (k,) float64 or None
-        With ``weighting="examples"``: the weights of the slots in the mean model.
+        With ``weighting="examples"``: the weights of the slots in the global model.
     verdict : Verdict
         The reasons to distrust the final model. As text, it is "" if all is well.
     """

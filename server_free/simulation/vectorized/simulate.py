@@ -110,7 +110,7 @@ def simulate(
     strategy : Gossip, Teleportation, another object with ``plan``, or Plan
         Decides which nodes are active and which slots exchange models. Each of its options that has
         no effect here gets a warning, ``max_epsilon`` for example; see
-        docs/reference/options.md.
+        docs/reference/compatibility.md.
     num_rounds : int
         Rounds T, 0 or more.
     learning_rate : float or callable
@@ -164,8 +164,8 @@ def simulate(
     peer_timeout : float (default: 10.0)
         Simulated seconds that others wait for a node that is offline or for a failed transfer.
     replan_every : int, optional
-        Rounds in a segment. Before each segment the server learns which nodes are online and plans
-        with these only. By default the whole run is one segment.
+        After every so many rounds, the server learns which nodes are online and plans
+        with these only. By default it plans the whole run at once.
 
     Returns
     -------

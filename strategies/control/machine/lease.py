@@ -117,7 +117,7 @@ class Lease:
         if told.taken < self.num_sent:
             self.waiting.appendleft(running)
             return []
-        reason = f"its reply was lost when its lease ended: {brief(told.reason, MAX_TEXT)}"
+        reason = f"its reply was lost when its ClientApp ended: {brief(told.reason, MAX_TEXT)}"
         error = Error(ErrorCode.REPLY_MESSAGE_UNAVAILABLE, reason)
         return [Answer(running.id, told.reply or error)]
 

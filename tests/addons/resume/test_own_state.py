@@ -129,7 +129,7 @@ def test_a_strategy_goes_on_as_if_unbroken(tmp_path: Path, dies: int | None, cap
 def test_keeping_the_latest_model_does_not_fetch_it(tmp_path: Path, caplog) -> None:
     train(serverless(Remembering()))
     train(serverless(Remembering(), checkpoint=tmp_path))
-    without, with_checkpoint = re.findall(r"needed the mean model after (\d+)", caplog.text)
+    without, with_checkpoint = re.findall(r"needed the global model after (\d+)", caplog.text)
     assert with_checkpoint == without
     assert len(list((tmp_path / "state").iterdir())) <= 2
 

@@ -253,7 +253,7 @@ def test_the_command_says_what_becomes_of_the_arguments_and_what_a_run_needs(tmp
     assert "needs site_metrics=True" in first.output
     for done in (first, second):
         assert done.exit_code == 0
-        for words in ("refuses 2 nodes", "TLS", "gossip-min-group=3", "--nodes 3"):
+        for words in ("does not support 2 nodes", "TLS", "gossip-min-group=3", "--nodes 3"):
             assert words in done.output
 
 

@@ -29,7 +29,7 @@ def total(round, arrays):
 
 
 def fetched(caplog):
-    return [line for line in caplog.messages if "needed the mean model" in line]
+    return [line for line in caplog.messages if "needed the global model" in line]
 
 
 class Saving(FedAvg):
@@ -475,7 +475,7 @@ def test_the_report_has_the_nodes_beside_the_evaluation_at_the_server(tmp_path):
 
     Project(rounds=2).start(serverless(FedAvg(), folder=tmp_path / "run"), evaluate_fn=loss)
     page = page_of(tmp_path / "run").words()
-    assert "loss of the mean model" in page
+    assert "loss of the global model" in page
     assert "only a mean is known" not in page
 
 

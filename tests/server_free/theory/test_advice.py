@@ -314,7 +314,7 @@ def test_the_reason_names_the_best_and_its_rival() -> None:
     assert found.best.strategy == "Teleportation"
     assert found.why.startswith(f"{found.best.code} needs about {found.best.rounds} rounds")
     assert f"the best Gossip, over ring, about {gossip:,}" in found.why
-    assert "The nodes' data differ" in found.why
+    assert "The data are non-IID" in found.why
 
 
 @pytest.mark.slow

@@ -155,10 +155,10 @@ def test_weights_by_examples_are_kept_or_named(make, caplog):
     plan = make(weighting="examples").plan(6, 5)
     assert_close(arrays, as_arrays(by_examples(plan, X0, step(lambda round: 0.3), SIZES)[1]))
     project.serve(make(strategy=old.FedAvg(), weighting="equal"))
-    assert not any("count alike" in line for line in warnings_of(caplog))
+    assert not any("have equal weight" in line for line in warnings_of(caplog))
 
     project.serve(make(strategy=old.FedAvg()))
-    assert sum("count alike" in line for line in warnings_of(caplog)) == 1
+    assert sum("have equal weight" in line for line in warnings_of(caplog)) == 1
 
 
 @pytest.mark.slow

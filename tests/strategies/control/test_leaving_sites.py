@@ -117,7 +117,7 @@ def test_an_ordered_run_waits_like_fedavg_and_gets_its_result(away: set[int], ca
     with one_leaves(calls, away) as grid, on_log("Round 5 waits for up to", away.clear):
         result = serverless(ordered()).start(grid, X0, ROUNDS)
     assert short_rounds(calls) == [LEAVES]
-    assert "needed the mean model after 1 round" in caplog.text  # fetched before the wait
+    assert "needed the global model after 1 round" in caplog.text  # fetched before the wait
 
     def fail(node: int, round: int) -> None:
         if (node, round) == (2, LEAVES):

@@ -447,7 +447,7 @@ def test_a_site_saves_nothing_alone_without_the_mean(
     monkeypatch: Any, tmp_path: Path, caplog: Any
 ) -> None:
     def have_given_up() -> bool:
-        if caplog.text.count("gossip: no mean model from node 0") < 2:
+        if caplog.text.count("gossip: no global model from node 0") < 2:
             return False
         assert not list_models(tmp_path)
         may_have_it.set()  # the ServerApp's order can arrive before it calls the outage over

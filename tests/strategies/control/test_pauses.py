@@ -292,10 +292,10 @@ def test_a_site_keeps_its_lease_if_the_server_app_calls_again_after_its_long_pau
         wait_until(lambda: "pausing and dialling again" in caplog.text)
         is_uncalled.set()
         trial.network.heal(only=range(4))
-        wait_until(lambda: len(looks) > 1 or "the lease ends" in caplog.text)
+        wait_until(lambda: len(looks) > 1 or "this ClientApp ends" in caplog.text)
         is_uncalled.clear()
         trial.network.heal()
-        assert "the lease ends" not in caplog.text
+        assert "this ClientApp ends" not in caplog.text
         assert shortened.wait(PATIENCE_S)
         result = trial.result()
     assert trial.rounds_of(3) == [1, 2, 3, 9, 10]

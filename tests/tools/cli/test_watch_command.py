@@ -188,7 +188,7 @@ def test_a_report_without_a_folder_is_about_the_newest_run(
     answer = "Teleportation reaches 85.0 % accuracy in 3.6 s of simulated time."
     first, warning, *advice, last = done.output.splitlines()
     assert (done.exit_code, first, last) == (0, answer, f"report: {newer / 'report.html'}")
-    assert "the time to collect the mean model is unknown" in warning
+    assert "the time to collect the global model is unknown" in warning
     assert advice[0].startswith("To see if the app is faster")
     assert opened == [(newer / "report.html").as_uri()]
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path / "none"))

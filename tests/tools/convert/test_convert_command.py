@@ -240,7 +240,7 @@ app = fl.server.ServerApp(server=Mine(manager, fl.server.strategy.FedAvg()))
 def test_the_strategy_is_wrapped_where_it_is_used(code: str, tmp_path: Path) -> None:
     make_app(tmp_path, FLOWER + code.replace("«", "").replace("»", ""))
     done = convert(tmp_path, "--apply")
-    assert (done.exit_code, "will refuse" in done.output) == (0, False), done.output
+    assert (done.exit_code, "choice of strategy" in done.output) == (0, False), done.output
     wrapped = code.replace("«", "serverless(").replace("»", ")")
     assert (tmp_path / "sums" / "server_app.py").read_text() == f"{FLOWER}{NEW}\n{wrapped}"
     assert "Nothing is left to do" in convert(tmp_path).output
@@ -289,7 +289,7 @@ def test_a_converted_server_fn_trains_without_a_server(
 def test_a_choice_that_needs_a_server_gets_a_note(code: str, tmp_path: Path) -> None:
     done = convert(make_app(tmp_path, FLOWER + code))
     assert done.exit_code == 0
-    assert "will refuse this choice of strategy. Krum" in done.output
+    assert "choice of strategy is not supported. Krum" in done.output
 
 
 @pytest.mark.slow

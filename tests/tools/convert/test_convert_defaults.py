@@ -153,7 +153,7 @@ def test_the_default_strategy_decides(tmp_path, body):
     assert 'set kind to "mean" in pyproject.toml' in advice
     conversion = plan_conversion(make_app(tmp_path, body, "kind = 'mean'"))
     assert not conversion.obstacles
-    assert "will refuse this choice" in str(conversion.notes)
+    assert "choice of strategy is not supported" in str(conversion.notes)
 
 
 @pytest.mark.parametrize(

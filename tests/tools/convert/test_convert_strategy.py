@@ -79,7 +79,7 @@ def test_a_converted_project_gives_the_model_of_the_reference(tmp_path, style, n
     output = convert(folder, style, "--strategy", name.lower())
     assert LINES[name] in output
     assert f"The strategy is {name}(...)" in output
-    assert "All nodes count alike" in output
+    assert "All nodes have equal weight" in output
     assert ("Gossip trains all nodes" in output) == (name == "Gossip")
     assert_is_reference(folder, num_active)
 

@@ -104,7 +104,7 @@ def test_the_switches_choose_the_chart(browser: Browser, report_of: Report) -> N
         assert page.value(VISIBLE)[0].startswith("accuracy against MB sent.")
         page.value("document.getElementById('m1').click()")
         (text,) = page.value(VISIBLE)
-        assert text.startswith("accuracy of the mean model against MB sent.")
+        assert text.startswith("accuracy of the global model against MB sent.")
         page.value("document.getElementById('m1').focus()")
         page.press("ArrowLeft", 37)
         assert page.value(VISIBLE)[0].startswith("accuracy against MB sent.")

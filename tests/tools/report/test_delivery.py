@@ -117,7 +117,7 @@ def test_the_race_says_whose_models_were_evaluated(tmp_path: Path) -> None:
     early, late = race_of([reading], "0.5"), race_of([reading], "0.75")
     assert early and late
     assert "The accuracy of Gossip is that of the nodes' own models." in early.remarks
-    assert early.remarks[1].endswith("to collect the mean model.")
+    assert early.remarks[1].endswith("to collect the global model.")
     assert late.remarks == early.remarks[:2]
 
 

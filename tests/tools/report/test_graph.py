@@ -28,7 +28,7 @@ from support.flower_projects import Project
 from support.report_pages import HOSTILE, page_of, rows_of, write_fedavg
 from support.run_samples import sample_config, write_sample
 
-JUMP = "only the last point is the mean model"
+JUMP = "only the last point is the global model"
 
 
 def drawn(folder):

@@ -301,8 +301,8 @@ def test_a_page_with_draws_and_an_answer_of_the_caller(tmp_path: Path) -> None:
     assert shown == [("h1", answer[0]), ("p", answer[1]), ("pre", "Gossip('ring')")]
     costs, results, *_ = map(rows_of, page.all("table"))
     assert [[cell.split() for cell in row[:2]] for row in costs] == [
-        [["Gossip", "1", "draw"], ["10", "s"]],
-        [["FedAvg", "median", "of", "3", "draws"], ["40", "s", "20", "s", "to", "50", "s"]],
+        [["Gossip", "1", "seed"], ["10", "s"]],
+        [["FedAvg", "median", "of", "3", "seeds"], ["40", "s", "20", "s", "to", "50", "s"]],
     ]
     assert len(results) == 2 and "The accuracy is" not in page.words()
     # Both timelines show 40 s, of which Gossip fills a quarter.

@@ -11,8 +11,8 @@ from flwr_gossip.tools.report.judge import faster
 from flwr_gossip.tools.report.targets import default_target, parse_target
 
 SEEN = {
-    "accuracy of the mean model": [0.1, 0.8],
-    "loss of the mean model": [2.3, 0.2],
+    "accuracy of the global model": [0.1, 0.8],
+    "loss of the global model": [2.3, 0.2],
     "bleu": [31],
 }
 
@@ -41,9 +41,10 @@ def test_there_is_no_default_target_without_a_finite_value() -> None:
 @pytest.mark.parametrize(
     ("text", "target"),
     [
-        ("70 %", ("accuracy of the mean model", 0.7)),
-        ("loss=0.3", ("loss of the mean model", 0.3)),
-        ("loss of the mean model = 3", ("loss of the mean model", 3.0)),
+        ("70 %", ("accuracy of the global model", 0.7)),
+        ("loss=0.3", ("loss of the global model", 0.3)),
+        ("loss of the global model = 3", ("loss of the global model", 3.0)),
+        ("loss of the mean model = 3", ("loss of the global model", 3.0)),
         ("bleu=30%", ("bleu", 30.0)),
     ],
 )

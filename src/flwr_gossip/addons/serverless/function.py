@@ -29,8 +29,8 @@ def serverless(
     **options
         The common ones are ``evaluate_every`` (rounds between evaluations), ``secure`` (secure
         aggregation), ``relay`` (for sites without an open port), ``codec`` (compression),
-        ``wait_for`` (go on without the slowest nodes), ``checkpoint`` (for resuming), ``weighting``
-        (equal, or by examples) and ``momentum`` (for nodes whose data differ). :class:`Settings`
+        ``wait_for`` (go on without stragglers), ``checkpoint`` (for resuming), ``weighting``
+        (equal, or by examples) and ``momentum`` (for non-IID data). :class:`Settings`
         describes all options.
 
         As with FedAvg, ``weighting`` is "examples" and ``evaluate_every`` is 1 by default, and new
@@ -81,17 +81,18 @@ def serverless(
 
     - The run starts with ``num-partitions`` nodes, or the strategy's minimum if that is larger.
       Later ones join, unless you set ``admit_new_nodes=False`` or another option rules it out. It
-      ends if the first training fails everywhere.
+      ends if the first local update fails everywhere.
     - If nodes leave, the run waits for the strategy's minimum only for ``join_timeout``, and then
-      goes on with a warning. In a long segment, the others first train a few more rounds.
-    - In long segments, a node whose ClientApp has crashed misses the rounds until its new one has
-      started, and a node that fails again and again pauses.
+      goes on with a warning. If many rounds were planned at once, the others first train a few more
+      rounds.
+    - If many rounds were planned at once, a node whose ClientApp has crashed misses the rounds
+      until its new one has started, and a node that fails again and again pauses.
     - A reply with NaN or infinite values counts as a failure of its node, and does not spoil the
       mean.
     - If no round counts, ``result.arrays`` are the initial ones, and not empty.
     - Integer arrays get their true mean. The old API's FedAvg turns them into zeros, unless it has
       ``inplace=False``.
-    - Only the first training may return other shapes than it got.
+    - Only the first local update may return other shapes than it got.
     - Floats keep their initial dtype, whichever one the clients or your strategy give them.
     - The run folder and the checkpoint have only the numbers and flat lists that ``evaluate_fn``
       returns; the result has all.

@@ -65,6 +65,9 @@ def main(
 ) -> None:
     """Decentralized training for Flower: clients exchange models directly, not through a server.
 
+    With **Gossip**, all nodes train and average their models with a few neighbours. With
+    **Teleportation**, a few nodes train in each round, and pass the models on to the next ones.
+
     In your Flower project, run `flwr-gossip convert --apply --strategy teleportation` (or gossip),
     then the command that it prints. Without a project, begin with `flwr-gossip new my-app`.
     """

@@ -37,7 +37,7 @@ class NetworkFlags:
         str | None,
         _option(
             "NAME|FILE",
-            f"Run on a simulated clock: {', '.join(PRESETS)}, or a table of the nodes.",
+            f"Simulate this network: {', '.join(PRESETS)}, or a table of the nodes.",
             panel=None,
         ),
     ] = None
@@ -146,7 +146,7 @@ class NetworkFlags:
     def _check(self) -> None:
         given = self._given()
         if self.network is None:
-            needing = _flag(next(iter(given))) if given else "a simulated clock"
+            needing = _flag(next(iter(given))) if given else "simulated time"
             raise PlanError(f"{needing} needs --network, such as --network lan.")
         if self.latency_unit and not self.latencies:
             raise PlanError("--latency-unit needs --latencies.")

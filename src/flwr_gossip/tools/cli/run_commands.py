@@ -179,15 +179,15 @@ def _follow(folder: Path, show: Show, prints_notes: bool) -> EndRow | RunConfig:
 
 
 def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None) -> None:
-    """End a run early, with the common model saved.
+    """End a run early, with the global model saved.
 
     RUN is the folder that a run prints when it starts. It can be left out if only one run is active
     in ./runs, or in $FLWR_GOSSIP_RUNS if that is set.
 
     On real machines the nodes stop within two rounds, or three quick ones, if the ServerApp can
-    call their peers. Otherwise they finish their segment; the command says how long that takes.
-    Then the run ends as after its last round: all nodes get the final model, and it is evaluated
-    and saved.
+    call their peers. Otherwise they finish the rounds that they were given; the command says how
+    long that takes. Then the run ends as after its last round: all nodes get the final model, and
+    it is evaluated and saved.
 
     Works with serverless, Gossip and Teleportation, but not with num_active="auto". From another
     machine than the ServerApp's, use flwr stop.

@@ -85,13 +85,13 @@ def simulate_app(
     process, or with --ray in one process for each core. As in Flower's own simulation, the
     node-config of node i has partition-id=i, and num-partitions is the number of nodes.
 
-    With --network, every strategy runs on a simulated clock, with or without a server. If the
+    With --network, every strategy runs in simulated time, with or without a server. If the
     network is a file, its column compute_s is a factor on the training time.
 
     A table replaces Flower's routine lines about each round. Set FLWR_LOG_LEVEL=INFO to see them.
 
     With Gossip and Teleportation, Ctrl-C ends the run after the rounds in progress and saves
-    the common model. A second Ctrl-C aborts it at once.
+    the global model. A second Ctrl-C aborts it at once.
     """
     if (workers > 1 and ray) or (not ray and (shards or gpus_per_shard)):
         raise ValueError(

@@ -286,7 +286,7 @@ def _assumptions(standings: Standings) -> list[str]:
     strategy = standings.forecast.strategy
     evaluation = standings.results[OWN][0].result.judge
     found = [
-        f"Each round's mean model is judged by {evaluation}, at no cost. A run has arrived when "
+        f"Each round's global model is judged by {evaluation}, at no cost. A run has arrived when "
         "the ServerApp holds that model. Runs end there, so their final quality is not compared.",
         "Rows with average_every have the lines that `convert --strategy` writes, with a fixed "
         'seed: Gossip(strategy=strategy, average_every="auto") and '

@@ -70,10 +70,10 @@ def compare_app(
     """Tell whether an app is faster without a server, and what to use instead.
 
     APP_DIR is a Flower app or a project of scripts, converted or not. Its first run is made in a
-    temporary copy, on three draws of the simulated --network: with its own strategy, with sampling
-    and a deadline, through serverless, and with a few settings of Gossip and Teleportation. Slow
-    ones are dropped early. A side wins if it is first in each draw, and the other needs 15 %
-    longer in the median.
+    temporary copy, on the simulated --network with three network seeds: with its own strategy, with
+    sampling and a deadline, through serverless, and with a few settings of Gossip and
+    Teleportation. Slow ones are dropped early. A side wins if it is first with each seed, and the
+    other needs 15 % longer in the median.
 
     After Ctrl-C or the budget, the same command goes on from the runs that have finished. The exit
     code is 0 with any answer, and 1 if the comparison is incomplete.

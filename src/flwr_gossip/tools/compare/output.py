@@ -138,7 +138,7 @@ def advice_lines(answer: Answer) -> list[str]:
 def _table(answer: Answer) -> Table:
     table = Table(box=None, pad_edge=False, header_style="underline")
     table.add_column("strategy", overflow="fold")
-    for name in ("median", "of 3 draws", "rounds", "via server"):
+    for name in ("median", "of 3 seeds", "rounds", "via server"):
         table.add_column(name, justify="right", no_wrap=True)
     for row in answer.rows:
         style = "bold" if row.name == answer.winner else "" if row.status == "finished" else "dim"

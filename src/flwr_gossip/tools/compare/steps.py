@@ -171,7 +171,7 @@ def _write_report(standings: Standings, answer: Answer) -> None:
 
 def _for_report(reading: Reading, name: str, goal: Goal) -> Reading:
     """Return a run with its entrant's name, and with the metric of the race only."""
-    wanted = plain(goal.metric + SERVED, 40)
+    wanted = plain(goal.metric, 40) + SERVED
     evaluations = tuple(
         replace(one, metrics={wanted: one.metrics[wanted]})
         for one in reading.evaluations

@@ -145,7 +145,7 @@ def _judge_strategies(
             conversion.obstacles[text].append(code.place(node))
     else:
         for node, advice in possible.refused:
-            text = f"The run will refuse this choice of strategy. {advice}"
+            text = f"This choice of strategy is not supported. {advice}"
             conversion.notes[text].append(code.place(node))
 
 

@@ -53,7 +53,9 @@ _HOMES = {
     "flwr.common.": ("flwr.common", "flwr.app"),
 }
 _ZERO = "This is written for Flower 0.x."
-_FORCED = "Remove force_final_distributed_eval; the run refuses it if fraction_evaluate is below 1."
+_FORCED = (
+    "Remove force_final_distributed_eval; it is not supported if fraction_evaluate is below 1."
+)
 
 
 def removed(code: Code) -> Iterator[tuple[ast.AST, str]]:

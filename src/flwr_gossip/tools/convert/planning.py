@@ -52,12 +52,12 @@ from .source.project_settings import file_settings, flattened, hydra_settings
 _NO_STRATEGY = (
     "This ServerApp starts no strategy of Flower. A protocol of its own needs the server. If it "
     "only averages the nodes' models, write serverless(FedAvg()).start(grid, initial_arrays, "
-    "num_rounds) instead; see docs/server-code.md."
+    "num_rounds) instead; see docs/serverless.md."
 )
 _OWN_LOOP = (
     "The ServerApp sends its own messages here, and starts no strategy of Flower. If these rounds "
     "only compute the weighted mean of the nodes' models, replace them with "
-    "serverless(FedAvg()).start(grid, initial_arrays, num_rounds); see docs/server-code.md. "
+    "serverless(FedAvg()).start(grid, initial_arrays, num_rounds); see docs/serverless.md. "
     "Any other use of the models needs the server."
 )
 _NO_CLIENT = "No module of the app calls ClientApp(...). Write ClientApp(mods=[gossip_mod]) there."
@@ -75,7 +75,7 @@ _INSTEAD = (
     "then replace the components in [tool.flwr.app]."
 )
 _TOO_FEW = (
-    "Secure aggregation refuses {} nodes, since the sum would reveal each node's update. "
+    "Secure aggregation does not support {} nodes, since the sum would reveal each node's update. "
     "Divide the data for three or more."
 )
 _HIDDEN = "The source does not show the argument {0}. Write {0}=... in this call."

@@ -15,7 +15,7 @@ from ...server_free.run_forecast import STANDS_OUT
 from .measured_clock import MeasuredSpeed
 
 MORE_ROUNDS = 1.3
-"""Rounds with late updates that count as much as one without: a margin over docs/accuracy.md."""
+"""Rounds with late updates that count as one without: a margin over benchmarks/README.md."""
 
 
 def without_waiting(speed: MeasuredSpeed, share: float) -> MeasuredSpeed:

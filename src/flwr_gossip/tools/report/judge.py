@@ -172,7 +172,7 @@ def spread_text(*contestants: Contestant[F]) -> str:
     ranges = ", ".join(f"{one.name} {range_text(one.times)}" for one in several)
     if not ranges:
         return ""
-    return f"These are medians of {len(several[0].draws)} draws of the network: {ranges}."
+    return f"These are medians of {len(several[0].draws)} network seeds: {ranges}."
 
 
 def range_text(seconds: Sequence[float]) -> str:

@@ -212,7 +212,7 @@ def _warnings(
     groups = {
         "Failed early": [one for one, status in statuses if status == "failed"],
         "Still going, or killed": [one for one, status in statuses if status == "running"],
-        "Too early, since the time to collect the mean model is unknown (it takes a finished run "
+        "Too early, since the time to collect the global model is unknown (it takes a finished run "
         "on a network with server_bytes_per_s)": [
             one.reading for one in arrivals if one.reached and math.isnan(one.reached.collection_s)
         ],
@@ -235,7 +235,7 @@ def _remarks(finalists: Sequence[Contestant], metric: str) -> Iterator[str]:
             yield text
         if one.reached and one.reached.collection_s > 0:
             name, seconds = one.reading.name, time_text(one.reached.collection_s)
-            yield f"The time of {name} includes {seconds} to collect the mean model."
+            yield f"The time of {name} includes {seconds} to collect the global model."
         if one.reached and one.reached.collection_s != 0 and not _is_of_mean(one, metric):
             yield f"The {metric} of {one.reading.name} is that of the nodes' own models."
         if one.reading.idle_note and not _is_of_mean(one, metric):
@@ -243,12 +243,12 @@ def _remarks(finalists: Sequence[Contestant], metric: str) -> Iterator[str]:
     first = finalists[0].against(finalists[-1])
     if len(finalists) > 1 and len(first.draws) == 1 and is_random(first.typical.reading):
         yield (
-            "This is one draw of a random network. To see if the answer holds, repeat the runs "
+            "This is a random network with one seed. To see if the answer holds, repeat the runs "
             "with flwr-gossip simulate --network-seed 1 and 2, and report all together."
         )
 
 
 def _is_of_mean(one: Arrival, metric: str) -> bool:
-    """Return whether the mean model was evaluated, as the nodes do after the last round."""
+    """Return whether the global model was evaluated, as the nodes do after the last round."""
     is_last = one.round == one.reading.run.last_round
     return metric.endswith(SERVED) or (is_last and one.reading.has_one_model)

@@ -44,7 +44,7 @@ from .wall_clock import WallClock
 
 MAX_SETTINGS = 100
 _FOLDERS = re.compile(r"(?<![\w/.:])/(?:[^\s/'\"]+/)+")
-SERVED = " of the mean model"
+SERVED = " of the global model"
 
 
 class Spread(NamedTuple):
@@ -79,7 +79,7 @@ class Reading:
 
     ``name`` tells it from the others. ``distance`` is the root mean square distance of the nodes'
     models from their mean, divided by the norm of that mean; it is measured before the nodes get
-    the final mean model. Unknown numbers are NaN. If ``is_weighted``, means over the nodes are
+    the final global model. Unknown numbers are NaN. If ``is_weighted``, means over the nodes are
     weighted by examples; else all nodes count alike.
     """
 
@@ -121,7 +121,7 @@ class Reading:
 
     @property
     def ends_with_mean(self) -> bool:
-        """True if only the last evaluation at the nodes is one of the mean model."""
+        """True if only the last evaluation at the nodes is one of the global model."""
         plan, rows = self.plan, self.run.evaluations
         if plan is None or len(self.evaluations) < 2 or not rows:
             return False
@@ -232,7 +232,7 @@ class Reading:
         return next((e for e in reversed(self.evaluations) if metric in e.metrics), None)
 
     def at_nodes(self, metric: str) -> str:
-        """Return the nodes' own form of a metric of the mean model, if it is as recent."""
+        """Return the nodes' own form of a metric of the global model, if it is as recent."""
         last, own = self.last(metric), metric.removesuffix(SERVED)
         return own if last and own in last.metrics else metric
 
@@ -477,7 +477,7 @@ def _spreads(
             given += [measured(node, name) for node in nodes.values()]
             ends = [value for value in given if is_finite(value)] or [math.nan]
             worst, best = (max, min) if is_loss(name) else (min, max)
-            found[plain(name + suffix, 40)] = Spread(mean, worst(ends), best(ends))
+            found[plain(name, 40) + suffix] = Spread(mean, worst(ends), best(ends))
     return found
 
 

@@ -55,9 +55,10 @@ def parse_target(text: str, values: Mapping[str, Sequence[float]]) -> tuple[str,
     """Return the metric and the value of a target such as "90%", "0.9" or "loss=0.3".
 
     ``values`` has the values seen of each metric, the main metric first. The result names one of
-    its keys; "loss" also finds "loss of the mean model". Raises ``RunError`` for invalid text.
+    its keys; "loss" also finds "loss of the global model". Raises ``RunError`` for invalid text.
     """
     name, _, number = (part.strip() for part in text.rpartition("="))
+    name = name.replace(" of the mean model", reading.SERVED)  # as earlier releases called it
     matches = [key for key in values if name in ("", key, key.removesuffix(reading.SERVED))]
     if not matches:
         known = listed([*dict.fromkeys(key.removesuffix(reading.SERVED) for key in values)])
@@ -83,7 +84,7 @@ def parse_target(text: str, values: Mapping[str, Sequence[float]]) -> tuple[str,
 
 
 def target_text(metric: str, target: float) -> str:
-    """Return a target as in "90.0 % accuracy" or "loss 0.3 (mean model)"."""
+    """Return a target as in "90.0 % accuracy" or "loss 0.3 (global model)"."""
     name, value = metric.removesuffix(reading.SERVED), as_text(metric, target)
     goal = f"{value} {name}" if value.endswith("%") else f"{name} {value}"
-    return goal if name == metric else f"{goal} (mean model)"
+    return goal if name == metric else f"{goal} (global model)"

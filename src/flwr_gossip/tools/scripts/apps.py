@@ -223,9 +223,9 @@ def _forget_nodes() -> None:
 def _tell_of_restarts(calls: list[str]) -> None:
     if calls[-1] == "start_server":
         text = (
-            "A node runs its script again in each new process, on a SuperNode for each lease. "
-            "What its client keeps between rounds (an optimizer's state, counters, layers that it "
-            "does not send) is then lost, and the code after start_client does not run. "
+            "A node runs its script again in each new process, on a SuperNode about every ten "
+            "minutes. What its client keeps between rounds (an optimizer's state, counters, layers "
+            "that it does not send) is then lost, and the code after start_client does not run. "
             "`flwr-gossip simulate` keeps both."
         )
         log(WARNING, text)

@@ -43,7 +43,7 @@ _MORE_ROUNDS = (
 _LARGE_SHARE = 0.25
 _TIMELY_ONLY = (
     "With wait_for, these statistics are averaged without the late %s, with %.0f %% of the weight: "
-    "%s. If the sites' data differ, they are not FedAvg's: raise wait_for, or keep them private."
+    "%s. With non-IID data, they are not FedAvg's: raise wait_for, or keep them private."
 )
 
 

@@ -91,7 +91,7 @@ class PrivacyLedger(AddOn):
     """True while further trainings of the same ``start`` are not counted: the other passes of a
     search, or that of ``compare="cross-site"``. No epsilon is finite then."""
     is_alone: bool
-    """True if the nodes train alone, so that there is no common model."""
+    """True if the nodes train alone, so that there is no global model."""
     quorum: float
     """The share of the nodes that need a budget; 0 if their models stay apart."""
     logged: set[str]
@@ -168,7 +168,7 @@ class PrivacyLedger(AddOn):
     def forget_earlier_run(self, state: RunState) -> None:
         """Enter that the nodes count from zero, although they may have trained for this run."""
         nodes = range(state.plan.num_nodes)
-        self._add_gap(nodes, "the trainings of an earlier attempt are not counted")
+        self._add_gap(nodes, "the local updates of an earlier attempt are not counted")
 
     def add_uncounted(self, nodes: Iterable[int]) -> None:
         """Enter nodes whose peers may have lost a count that the checkpoint does not have."""
@@ -207,7 +207,7 @@ class PrivacyLedger(AddOn):
         self._enter()
         if stopped := without_budget(self.bounds) - had_none:
             text = (
-                "%s: no more training, since another round would exceed max_epsilon=%s. A common "
+                "%s: no more training, since another round would exceed max_epsilon=%s. A global "
                 "model is trained only while %.0f %% of the nodes have a budget."
             )
             log(INFO, text, node_list(stopped), self.settings.max_epsilon, 100 * QUORUM)
@@ -220,7 +220,7 @@ class PrivacyLedger(AddOn):
         behind = [n for n in without_budget(self.bounds) if newest not in trained.get(n, ())]
         if newest and behind and not self.is_alone:
             text = (
-                "no privacy budget left while the others train on, so the common model gradually "
+                "no privacy budget left while the others train on, so the global model gradually "
                 "forgets these data. More noise makes a budget last longer"
             )
             self._warn(node_list(behind), text)

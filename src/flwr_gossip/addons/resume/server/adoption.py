@@ -198,5 +198,5 @@ def _difference(earlier: SegmentOrder, order: SegmentOrder) -> str:
     if added := order.tasks.keys() - earlier.tasks.keys():
         return f"they were begun without {node_list(added)}, which this run asks to train"
     if earlier.last != order.last:
-        return f"they were ordered up to round {earlier.last}, and now up to round {order.last}"
-    return "this run orders another config, another model or other evaluations"
+        return f"they were planned up to round {earlier.last}, and now up to round {order.last}"
+    return "this run asks for another config, another model or other evaluations"

@@ -146,7 +146,7 @@ class SavedRun:
         state = self.state
         log(INFO, "Resuming after round %d of the run in %s", state.last, self.folder)
         if self.unfinished and not self.adoptable:
-            text = "It ended during the segment up to round %d, which is trained again."
+            text = "It ended during the rounds up to %d, which are trained again."
             log(INFO, text, self.unfinished.last)
         before, removed = self.head.roster + state.members.newcomers, set(state.members.removed)
         live = state.plan.live_in(state.last + 1)

@@ -42,7 +42,7 @@ def finished_work(
     """
     may_be_stale = settings.max_staleness > 0
     if any(one.first >= order.first and one.order != order.id for one in survey.values()):
-        return "the checkpoint lacks the order for some of them"
+        return "the checkpoint lacks the instructions for some of them"
     present = {node: survey[node] for node in order.tasks if node in survey}
     begun = {
         node: one
@@ -56,7 +56,7 @@ def finished_work(
     if lacking := [node for node, one in begun.items() if not one.can_replay]:
         return f"{node_list(lacking)} cannot report on them any more"
     if 2 * sum(one.has_failed for one in begun.values()) > len(begun):
-        return "most trainings have failed, and the cause may be corrected now"
+        return "most local updates have failed, and the cause may be corrected now"
 
     behind = frozenset(() if may_be_stale else _left_behind(plan, done))
     done = {node: round for node, round in done.items() if node not in behind}

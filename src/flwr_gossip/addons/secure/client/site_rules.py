@@ -53,7 +53,7 @@ def check_order(request: Request, node_config: Mapping[str, object]) -> None:
     run = request.run
     minimum, secure = min_group(node_config), run.options.secure
     if secure and _bypasses_sums(request, secure):
-        raise ModError("the order asks for secure sums, and for steps that would bypass them.")
+        raise ModError("the ServerApp asks for secure sums, and for steps that would bypass them.")
     if minimum and (objection := _objection(run)):
         raise ModError(f"{_insists(minimum)}, but {objection}")
 

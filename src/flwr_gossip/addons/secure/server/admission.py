@@ -79,7 +79,7 @@ def _check_arrays(initial: InitialModel) -> None:
     if growing := [name for name in initial.roles.growing if name not in initial.private]:
         raise ModelError(
             f"secure is True, but the arrays {listed(growing)} get their lengths only in the first "
-            "training, and a secure sum needs fixed shapes. Run the model once before you take "
+            "local update, and a secure sum needs fixed shapes. Run the model once before you take "
             "the initial arrays from it."
         )
 

@@ -35,8 +35,8 @@ _SWALLOWED = (
     "numbers of such different sizes into separate arrays."
 )
 _UNEVEN = (
-    "Nodes have very different numbers of examples, but their models count alike. To weight them "
-    "as FedAvg does, write weighting='examples'; weighting='equal' ends this warning. With "
+    "Nodes have very different numbers of examples, but their models have equal weight. To weight "
+    "them as FedAvg does, write weighting='examples'; weighting='equal' ends this warning. With "
     "secure=True, metrics such as 'accuracy-weighted' need site_metrics=True."
 )
 

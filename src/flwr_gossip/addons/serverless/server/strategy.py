@@ -188,7 +188,7 @@ class Serverless(ProjectStrategy):
     def _follow(self, earlier: Plan) -> None:
         self._earlier = earlier
         if not isinstance(earlier.schedule, Chosen):
-            self.planned_by = self.planned_by or "a checkpoint that was written in segments"
+            self.planned_by = self.planned_by or "a checkpoint of a run with a fixed plan"
             _check_wait_for(self.settings, self.traits, self.planned_by, has_steps=False)
 
     def _is_ordered(self) -> bool:

@@ -67,9 +67,9 @@ client_app = scripts.client_app(mods=[gossip_mod])
 '''
 _RESTARTS = (
     "`flwr-gossip simulate` keeps each client for the whole run. With `flwr run`, a node runs this "
-    "script again in each new process (on a SuperNode, for each lease), so the client loses what "
-    "it keeps between rounds, such as an optimizer's state. Addresses and certificates in the "
-    "scripts are not used."
+    "script again in each new process (on a SuperNode, about every ten minutes), so the client "
+    "loses what it keeps between rounds, such as an optimizer's state. Addresses and certificates "
+    "in the scripts are not used."
 )
 _SIDE_EFFECTS = (
     "The number of nodes must equal num_clients. With `flwr run`, each node also runs this script "
