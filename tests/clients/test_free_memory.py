@@ -1,5 +1,7 @@
 """A client frees its models for the next ones, and leaves the malloc of other programs alone."""
 
+import platform
+import subprocess
 import sys
 import weakref
 from contextlib import ExitStack
@@ -60,3 +62,24 @@ def test_malloc_is_set_only_in_the_processes_of_a_run(monkeypatch, program, vari
         platforms.reuse_memory(10**10)
     assert libc.mallopt.called == is_changed
     assert all(0 <= call.args[1] < 2**31 for call in libc.mallopt.call_args_list)  # an int of C
+
+
+FREE_IN_A_THREAD = """
+import threading
+from flwr_gossip.server_free.support import platforms
+
+platforms.share_one_heap()
+platforms.keep_free_memory()
+before = platforms.process_bytes()
+thread = threading.Thread(target=lambda: [b"x" * size for size in [10**6] * 10])
+thread.start()
+thread.join()
+platforms.return_free_memory()
+print(platforms.process_bytes() - before)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="glibc's heaps")
+def test_the_memory_that_other_threads_have_freed_is_returned():
+    assert int(subprocess.check_output([sys.executable, "-c", FREE_IN_A_THREAD], env={})) < 3e6
