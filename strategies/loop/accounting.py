@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from ...server_free.arrays.layouts import Names
 from ...server_free.messages import MissingModel
 from ...server_free.plans import Plan
 from ...server_free.reports import Report
+from ...server_free.requests import SegmentRequest
 from ...server_free.runs.rows import Metrics
 from ..nodes.disks import DiskLog
 from ..nodes.large_records import warn_of_large_records
@@ -53,7 +55,9 @@ class Accounting:
         health = self.roster.health
         health.review(self.roster.members, at_once=answers.last >= state.plan.num_rounds)
         outcome.append(NodeChange(failures=failures, slow=tuple(health.slow)))
-        outcome.append(NewEvents(absences(self.roster, failures, answers.missing, state.last + 1)))
+        last_read = partial(_last_read, spec, state.plan, order, answers)
+        events = absences(self.roster, failures, answers.missing, state.last + 1, last_read)
+        outcome.append(NewEvents(events))
         if answers.shapes:  # the segment begins again
             return outcome
         reports = {node: one.report for node, one in answers.reports.items()}
@@ -132,6 +136,29 @@ def _mixer_metrics(reports: dict[int, Report]) -> dict[int, dict[int, Metrics]]:
         for round, metrics in report.mixings.mixer_metrics.items():
             by_round.setdefault(round, {})[node] = dict(metrics)
     return dict(sorted(by_round.items()))
+
+
+def _last_read(spec: RunSpec, plan: Plan, order: Order, answers: Answers, holder: int) -> int:
+    """Return the last round for which a node has mixed a row with ``holder``; 0 if unknown."""
+    # In these runs, a mix can do without a model that nobody reports as missing.
+    is_unknown = spec.orders_models or spec.settings.max_staleness or spec.settings.secure
+    if is_unknown or not isinstance(order, SegmentOrder):
+        return 0
+    rows: set[tuple[int, int]] = set()
+    for node, reported in answers.reports.items():
+        request = reported.request
+        if node == holder or reported.report.failure or not isinstance(request, SegmentRequest):
+            continue
+        for round in reported.report.rounds:
+            slot = plan.slot(node, round)
+            if slot is not None and round > order.first:
+                rows.add((round - 1, slot))
+        if request.mix.slot >= 0 and order.has_rounds and answers.last == order.last:
+            rows.add((order.last, request.mix.slot))
+    for round, slot in sorted(rows, reverse=True):
+        if any(source.node == holder for source in plan.row(slot, round)):
+            return round
+    return 0
 
 
 def _clipped(plan: Plan, before: Counter[int], reports: dict[int, Report]) -> dict[int, int]:

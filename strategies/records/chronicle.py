@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from msgspec.structs import replace
 
@@ -14,12 +14,17 @@ from ..nodes.roster import Roster
 
 
 def absences(
-    roster: Roster, failures: Iterable[tuple[int, str]], missing: Iterable[MissingModel], first: int
+    roster: Roster,
+    failures: Iterable[tuple[int, str]],
+    missing: Iterable[MissingModel],
+    first: int,
+    last_read: Callable[[int], int] = lambda node: 0,
 ) -> tuple[Event, ...]:
     """Return an event for the nodes that these ``failures`` have made absent.
 
     They were in an order from round ``first`` on. A node is absent from the first of the rounds at
-    the order's end in which its models were ``missing``.
+    the order's end in which its models were ``missing``. If none was, it is absent after the
+    round that ``last_read`` returns for it.
     """
     causes = {
         node: reason
@@ -37,7 +42,7 @@ def absences(
                 unanswered.add((one.holder, one.round))
     groups: dict[tuple[int, str, bool], list[int]] = {}
     for node, cause in causes.items():
-        round = max(lacking[node], default=first)
+        round = max(lacking[node] or (first, last_read(node) + 1))
         while round - 1 in lacking[node]:
             round -= 1
         is_unreachable = node in roster.cut_off or (node, round) in unanswered

@@ -58,13 +58,14 @@ def failures(reading: Reading) -> list[Failure]:
 
     missing = [one for one in reading.missing_models if is_real(one.reason)]
     holders = {one.holder for one in missing}
-    for segment in run.segments:  # nobody may have needed the model of a failed node
-        missing += [
-            MissingModel(segment.first, -1, node, node, -1, "", why, "")
-            for node, why in segment.missing.items()
-            if node not in holders and is_real(why)
-        ]
     absences = _absences(run.events)
+    for segment in run.segments:  # nobody may have needed the model of a failed node
+        for node, why in segment.missing.items():
+            if node not in holders and is_real(why):
+                starts = [one.event.round for one in absences.get(node, ())]
+                left = max((start for start in starts if start <= segment.last + 1), default=0)
+                round = max(segment.first, min(left, segment.last))
+                missing.append(MissingModel(round, -1, node, node, -1, "", why, ""))
     troubles = _Troubles(run, missing, absences)
     groups: defaultdict[tuple[int, str, bool], list[MissingModel]] = defaultdict(list)
     causes: dict[_Absence, str] = {}
