@@ -28,6 +28,8 @@ class Absences(msgspec.Struct, frozen=True):
     """The nodes without which a client that pauses is to go on."""
     unheard: frozenset[int] = frozenset()
     """Those of which the ServerApp hears nothing now, although it hears most others."""
+    failed: frozenset[int] = frozenset()
+    """Those that have failed in this order, so that no further client of theirs will begin it."""
 
 
 class LeaseRequest(Payload, frozen=True, kw_only=True):

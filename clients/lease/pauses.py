@@ -38,8 +38,12 @@ def pausing(run: RunSetup, metadata: Metadata) -> Pausing | None:
     """
     if not (run.nodes.voters and has_lease(metadata)):
         return None
-    on_pause = _PauseReporter(metadata).on_pause
-    return Pausing(frozenset(run.nodes.voters), on_pause, lambda: _absences(metadata).unheard)
+    return Pausing(
+        frozenset(run.nodes.voters),
+        _PauseReporter(metadata).on_pause,
+        unheard=lambda: _absences(metadata).unheard,
+        failed=lambda: _absences(metadata).failed,
+    )
 
 
 def _absences(metadata: Metadata) -> Absences:

@@ -5,7 +5,7 @@ for which the run has waited 30 s. By default, a model counts as missing
 
 - after 10 s (``peer_timeout``) if its node sends nothing, not even a heartbeat,
 - after 2 minutes if the node is alive, but its client has not started; in a secure run after 20 s
-  if all clients were running already,
+  if all clients were running already; with leases, at once if the ServerApp has given it up,
 - after 15 minutes (a quarter of ``timeout``) if the node is training, is overloaded, or works for
   another run,
 - after 30 to 45 minutes in each segment (half to three quarters of ``timeout``) if the node is

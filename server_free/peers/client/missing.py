@@ -43,7 +43,7 @@ class MissingNodes:
     The own peer is told of every change and tells the nodes that ask it. It is not told of nodes
     that only this client cannot reach, since others may well reach them.
 
-    All methods must be called in the event loop; :attr:`reasons` may be read in any thread.
+    Only :attr:`reasons` and :meth:`note_failed` may be used outside the event loop.
 
     Parameters
     ----------
@@ -73,6 +73,18 @@ class MissingNodes:
         self.waiting: defaultdict[int, set[asyncio.Timeout]] = defaultdict(set)
         self._in_vain: dict[int, float] = {}  # node -> seconds of waiting that brought no model
         self._excused_until = 0.0
+        self._failed: Set[int] = frozenset()
+
+    def note_failed(self, nodes: Set[int]) -> None:
+        """Take the nodes that have failed in this order, as the ServerApp says; for any thread."""
+        self._failed = nodes
+
+    def has_failed(self, node: int) -> bool:
+        """Return whether it is in vain to wait for a client of ``node`` to start.
+
+        Its peer cannot tell: after a restart, it looks like one whose client needs minutes.
+        """
+        return node in self._failed
 
     def reason(self, id: ModelId) -> str | None:
         """Return why the holder of ``id`` is missing, None if it is not; the own peer never is."""

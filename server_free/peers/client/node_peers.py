@@ -52,7 +52,7 @@ class NodePeers:
         self._own = own
         self._fetches = fetches
         self._missing = fetches.missing
-        self.routes = Routes(context, own, self._probe_peer)
+        self.routes = Routes(context, own, self._probe_peer, self._missing.has_failed)
         self._channels: dict[Target, RedialingChannel] = {}
 
     async def fetch(self, wanted: Wanted, timeouts: FetchTimeouts) -> Model | Missing:

@@ -40,6 +40,8 @@ class Routes:
         Opens the tunnels, and knows why one cannot be opened.
     probe_peer : Callable[[Target, int], Awaitable[Unreachable | None]]
         Probes the peer of a node on one way.
+    has_failed : Callable[[int], bool]
+        As in :class:`.MissingNodes`.
     indirect : frozenset[int]
         As in :class:`...reachability.RelayAccess`; may be read in any thread.
     """
@@ -47,6 +49,7 @@ class Routes:
     context: RunContext
     own: OwnPeer
     probe_peer: Callable[[Target, int], Awaitable[Unreachable | None]]
+    has_failed: Callable[[int], bool]
     indirect: frozenset[int] = frozenset()
     _began: float = field(default_factory=time.monotonic)
     _is_direct: dict[int, bool] = field(default_factory=dict)  # by the tests that have ended
@@ -64,7 +67,7 @@ class Routes:
         if access is None or (node not in access.closed and await self._connects(direct, node)):
             return direct
         while node in self._starting and time.monotonic() < self._began + access.start_s:
-            if await self.own.diagnose(node, DIAGNOSE_S):
+            if not self.has_failed(node) and await self.own.diagnose(node, DIAGNOSE_S):
                 await asyncio.sleep(_PAUSE_S)
             else:
                 self._starting.discard(node)

@@ -66,6 +66,8 @@ class _Reply(msgspec.Struct):
     error: tuple[int, str] | None = None
     pause: tuple[PauseState | None] | None = None
     """If it is set, this is no result, but a call of ``on_pause`` that the parent answers."""
+    asks_failed: bool = False
+    """The same for a call of ``failed``."""
 
 
 class _ChildProcess:
@@ -223,8 +225,9 @@ class PeerClientProcess(PeerClient):
 
     def _next_reply(self, line: socket.socket) -> tuple[_Reply, Model | None]:
         reply, model = _receive(line, _Reply)
-        while reply.pause and self._pausing:
-            _send(line, sorted(self._pausing.on_pause(*reply.pause)))
+        while (reply.pause or reply.asks_failed) and self._pausing:
+            nodes = self._pausing.on_pause(*reply.pause) if reply.pause else self._pausing.failed()
+            _send(line, sorted(nodes))
             reply, model = _receive(line, _Reply)
         return reply, model
 
@@ -316,7 +319,13 @@ class _Child:
                 _send(line, _Reply(error=(kind, one_line(error) if kind < 0 else str(error))))
 
     def _on_pause(self, pause: PauseState | None) -> frozenset[int]:
-        _send(self._line.get(), _Reply(pause=(pause,)))
+        return self._ask_parent(_Reply(pause=(pause,)))
+
+    def _failed(self) -> frozenset[int]:
+        return self._ask_parent(_Reply(asks_failed=True))
+
+    def _ask_parent(self, question: _Reply) -> frozenset[int]:
+        _send(self._line.get(), question)
         return frozenset(_receive(self._line.get(), list[int])[0])
 
     def _results(self, line: socket.socket) -> Iterator[Any]:
@@ -329,7 +338,9 @@ class _Child:
             yield from takewhile(lambda _: not self.is_closed, self.link.fetch_each(*arguments))
         elif name == "connect":
             local, context, timeout_s, return_s, voters = arguments
-            pausing = None if voters is None else Pausing(voters, self._on_pause)
+            pausing = (
+                None if voters is None else Pausing(voters, self._on_pause, failed=self._failed)
+            )
             self.link = GrpcPeerClient(
                 local,
                 context,

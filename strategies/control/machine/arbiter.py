@@ -71,6 +71,7 @@ class Arbiter:
 
     _told: dict[int, Nodes] = field(default_factory=dict)
     _named: Nodes = frozenset()  # as ``Absences.unheard``
+    _failed: Nodes = frozenset()  # as ``Absences.failed``
     _name_at: float = 0.0
     _left_out: dict[int, str] = field(default_factory=dict)  # with the reasons
     _chosen_at: dict[int, float] = field(default_factory=dict)  # of those that still pause
@@ -82,7 +83,7 @@ class Arbiter:
     def look(self, now: float, order: OrderState, detector: FailureDetector) -> Ruling:
         """Decide on the current pauses."""
         if not (order.pauses or self._paused_at < math.inf or self._left_out):
-            return Ruling({}, {}, {}, self._name_unheard(now, order, detector))
+            return Ruling({}, {}, {}, self._name_absent(now, order, detector))
         live = order.live.difference(self._left_out)
         pauses = {node: pause for node, pause in order.pauses.items() if node in live}
         self._paused_at = min(self._paused_at, now) if pauses else math.inf
@@ -105,7 +106,7 @@ class Arbiter:
         if leaving.isdisjoint(order.awaited):
             actions += self._tell_to_go_on(order, order.live - leaving, pauses, side is not None)
         absent = {node: self._left_out[node] for node in sorted(leaving - order.awaited)}
-        return Ruling(pauses, dismissed, absent, actions + self._name_unheard(now, order, detector))
+        return Ruling(pauses, dismissed, absent, actions + self._name_absent(now, order, detector))
 
     def _standstill(
         self,
@@ -150,23 +151,26 @@ class Arbiter:
                 notes.append(self._note(order, node))
         return notes
 
-    def _name_unheard(
+    def _name_absent(
         self, now: float, order: OrderState, detector: FailureDetector
     ) -> list[Action]:
-        """Tell the nodes whom the ServerApp does not hear, so that their turns cost no wait."""
-        if not order.has_turns or now < self._name_at:
+        """Tell the nodes who has failed and who is unheard, so that they do not wait in vain."""
+        if now < self._name_at:
             return []
         self._name_at = now + 0.5
         unheard = order.numbers(detector.quiet(max(QUIET_S, order.silence_s)))
-        if not has_majority(order.voters, order.voters - unheard):
+        if not (order.has_turns and has_majority(order.voters, order.voters - unheard)):
             unheard = frozenset()
-        if unheard == self._named:
+        failed = order.asked - order.live
+        if unheard == self._named and failed == self._failed:
             return []
         self._named = unheard
+        self._failed = failed
         return [self._note(order, node) for node in order.awaited]
 
     def _note(self, order: OrderState, node: int) -> Action:
-        return Tell(order.node_ids[node], Absences(self._told.get(node, frozenset()), self._named))
+        given_up = self._told.get(node, frozenset())
+        return Tell(order.node_ids[node], Absences(given_up, self._named, self._failed))
 
 
 def _outside(side: Nodes, voters: Nodes, pauses: Mapping[int, PauseState]) -> Nodes:

@@ -98,6 +98,17 @@ def test_a_side_is_told_to_go_on_only_when_the_others_are_absent():
     assert [order.notes[node].given_up for node in (0, 1)] == [{2, 3}] * 2
 
 
+def test_the_nodes_at_work_are_told_once_of_a_node_that_has_failed():
+    order = Order()
+    order.after(0, {}, awaited=[0])
+    assert order.notes == {}
+    order.live.remove(3)
+    order.after(1, {}, awaited=[0])
+    assert {node: note.failed for node, note in order.notes.items()} == {0: {3}}
+    order.after(1, {}, awaited=[0])
+    assert order.notes == {}
+
+
 @pytest.mark.parametrize(("quiet", "named"), [({3}, [{3}]), ({2, 3}, [])])
 def test_the_server_names_only_a_minority_as_unheard(quiet, named):
     """If it hears few nodes, its own line is the likelier fault."""

@@ -19,14 +19,17 @@ import pytest
 from flwr.app import MetricRecord
 from flwr.serverapp.strategy import FedAvg
 
+from flwr_gossip.clients import assembly, segment
 from flwr_gossip.server_free.runs.reader import REMOVED, STOP, read_config, read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Teleportation, serverless
+from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.loop import minimum
 from flwr_gossip.strategies.nodes import arrivals
 from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
 from flwr_gossip.strategies.runtimes.deployment import Deployment
-from support.apps import Calls, Crash, initial, over_grpc, peers, quadratic_app, to_vector
+from flwr_gossip.tools.report import read_all
+from flwr_gossip.tools.report.story import story_of
+from support.apps import Calls, Crash, deployed, initial, over_grpc, peers, quadratic_app, to_vector
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes", "running_clock")]
 
@@ -320,3 +323,48 @@ def test_the_strategy_gets_the_rounds_that_a_site_trained_before_it_died(
     expected = [round + (8 / 6 if round < LEAVES else 2 / 3) for round in range(1, 7)]
     losses = [one["loss"] for one in result.train_metrics_clientapp.values()]
     assert losses == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_nobody_waits_for_the_start_of_a_site_that_has_failed(
+    away: set[int], overlap: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its peer knows nothing of the order, as after a restart."""
+    connect = assembly.connect
+
+    def die_before(local: str, context: Any, **options: Any) -> Any:
+        if (context.node, context.first, context.last) == (2, 3, 4):
+            away.add(2)
+            raise Crash("no power")
+        return connect(local, context, **options)
+
+    monkeypatch.setattr(assembly, "connect", die_before)
+    strategy = Gossip(topology="complete", rounds_per_message=2, overlap=overlap)
+    with peers(3) as hosts:
+        result = deployed(strategy, hosts, None, 4)
+    assert result.failures.keys() == {2}
+    reasons = [one.reason for one in result.missing_models if one.round == 3]
+    assert reasons
+    assert all(reason.endswith("its client has failed") for reason in reasons)
+
+
+@pytest.mark.parametrize("length", [1, 3])
+def test_a_site_is_not_absent_in_the_rounds_whose_models_have_arrived(
+    away: set[int], length: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mix = segment._mix_last_round
+
+    def die_before(session: Any, request: Any) -> Any:
+        if (request.node, request.last) == (2, 3):
+            away.add(2)
+            raise Crash("no power")
+        return mix(session, request)
+
+    monkeypatch.setattr(segment, "_mix_last_round", die_before)
+    strategy = Gossip(
+        average_every=1, evaluate_every=length, rounds_per_message=length, folder=tmp_path
+    )
+    with peers(3) as hosts:
+        assert deployed(strategy, hosts, None, 5).missing_models == []
+    (episode,) = story_of(read_all([tmp_path])[0]).told
+    assert (episode.kind, episode.rounds) == ("absence", "rounds 4 to 5")
