@@ -24,7 +24,7 @@ from flwr_gossip.server_free.peers.types import TlsFiles
 from flwr_gossip.server_free.support import logs
 
 ROOT = Path(__file__).parent.parent
-PAGES = ("security.md", "privacy.md")
+PAGES = ("security.md", "reference/security-model.md")
 SETUP, PRIVACY = ((ROOT / "docs" / page).read_text() for page in PAGES)
 CLAIMS = (ROOT / "tests" / "security_claims.md").read_text()
 
@@ -46,15 +46,15 @@ def rows(page: str, title: str) -> list[list[str]]:
 
 @pytest.mark.slow
 def test_the_commands_make_certificates_that_a_peer_takes(tmp_path: Path) -> None:
-    section = SETUP.split("\n## Certificates\n")[1].split("\n## ")[0]
+    section = SETUP.split("\n### Certificates\n")[1].split("\n##")[0]
     for block in re.findall(r"```sh\n(.*?)```", section, flags=re.DOTALL):
         subprocess.run(["sh", "-e", "-c", block], cwd=tmp_path, check=True, capture_output=True)
-    files = TlsFiles(*(str(tmp_path / name) for name in ("peer.pem", "peer.key", "ca.pem")))
-    for address in ("a.example.org:9400", "10.0.0.3:9400"):
+    files = TlsFiles(*(str(tmp_path / name) for name in ("lima.pem", "lima.key", "peers.pem")))
+    for address in ("lima.example.org:9400", "10.0.0.5:9400"):
         assert check_files(files, address) == files
-    with PeerHost(advertise="10.0.0.3:9400", tls=files) as host:
+    with PeerHost(advertise="10.0.0.5:9400", tls=files) as host:
         assert host.info.tls
-    assert (tmp_path / "peer.key").stat().st_mode & 0o077 == 0
+    assert (tmp_path / "lima.key").stat().st_mode & 0o077 == 0
 
 
 def test_what_holds_against_each_attacker_has_a_test() -> None:

@@ -36,7 +36,7 @@ def commands() -> Iterator[tuple[str, str]]:
     text = (HERE / "systemd" / "flwr-gossip.service").read_text()
     variables = dict(re.findall(r"^#   (\w+)=(.*)$", text, re.MULTILINE))
     yield "flwr-gossip.service", shlex.join(unit("flwr-gossip", variables)[0])
-    yield "site.md", in_guide("site.md", "flwr-gossip supernode")
+    yield "security.md", in_guide("security.md", "flwr-gossip supernode")
 
 
 @pytest.mark.parametrize(("file", "command"), list(commands()))

@@ -126,7 +126,7 @@ def test_a_forgotten_mod_is_named_in_one_line(link: SuperLink, tmp_path: Path) -
 
 def commands() -> list[list[str]]:
     """Return a site's commands that open a port, as a shell splits them."""
-    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/site.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/security.md").read_text(), re.DOTALL)
     text = "\n".join(blocks).replace("\\\n", " ")
     start = "flwr-gossip supernode --listen 0.0.0.0:9400 "
     return [shlex.split(line) for line in text.splitlines() if line.startswith(start)]
@@ -139,12 +139,16 @@ def test_the_page_of_a_site_has_the_deployment_command() -> None:
 @pytest.mark.slow
 def test_the_command_of_a_site_is_accepted(tmp_path: Path) -> None:
     """The peer starts, and flower-supernode accepts its options and stops at the missing CA."""
+
+    def on_loopback(text: str) -> str:
+        return re.sub(r"10\.0\.0\.\d+", "127.0.0.1", text).replace("0.0.0.0:9400", "127.0.0.1:0")
+
+    page = (ROOT / "docs/security.md").read_text()
+    for block in re.findall(r"```sh\n(openssl .*?)```", page, re.DOTALL):
+        subprocess.run(["sh", "-ec", on_loopback(block)], cwd=tmp_path, check=True)
     for command in commands():
         run = subprocess.run(
-            [
-                program_path(command[0]),
-                *(w.replace("0.0.0.0:9400", "127.0.0.1:0") for w in command[1:]),
-            ],
+            [program_path(command[0]), *map(on_loopback, command[1:])],
             cwd=tmp_path,
             env=os.environ | {"FLWR_HOME": str(tmp_path)},
             capture_output=True,

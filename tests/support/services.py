@@ -49,7 +49,7 @@ def issue(folder: Path, name: str, *hosts: str) -> None:
 
 
 def create_auth_key(folder: Path, name: str) -> None:
-    """Create only the key with which a SuperNode authenticates itself, as docs/site.md does."""
+    """Create only the key with which a SuperNode authenticates itself, as in docs/security.md."""
     _run("ssh-keygen", "-t", "ecdsa", "-b", "384", "-N", "", "-f", str(folder / f"{name}.auth"))
 
 
