@@ -1,34 +1,15 @@
-"""Run the three commands of the example of edge devices."""
+"""Test the strategies of the example of edge devices that its README's commands leave out."""
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 
 import pytest
 
-from support.code_blocks import blocks_of
-from support.simulated_apps import run_app_in_process, run_command
+from support.simulated_apps import run_app_in_process
 from support.source_tree import ROOT
 
 APP = ROOT / "examples" / "edge_simulation"
-
-
-@pytest.mark.slow
-def test_the_commands_give_the_answer_that_the_readme_shows(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path / "runs"))
-    (tmp_path / "examples").symlink_to(APP.parent)
-    commands, shown = blocks_of(APP / "README.md")[:2]
-    *simulations, report = (shlex.split(command)[1:] for command in commands.commands)
-    for arguments in simulations:
-        run_command(arguments)
-    runs = sorted(map(str, tmp_path.glob(report[1])))
-    assert len(runs) == 2
-    printed = run_command(["report", *runs, *report[2:]])
-    assert shown.code.partition(" in ")[0] in " ".join(printed.split())
 
 
 @pytest.mark.slow

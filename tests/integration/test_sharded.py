@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -30,6 +31,7 @@ from support.apps import initial, local_update, play, quadratic_app, to_vector
 from support.code_blocks import blocks_of
 from support.machines import Machine, machines, why_not
 from support.reference import dense
+from support.simulated_apps import run_command
 from support.source_tree import ROOT
 
 pytestmark = [
@@ -170,17 +172,17 @@ def test_a_shard_that_runs_out_of_memory_is_started_again(monkeypatch: pytest.Mo
 
 
 def test_the_sweep_in_the_documentation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RAY_AIR_NEW_OUTPUT", "0")  # else Tune prints a table for each training
+    import ray
+
+    monkeypatch.setenv("RAY_ADDRESS", ray.get_runtime_context().gcs_address)
+    monkeypatch.chdir(tmp_path)
+    run_command(["new", "my-app"])
     (block,) = [b for b in blocks_of(ROOT / "docs" / "simulate.md") if "import tune" in b.code]
-    names: dict[str, Any] = {
-        "client_app": quadratic_app(),
-        "initial_arrays": initial(),
-        "InProcessGrid": InProcessGrid,
-        "Gossip": Gossip,
-    }
-    exec(block.code.replace("[0, 1, 2]", "[0]"), names)
-    assert len(names["table"]) == 4
-    assert names["table"]["first"].notna().all()
+    (tmp_path / block.title).write_text(block.code)
+    printed = subprocess.check_output([sys.executable, block.title], text=True)
+    accuracies = re.findall(r"(?m)^\d +[a-z-]+ +0\.[13] +([\d.]+)$", printed)
+    assert len(set(accuracies)) == 4, printed
+    assert min(map(float, accuracies)) > 0.5
 
 
 def test_more_shards_than_cores_are_refused() -> None:
