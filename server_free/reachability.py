@@ -228,7 +228,7 @@ def pairs_table(pairs: Collection[Unreachable], num_probed: int) -> list[str]:
     """Return a table of the pairs that cannot connect, as lines; a single line if all can."""
     if not pairs:
         return [f"All {num_probed} probed pairs can connect."]
-    rows = [("reader", "holder", "address", "why", "instead", "reason")]
+    rows = [("caller", "target", "address", "why", "instead", "reason")]
     for one in sorted(pairs):
         instead = f"through {node_name(one.relay)}" if one.relay >= 0 else "-"
         reader, holder = short_name(one.reader), short_name(one.holder)

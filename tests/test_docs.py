@@ -6,16 +6,19 @@ import re
 import shutil
 import time
 from importlib import import_module
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 import yaml
+from packaging.version import Version
 
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.reachability import Unreachable, pairs_table
 from harness.local_processes import LocalError
 from support.browser import CHROMIUM, Browser
 from support.code_blocks import blocks_of
+from support.needs_nginx import require_nginx
 from support.pages import follow, missing_line
 from support.source_tree import ROOT
 
@@ -23,12 +26,19 @@ DOCS = sorted((ROOT / "docs").rglob("*.md"))
 PAGES = [*DOCS, *sorted((ROOT / "examples").glob("**/README.md"))]
 PAGES += [ROOT / "README.md", ROOT / "CONTRIBUTING.md"]
 
+DEPLOYS = ROOT / "docs" / "deploy.md"
+"""The one page that starts SuperNodes; see integration/conftest.py for its group."""
+
 RUN = {"python", "sh"}
 SHOWN = {"text", "diff", "toml", "json", "csv", "yaml"}
 
 
 def name_of(page: Path) -> str:
     return str(page.relative_to(ROOT))
+
+
+def group_of(page: Path) -> str:
+    return "sites" if page == DEPLOYS else name_of(page)
 
 
 def has_code(page: Path) -> bool:
@@ -46,12 +56,16 @@ def test_every_block_is_of_a_kind_that_is_run_or_shown() -> None:
 @pytest.mark.parametrize(
     "page",
     [
-        pytest.param(page, id=name_of(page), marks=pytest.mark.xdist_group(name_of(page)))
+        pytest.param(page, id=name_of(page), marks=pytest.mark.xdist_group(group_of(page)))
         for page in PAGES
         if has_code(page)
     ],
 )
 def test_a_page_runs_and_prints_what_it_shows(page: Path, tmp_path: Path) -> None:
+    if page == DEPLOYS:
+        require_nginx()
+    if page.name == "privacy.md" and Version(version("flwr")) < Version("1.39"):
+        pytest.skip("the page needs Flower 1.39")
     if page not in DOCS and page != ROOT / "README.md":  # their commands are for a clone
         shutil.copytree(ROOT / "examples", tmp_path / "examples")
     problems = follow(blocks_of(page), tmp_path)

@@ -136,7 +136,7 @@ def test_the_table_has_the_address_and_the_reason_of_each_pair() -> None:
     ]
     title, head, first, second = pairs_table(pairs, 6)
     assert title == "2 of 6 probed pairs cannot connect:"
-    assert head.split() == ["reader", "holder", "address", "why", "instead", "reason"]
+    assert head.split() == ["caller", "target", "address", "why", "instead", "reason"]
     assert " ".join(first.split()) == (
         "0 2 host-c:9400 no-such-name through node 1 it does not resolve"
     )

@@ -209,7 +209,7 @@ def test_a_lucky_draw_of_a_dropped_entrant_does_not_turn_the_answer(tmp_path):
     found = answer(tmp_path, MadeUp(sides((0.6, 2.0, 2.0), (0.5, 1.0, 1.0))))
 
     assert found.verdict == "drop-server"
-    assert "would hardly turn the answer" in found.turning
+    assert "would hardly change the result" in found.turning
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from .values import Entrant
 _SLOWEST_MBITS, _FASTEST_MBITS = 1.0, 100_000.0
 _MESSAGES_WITHOUT_SERVER = 2  # to meet the nodes, and for the first lease
 _REAL_MESSAGE_S = 16.0  # the most that was measured; see docs/benchmarks.md
-_CHECK = "That is computed; --server-mbits checks it."
+_CHECK = "This is a computed estimate, which you can check with --server-mbits."
 
 
 def turning_point(standings: Standings) -> tuple[float | None, str]:
@@ -34,7 +34,7 @@ def turning_point(standings: Standings) -> tuple[float | None, str]:
         return with_server_s <= _without_s(standings, sides[False], rate)
 
     if not server_wins(_FASTEST_MBITS):
-        return None, f"A faster link at the server would hardly turn the answer. {_CHECK}"
+        return None, f"A faster link at the server would hardly change the result. {_CHECK}"
     if server_wins(_SLOWEST_MBITS):
         return None, f"The server stays ahead even with {_SLOWEST_MBITS:g} Mbit/s. {_CHECK}"
     mbits = float(f"{_bisect(server_wins, _SLOWEST_MBITS, _FASTEST_MBITS):.2g}")
