@@ -78,11 +78,12 @@ def test_a_page_runs_and_prints_what_it_shows(page: Path, tmp_path: Path) -> Non
         ("12 nodes\n...\naccuracy 93.5% after ...", ""),
         ("2 nodes", "2 nodes"),
         ("accuracy 93.7% after ...", "accuracy 93.7% after ..."),
-        ("... 3 s\n12 nodes", "12 nodes"),
+        ("... 1.5 s\n12 nodes", "12 nodes"),
+        ("1.4 s", "1.4 s"),
     ],
 )
 def test_output_is_compared_by_its_numbers_and_order(shown: str, missing: str) -> None:
-    assert missing_line(shown, "INFO :   12  nodes\naccuracy 93.4% after 3 s\n") == missing
+    assert missing_line(shown, "INFO :   12  nodes\naccuracy 93.4% after 1.5 s\n") == missing
 
 
 def test_a_page_gets_no_name_that_it_does_not_define(tmp_path: Path) -> None:
@@ -90,6 +91,13 @@ def test_a_page_gets_no_name_that_it_does_not_define(tmp_path: Path) -> None:
     page.write_text("```python\nx = 1\n```\n```python\nprint(x, grid)\n```\n")
     with pytest.raises(LocalError, match="name 'grid' is not defined"):
         follow(blocks_of(page), tmp_path)
+
+
+def test_the_targets_of_make_exist() -> None:
+    commands = [one for page in PAGES for block in blocks_of(page) for one in block.commands]
+    shown = {command.split()[1] for command in commands if command.startswith("make ")}
+    targets = set(re.findall(r"(?m)^([\w-]+):", (ROOT / "Makefile").read_text()))
+    assert {"demo", "test"} <= shown <= targets
 
 
 def test_the_table_of_pairs_is_the_one_logged() -> None:

@@ -88,8 +88,8 @@ def patched(text: str, diff: str) -> str:
 def missing_line(shown: str, printed: str, numbers_vary: bool = False) -> str:
     """Return the first line of ``shown`` that does not end a printed line, in order; or "".
 
-    ``...`` stands for any text. A decimal may be off by two in its last digit, since processors
-    round differently.
+    ``...`` stands for any text. Processors round differently, so a decimal may be off by two in
+    its last digit, if that is within 2 %.
     """
     remaining = (" ".join(line.split()) for line in printed.splitlines())
     for line in (" ".join(line.split()) for line in shown.splitlines()):
@@ -104,10 +104,12 @@ def _ends(printed: str, shown: str, numbers_vary: bool) -> bool:
     found = re.search(r"(?<![\w.])" + f"({number})".join(texts) + "$", printed)
     if not found or numbers_vary:
         return bool(found)
-    return all(
-        abs(float(real) - float(expected)) < 2.5 * 10 ** -len(expected.partition(".")[2])
-        for real, expected in zip(found.groups(), re.findall(number, shown), strict=True)
-    )
+    return all(map(_is_close, found.groups(), re.findall(number, shown)))
+
+
+def _is_close(printed: str, shown: str) -> bool:
+    last_digit = 10 ** -len(shown.partition(".")[2])
+    return abs(float(printed) - float(shown)) <= min(2.5 * last_digit, 0.02 * float(shown))
 
 
 class _Terminal:

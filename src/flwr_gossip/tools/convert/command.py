@@ -167,10 +167,7 @@ def _print_commands(conversion: Conversion) -> None:
     arguments = printable(f"{name} --nodes {nodes}{flags}")
     print(printable(conversion.count_source))
     print(f"To run the app: flwr-gossip simulate {arguments}")
-    print("To match the original's accuracy, see docs/match-accuracy.md in flwr-gossip's manual.")
-    print(
-        f"To compare its speed with the original: flwr-gossip compare {arguments} --network sites"
-    )
+    print(f"To compare speeds: flwr-gossip compare {arguments} --network sites")
     if flags:
         return  # Flower's simulation has no such option
     command = f"flwr run {name} --stream --federation-config num-supernodes={nodes}"
