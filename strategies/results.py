@@ -150,11 +150,11 @@ class GossipResult(Result, OldResult):
         In Teleportation with idle nodes: node -> the round and the metrics of the model that it has
         now, if it has evaluated that model.
     missing_models : list of MissingModel
-        Every model that did not arrive in time, with its receiver, its sender, the reason, and what
-        was used instead.
+        Every model that did not arrive in time, with its receiver (``reader``), its sender
+        (``holder``), the reason, and what was used instead.
     stale_models : list of StaleModel
         With the option ``max_staleness``: every model of another round that was mixed, with its
-        receiver and its slot.
+        receiver (``reader``) and its slot.
     late_updates : list of LateUpdate
         With the option ``wait_for``: each node that was late in a round, and what stood in for it.
     secure_sums, secure_evaluations : dict of int to SecureSum
