@@ -148,3 +148,16 @@ def test_a_supernode_exits_with_its_main_loop_or_its_heartbeat(tmp_path, fault):
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode and "ZeroDivisionError" in done.stderr
     assert "has removed or changed" not in done.stderr  # this Flower's bundles can be checked
+
+
+@pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="descendants are found in /proc")
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_the_last_words_of_descendants_are_shown_only_after_a_crash(tmp_path, has_crashed):
+    script = "(trap 'echo orphaned; exit' TERM; echo ready; while :; do sleep 1; done) & wait"
+    lines = []
+    with closing(Program(["/bin/sh", "-c", script], tmp_path, {}, lines.append)) as program:
+        assert wait_until(lambda: "ready" in lines, 200)
+        if has_crashed:
+            os.kill(program.pid, signal.SIGKILL)
+            assert wait_until(lambda: program.has_ended, 200)
+    assert ("orphaned" in lines) == has_crashed

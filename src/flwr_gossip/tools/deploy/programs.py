@@ -49,6 +49,7 @@ class Program:
         cwd: Path | None = None,
     ) -> None:
         self._owner = owner
+        self._is_muted = False
         self._last: deque[str] = deque(maxlen=8)
         self._process = subprocess.Popen(
             ending_with_parent(command),
@@ -83,7 +84,10 @@ class Program:
 
     def close(self) -> None:
         """End the process and its descendants."""
+        was_running = not self.has_ended
         self.end()
+        # Flower's children answer the end of their parent with tracebacks, which are no fault.
+        self._is_muted = was_running
         end_leftovers(self._owner)
         self._reader.join(_LEFTOVER_GRACE_S)
 
@@ -91,7 +95,8 @@ class Program:
         if self._process.stdout:
             with self._process.stdout as lines:
                 for line in lines:
-                    if text := printable(without_colour(line.rstrip()), "\t"):
+                    text = printable(without_colour(line.rstrip()), "\t")
+                    if text and not self._is_muted:
                         self._last.append(text)
                         on_line(text)
 
