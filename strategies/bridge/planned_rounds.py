@@ -45,9 +45,9 @@ _FURTHER_MEAN = (
     "nodes wait and send about two more models each. Read it only every %d rounds to avoid that."
 )
 _EVALUATES_MEAN = (
-    "The nodes compute the global model for each evaluation, but do not train from it. "
-    "average_every='auto' is cheaper; if another option rules it out, raise evaluate_every."
+    "The nodes compute the global model for each evaluation, but do not train from it. %s"
 )
+_PLAIN_MEANS = "The table shows plain means of the nodes' metrics; FedAvg weights them by examples."
 _EVALUATES_SLOTS = "Before the last round, each node evaluates a local model, not the global one."
 
 
@@ -197,6 +197,8 @@ class PlannedRounds(Rounds):
         run, state, round = self._run, self._run.state, self._means.round
         written = self._by_node(sent)
         of_mean = self._evaluates_mean()
+        if written and run.spec.settings.weighting == EQUAL:
+            warn_once(self._warned, "plain", _PLAIN_MEANS, level=INFO)
         if not self._policy.waits_for_metrics:
             if round == state.last and not state.is_over:
                 self.complete()
@@ -284,7 +286,10 @@ class PlannedRounds(Rounds):
         of_mean = self._policy.evaluates_mean or (is_read and may_evaluate_mean(settings, plan))
         is_exact = plan.is_complete and plan._is_linear
         if not (is_exact or plan.average_every or self._means.round == plan.num_rounds):
-            text = _EVALUATES_MEAN if of_mean else _EVALUATES_SLOTS
+            advice = "To do so less often, raise evaluate_every."
+            if self._strategy.allows_auto_averages(plan):
+                advice = "average_every='auto' is cheaper."
+            text = _EVALUATES_MEAN % advice if of_mean else _EVALUATES_SLOTS
             warn_once(self._warned, text, text, level=INFO)
         return of_mean
 

@@ -12,6 +12,7 @@ from flwr.app import Message, MetricRecord, RecordDict
 from ...server_free.algorithms.algorithm import Algorithm
 from ...server_free.arrays.layouts import DROP
 from ...server_free.errors import PlanError
+from ...server_free.options import refuse
 from ...server_free.plans import Plan, num_first_nodes
 from ...server_free.reports import Report
 from ...server_free.schedules import Chosen, Schedule
@@ -112,6 +113,16 @@ class ProjectStrategy(Decentralized):
     def rehearsal_plan(self, num_nodes: int, num_rounds: int) -> Plan:
         """Return the plan in which Gossip or Teleportation rehearses."""
         return self._inner(num_nodes).rehearsal_plan(num_nodes, num_rounds)
+
+    def allows_auto_averages(self, plan: Plan) -> bool:
+        """Return whether the user can add ``average_every="auto"``, for any number of rounds."""
+        if not self.imposes_nodes or self.searches or self.settings.evaluate_every:
+            return False
+        try:
+            refuse({"average_every": "auto", **self._chosen(plan), "topology": plan.topology})
+        except PlanError:
+            return False
+        return True
 
     def orders_models(self, plan: Plan) -> bool:
         """Return whether the nodes do exactly what the strategy does in a run with this plan."""

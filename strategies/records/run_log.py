@@ -56,8 +56,7 @@ def log_averages(plan: Plan) -> None:
     if not plan.average_every:
         return
     if plan.is_complete:
-        text = "Every round ends with the exact mean, as with FedAvg (average_every=%d)."
-        log(INFO, text, plan.average_every)
+        log(INFO, "Every round ends with the exact mean, as with FedAvg.")
     else:
         text = "The nodes gossip, and take the exact mean every %d rounds and in the last (%s)."
         log(INFO, text, plan.average_every, f"average_every={plan.average_every}")

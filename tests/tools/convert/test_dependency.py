@@ -80,6 +80,20 @@ def test_the_source_is_added_to_any_form_of_table(table: str) -> None:
     assert project["tool"]["uv"]["sources"]["flwr-gossip"] == {"path": VENDORED}
 
 
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ('["flwr"]', '[OURS, "flwr"]'),
+        ("['flwr', 'torch']", "[OURS, 'flwr', 'torch']"),
+        ('[\n  "flwr",  # why\n]', '[\n  OURS,\n  "flwr",  # why\n]'),
+    ],
+)
+def test_the_list_keeps_its_layout(before: str, after: str) -> None:
+    text = with_dependency(PROJECT.replace('["flwr"]', before))["pyproject.toml"]
+    ours = tomllib.loads(text)["project"]["dependencies"][0]
+    assert after.replace("OURS", f'"{ours}"') in text
+
+
 def test_a_source_of_the_app_is_kept_and_a_bare_name_is_not() -> None:
     text = PROJECT.replace('"flwr"', '"flwr_gossip[torch]"')
     assert changed(text)[0]["project"]["dependencies"] == ["flwr-gossip[torch]==1.2+vendored"]

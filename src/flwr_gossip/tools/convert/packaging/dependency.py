@@ -211,7 +211,10 @@ def _add(document: Any) -> bool:
         line += f" @ {url}"
     elif is_copy:  # pip ignores uv's sources, but PyPI accepts no version with a "+"
         line += f"=={_version_of_copy()}"
-    if place is None:
+    if place is None and lines and "\n" not in lines.as_string():
+        lines.insert(1, lines[0])  # at index 0, tomlkit writes no space after the comma
+        lines[0] = line
+    elif place is None:
         lines.insert(0, line)
     elif lines[place] != line:
         lines[place] = line
