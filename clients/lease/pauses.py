@@ -43,6 +43,7 @@ def pausing(run: RunSetup, metadata: Metadata) -> Pausing | None:
         _PauseReporter(metadata).on_pause,
         unheard=lambda: _absences(metadata).unheard,
         failed=lambda: _absences(metadata).failed,
+        is_hung_up=lambda: is_hung_up(metadata),
     )
 
 

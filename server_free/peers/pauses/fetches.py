@@ -42,6 +42,7 @@ class PausingFetches:
     ) -> None:
         self._pause: PauseState | None = None
         self._on_pause = pausing.on_pause
+        self._is_hung_up = pausing.is_hung_up
         self._is_told = False
         self._given_up: frozenset[int] = frozenset()  # only tell_caller replaces it
         # Those that were given up still count: they may be part of a majority that trains on.
@@ -74,7 +75,7 @@ class PausingFetches:
         try:
             while True:
                 began = time.monotonic()
-                answer = await self._peers.fetch(wanted, timeouts)
+                answer = await self._attempt(wanted, timeouts)
                 if not isinstance(answer, Missing):
                     return answer
                 # The ServerApp names only a minority, so this node is on the side that goes on.
@@ -102,6 +103,19 @@ class PausingFetches:
                     return answer
         finally:
             self._resume(id)
+
+    async def _attempt(self, wanted: Wanted, timeouts: FetchTimeouts) -> Model | Missing:
+        """Fetch a model. Without a ServerApp, an ended client gets as long as a silent peer.
+
+        A fault at the coordinator can end all SuperNodes, a few seconds apart. The last ones must
+        not use that time to train without the first.
+        """
+        answer = await self._peers.fetch(wanted, timeouts)
+        has_ended = isinstance(answer, Missing) and answer.kind == "gone"
+        if has_ended and wanted.id.round >= self._context.first and self._is_hung_up():
+            await asyncio.sleep(min(timeouts.silence_s, timeouts.ceiling_s))
+            return await self._peers.fetch(wanted, timeouts)
+        return answer
 
     async def probe(self, nodes: Collection[int], silence_s: float) -> list[Unreachable]:
         """Return the ``nodes`` that cannot be reached, once the client has found the run.
