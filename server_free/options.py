@@ -309,7 +309,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
         Refused(
             _SPARSE_SLOTS,
-            "a sparse graph would give the nodes wrong shares: leave it out.",
+            "a sparse graph would give the nodes wrong shares: leave one of them out.",
         ),
     ),
     "algorithm": (
