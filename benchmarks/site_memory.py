@@ -11,7 +11,7 @@ A site's memory is the anonymous memory of its processes, beyond that of an idle
 the files in shared memory, which count as the peer's. It is sampled every 20 ms. The SuperNode's
 own process, through which the initial and the mean model pass, is not part of it.
 
-The table in docs/benchmarks.md is from one run of six rounds each with 25 and 100 million
+The table in README.md is from one run of six rounds each with 25 and 100 million
 parameters, which needs 14 GB; for "complete", with 25 million. Client and peer peak at different
 times, and the site that computes the mean needs the most. Each round that a slow reader has not
 fetched yet adds one model. Buffers of a fixed size count for more with a smaller model: with 17

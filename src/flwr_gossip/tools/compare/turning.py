@@ -18,7 +18,7 @@ from .values import Entrant
 
 _SLOWEST_MBITS, _FASTEST_MBITS = 1.0, 100_000.0
 _MESSAGES_WITHOUT_SERVER = 2  # to meet the nodes, and for the first lease
-_REAL_MESSAGE_S = 16.0  # the most that was measured; see docs/benchmarks.md
+_REAL_MESSAGE_S = 16.0  # the upper end of the usual times; see docs/benchmarks.md
 _CHECK = "This is a computed estimate, which you can check with --server-mbits."
 
 
