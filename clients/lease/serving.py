@@ -25,7 +25,6 @@ from ...server_free.messages import INITIAL_RECORD
 from ...server_free.peers.client.connect import describe
 from ...server_free.peers.client.spares import keep_connections
 from ...server_free.support.logs import log
-from ...server_free.support.platforms import limit_app_heaps
 
 if TYPE_CHECKING:
     from ...server_free.peers.orders.inbox import OrderInbox
@@ -111,7 +110,6 @@ def serve_lease(
     """
     from ...server_free.peers.orders.inbox import OrderInbox  # runs in one process need no gRPC
 
-    limit_app_heaps()  # before gRPC starts its threads
     info = describe(local, timeout_s=request.return_s)
     if (info.address, info.certificate) != (request.address, request.certificate):
         return LeaseReply(ending="cut", reason="its peer has another address or key now")

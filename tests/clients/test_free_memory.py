@@ -49,7 +49,7 @@ def test_the_own_model_is_freed_before_the_next_training(has_fault):
     [
         ("/bin/flwr-clientapp", {}, True),
         ("/bin/flwr-serverapp", {}, True),
-        ("/bin/flwr-clientapp", {"MALLOC_TRIM_THRESHOLD_": "0", "MALLOC_ARENA_MAX": "9"}, False),
+        ("/bin/flwr-clientapp", {"MALLOC_TRIM_THRESHOLD_": "0"}, False),
         ("train.py", {}, False),
     ],
 )
@@ -60,8 +60,7 @@ def test_malloc_is_set_only_in_the_processes_of_a_run(monkeypatch, program, vari
         patch.setattr("sys.argv", [program])
         patch.setattr("os.environ", variables)
         platforms.reuse_memory(10**10)
-        platforms.limit_app_heaps()
-    assert libc.mallopt.call_count == (3 if is_changed else 0)
+    assert libc.mallopt.call_count == (2 if is_changed else 0)
     assert all(0 <= call.args[1] < 2**31 for call in libc.mallopt.call_args_list)  # an int of C
 
 
