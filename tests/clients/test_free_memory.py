@@ -68,7 +68,7 @@ FREE_IN_A_THREAD = """
 import threading
 from flwr_gossip.server_free.support import platforms
 
-platforms.limit_heaps(1)
+platforms.share_one_heap()
 platforms.keep_free_memory()
 before = platforms.process_bytes()
 thread = threading.Thread(target=lambda: [b"x" * size for size in [10**6] * 10])

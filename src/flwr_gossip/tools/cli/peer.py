@@ -26,7 +26,7 @@ from ...server_free.files import TemporaryFolder
 from ...server_free.peers.server.host import PeerHost
 from ...server_free.peers.server.limits import allow_more_files
 from ...server_free.support.logs import LOGGER
-from ...server_free.support.platforms import limit_heaps, own_path
+from ...server_free.support.platforms import own_path, share_one_heap
 from ...server_free.support.repeats import without_repeats
 from ...server_free.support.validation import CONFIG_PAIR
 from .flags import PeerOptions
@@ -161,7 +161,7 @@ def _print_ready(host: PeerHost) -> None:
 
 def _prepare(options: PeerOptions) -> PeerHost:
     """Return the peer, not started yet, and set up this process for it."""
-    limit_heaps(1)
+    share_one_heap()
     host = options.host()
     allow_more_files()
     log_to_stderr()
