@@ -103,7 +103,8 @@ class ModelParts(Struct, frozen=True):
         """Return the slots that name the parts of a model, or () if it is published whole."""
         group = self.group(slot, round)
         cutting, one_each = cutting_in(self.cuttings, round), self.sharing.one_part_each
-        return group[: parts.count(len(group), self.model_bytes, cutting, one_each=one_each)]
+        count = parts.count_in_group(len(group), self.model_bytes, cutting, one_each=one_each)
+        return group[:count]
 
     def with_rest(self, slot: int, round: int) -> int:
         """Return the slot that names the part of a model with its bool and integer tensors."""

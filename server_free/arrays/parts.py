@@ -10,7 +10,8 @@ Whole models are still exchanged
 
 - by few nodes with a small model on fast lines: parts would save each of them less than
   ``MIN_SAVED_BYTES``, and none needs more than ``MOST_WHOLE_S`` to send its model to all (four
-  nodes do so up to 260 kB, in half the CPU time),
+  nodes do so up to 260 kB, in half the CPU time). The occasional rounds of ``average_every`` can
+  afford a second transfer, so there one node averages such models as a single part,
 - by up to 16 nodes whose model is too small for two parts,
 - after the last round, unless the graph is complete,
 - with ``robust``, ``mixer``, ``travelling``, ``max_staleness``, gradient tracking or a ``choco``
@@ -165,14 +166,23 @@ def group(
     """Return the slots whose models of ``round`` are averaged in parts with that of ``slot``.
 
     The result is empty if they average nothing exactly, if more than models is averaged, or if
-    their :func:`count` is 0.
+    they exchange whole models.
     """
     if not plan._is_linear or plan.algorithm.mixed or not model_bytes:
         return ()
     if has_repeats(plan, round):  # a part is known by its node, and not by its slot
         return ()
     slots = plan.group(slot, round)
+    if plan._averages(round) and len(slots) > 2 and cutting.size(model_bytes) >= 2 * MIN_PART_BYTES:
+        return slots
     return slots if count(len(slots), model_bytes, cutting, one_each=one_each) else ()
+
+
+def count_in_group(
+    num_slots: int, model_bytes: int, cutting: Cutting = NOTHING_KNOWN, *, one_each: bool = False
+) -> int:
+    """Return the number of parts for the slots that :func:`group` has returned."""
+    return max(1, count(num_slots, model_bytes, cutting, one_each=one_each))
 
 
 def count(

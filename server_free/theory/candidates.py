@@ -355,7 +355,7 @@ def _exchanges(
         # With thousands of neighbours the search takes long, and such a topology is no good choice.
         is_quick = degree < LARGE or plan.is_complete
         if degree > 1 and is_quick and (group := parts.group(plan, node, round, size)):
-            members = _in_trees(len(group), parts.count(len(group), size), teleports)
+            members = _in_trees(len(group), parts.count_in_group(len(group), size), teleports)
             return members if are_alike else [members[group.index(node)]]
         # In Gossip a node already has its own model. In Teleportation it also fetches its slot's.
         received = degree + teleports

@@ -58,7 +58,7 @@ class PlannedAverages:
             if slot in averages:
                 continue
             if slots := parts.group(plan, slot, before.number, self.whole_bytes, cutting):
-                num_parts = parts.count(len(slots), self.whole_bytes, cutting)
+                num_parts = parts.count_in_group(len(slots), self.whole_bytes, cutting)
                 averages |= self._of_group(plan, clock, slots, num_parts, before, round, sizes)
         return averages
 

@@ -260,7 +260,7 @@ def _average_in_parts(
         GroupMember(node, holders.get(node), readers.get(node), mean.sizes.get(node, 0))
         for node in mean.group
     ]
-    num_parts = parts.count(len(members), mean.whole_bytes, mean.cutting)
+    num_parts = parts.count_in_group(len(members), mean.whole_bytes, mean.cutting)
     sum_bytes = mean.cutting.size(mean.whole_bytes)
     group = Group(members, num_parts, sum_bytes, ceil(fmean(mean.sizes.values())))
     speeds.begin_order(round)

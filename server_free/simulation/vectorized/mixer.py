@@ -201,7 +201,7 @@ class Compression:
 
     def _parts(self, num_slots: int, cutting: parts.Cutting) -> list[Part]:
         """Return the parts in which a group of this size averages."""
-        count = parts.count(num_slots, self._whole_bytes, cutting)
+        count = parts.count_in_group(num_slots, self._whole_bytes, cutting)
         return [Part(self._whole, count, place) for place in range(count)]
 
     def _compress(
