@@ -40,7 +40,9 @@ def _take(request: InitialRequest, content: RecordDict, link: PeerClient) -> str
         for place, source in sources.items()
         if source != broadcast.FROM_SERVER
     ]
-    fetched = link.fetch_each(wants, FetchTimeouts(wait_s, wait_s, wait_s, run.options.ceiling_s))
+    timeouts = FetchTimeouts(wait_s, wait_s, wait_s, run.options.ceiling_s)
+    places = {id: all_parts[id.slot].of(model) for id in wants}
+    fetched = link.fetch_each(wants, timeouts, into=places)
     failure = ""
     for place, source in sources.items():
         arrays: Model | Missing

@@ -54,7 +54,10 @@ MIN_CHUNK_BYTES = 1 << 10
 MAX_KNOWN_HEADER_BYTES = 32 << 10
 """Larger headers are not cached, so that other machines cannot fill the memory with them."""
 LOOKAHEAD_BYTES = 8 << 20
-"""Flow control: how much a sender may send ahead of the reader."""
+"""Flow control: how much a sender may send ahead of the reader.
+
+That allows up to 84 MB/s at a round trip of 100 ms, twice as much as Linux's default for TCP.
+"""
 CHANNEL_OPTIONS = (
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),

@@ -10,10 +10,12 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
+from flwr_gossip import Gossip
 from flwr_gossip.clients.assembly import open_exchange
-from flwr_gossip.clients.exchange import HalfStep
+from flwr_gossip.clients.exchange import HalfStep, fetcher
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.arrays import models
+from flwr_gossip.server_free.arrays.serialization import Decoder
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -21,6 +23,7 @@ from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.support import platforms
+from support.apps import over_grpc, peers, play, quadratic_app, to_record
 
 
 @pytest.mark.parametrize("has_fault", [False, True])
@@ -41,6 +44,27 @@ def test_the_own_model_is_freed_before_the_next_training(has_fault):
         mixed = exchanges[0].mix(0, 1, trains=True)
         assert own() is None
     np.testing.assert_allclose(mixed.model["w"], 4.0 if has_fault else 7.0)
+
+
+@pytest.mark.parametrize("options", [{}, {"codec": "bf16"}, {"algorithm": "gradient-tracking"}])
+def test_a_large_model_arrives_in_the_memory_of_its_reader(monkeypatch, options):
+    monkeypatch.setattr(fetcher, "MAX_MALLOC_THRESHOLD", 0)
+    monkeypatch.setattr("support.apps.SHAPES", {"w": (3, 25_001), "b": (75_000,)})
+    in_place, finish = [], Decoder.finish
+    monkeypatch.setattr(
+        Decoder, "finish", lambda *a: in_place.append(a[0]._is_in_place) or finish(*a)
+    )
+
+    def digest(grid):
+        app = quadratic_app(update=lambda z, node, round: 0.9 * z + node)
+        arrays = to_record(np.linspace(1, 2, 150_003), "float32")
+        strategy = Gossip("ring", fraction_evaluate=0.0, final_average=False, **options)
+        return play(strategy, app, 4, 2, arrays, grid=grid).digest
+
+    with peers(4) as hosts:
+        assert digest(over_grpc(hosts)) == digest(None)
+    if not options:
+        assert sum(in_place) == 4 * 2
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="glibc's settings")

@@ -7,6 +7,7 @@ from typing import Any
 
 import grpc
 
+from ...arrays.serialization import CHUNK_BYTES
 from ...errors import PeerError
 from ...membership import NO_MEMBERS
 from ..addresses import grpc_target
@@ -27,6 +28,10 @@ CLIENT_OPTIONS = (
     ("grpc.max_reconnect_backoff_ms", 1000),
     # Despite its name, this is how long an attempt to connect may take, with all handshakes.
     ("grpc.min_reconnect_backoff_ms", 20_000),
+    # The probe would widen the window far beyond LOOKAHEAD_BYTES while the reader is busy, and each
+    # thread of gRPC would keep that much memory. Without it, frames have only 16 kB by default.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.max_frame_size", CHUNK_BYTES),
 )
 
 
