@@ -11,7 +11,7 @@ Whole models are still exchanged
 - by few nodes with a small model on fast lines: parts would save each of them less than
   ``MIN_SAVED_BYTES``, and none needs more than ``MOST_WHOLE_S`` to send its model to all (four
   nodes do so up to 260 kB, in half the CPU time). The occasional rounds of ``average_every`` can
-  afford a second transfer, so there one node averages such models as a single part,
+  afford a second transfer, so there one node averages uncompressed models as a single part,
 - by up to 16 nodes whose model is too small for two parts,
 - after the last round, unless the graph is complete,
 - with ``robust``, ``mixer``, ``travelling``, ``max_staleness``, gradient tracking or a ``choco``
@@ -173,7 +173,9 @@ def group(
     if has_repeats(plan, round):  # a part is known by its node, and not by its slot
         return ()
     slots = plan.group(slot, round)
-    if plan._averages(round) and len(slots) > 2 and cutting.size(model_bytes) >= 2 * MIN_PART_BYTES:
+    # With a codec, whole models can cost less than a mean, which is passed on uncompressed.
+    saves_traffic = plan._averages(round) and not plan.has_codec and len(slots) > 2
+    if saves_traffic and cutting.size(model_bytes) >= 2 * MIN_PART_BYTES:
         return slots
     return slots if count(len(slots), model_bytes, cutting, one_each=one_each) else ()
 
