@@ -216,8 +216,9 @@ class Settings:
           a ring mixes slowly through them.
         - A node with 0 examples counts as absent, and the run warns if that cuts the graph. If all
           have 0, the model stays.
-        - Each node keeps its own integer counters, which FedAvg averages, and the final model has
-          those of node 0. That matters for BatchNorm with ``momentum=None``.
+        - Without ``strategy=``, each node keeps its own integer counters, which FedAvg averages,
+          and the final model has those of node 0. That matters for BatchNorm with
+          ``momentum=None``.
         - The vectorized simulation weights by the number of samples that a node has.
     momentum : float (default: 0.0)
         Quasi-global momentum, from 0 to 0.999, in addition to that of your optimizer. Try 0.7 for

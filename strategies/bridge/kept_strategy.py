@@ -86,8 +86,15 @@ class KeptStrategy(ProjectStrategy):
         self._inner(plan.num_nodes)._log_plan(plan)
         if not self._is_sampled:
             return
-        text = "%d of %d nodes are active in each round, drawn with seed=%d."
-        log(INFO, text, plan.num_slots, plan.num_nodes, self.settings.seed)
+        drawn = f"drawn with seed={self.settings.seed}"
+        how = f"{drawn} unless configure_round chooses others" if self._own_rounds else drawn
+        log(
+            INFO,
+            "%d of %d nodes are active in each round, %s.",
+            plan.num_slots,
+            plan.num_nodes,
+            how,
+        )
         if not self.traits.extends_fedavg:
             text = (
                 "num_active is 'sampled', but %s does not extend FedAvg, so the size of its sample "
