@@ -5,8 +5,8 @@ client fetches it from there. In turn with these transfers, the same number of b
 two processes through
 
 - a bare grpc.aio stream in messages of one chunk (256 KiB), whose reader discards the data,
-- the same in messages of 2 MiB, as a peer sends them on a fast network,
-- the same in messages of 2 MiB, whose reader keeps the data in one buffer, as a model needs it,
+- the same in messages of 1 MiB, as a peer sends them on a fast network,
+- the same in messages of 1 MiB, whose reader keeps the data in one buffer, as a model needs it,
 - a TCP socket into that buffer.
 
 The buffer is reused, as our client reuses its own. Times are medians over the repetitions, and so
@@ -77,7 +77,7 @@ IDLE_S, LEAVE_S = 10.0, 0.5
 UNLIMITED = (("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1))
 METHOD = "/bare.Stream/Get"
 MESSAGE_BYTES = MOST_CHUNKS * CHUNK_BYTES
-BARE, BARE_LARGE, KEPT = "bare gRPC stream", "bare gRPC, 2 MiB", "bare gRPC, kept"
+BARE, BARE_LARGE, KEPT = "bare gRPC stream", "bare gRPC, 1 MiB", "bare gRPC, kept"
 TCP, FIRST = "raw TCP", "first fetch"
 
 
@@ -106,9 +106,11 @@ class Client:
 
     def fetch(self, round: int) -> None:
         """Fetch the model of ``round`` from node 0."""
-        [model] = self._link.fetch([ModelId(round, 0, 0)], FetchTimeouts())
+        id = ModelId(round, 0, 0)
+        [model] = self._link.fetch_each([id], FetchTimeouts(), into={id: self._model})
         if isinstance(model, Missing):
             raise RuntimeError(model.reason)
+        self._model = self._model or {name: np.empty_like(one) for name, one in model.items()}
 
     def close(self) -> None:
         """Detach."""

@@ -67,7 +67,9 @@ class Publisher(Struct, frozen=True):
         for id, message, readers, _ in outgoing.publications:
             noted = outgoing.notes.attached_to(message, self.parts.signature)
             publications.append(Publication(id, noted, readers))
-            if id.kind == Kind.PART and not readers:
+            if id.kind == Kind.PART and (
+                not readers or id.slot == self.parts.with_rest(slot, round)
+            ):
                 own_parts[id] = noted
         link.publish_all(publications, keep=is_last)
         after_model = link.traffic.bytes_published

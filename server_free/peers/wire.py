@@ -53,10 +53,10 @@ MAX_MESSAGE_BYTES = 16 << 20
 MIN_CHUNK_BYTES = 1 << 10
 MAX_KNOWN_HEADER_BYTES = 32 << 10
 """Larger headers are not cached, so that other machines cannot fill the memory with them."""
-LOOKAHEAD_BYTES = 8 << 20
+LOOKAHEAD_BYTES = 4 << 20
 """Flow control: how much a sender may send ahead of the reader.
 
-That allows up to 84 MB/s at a round trip of 100 ms, twice as much as Linux's default for TCP.
+That allows up to 42 MB/s at a round trip of 100 ms, as does Linux's default send buffer for TCP.
 """
 CHANNEL_OPTIONS = (
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
@@ -66,7 +66,7 @@ CHANNEL_OPTIONS = (
 KEEPALIVE_MS = 20_000
 """Both ends ping a quiet connection this often, so that a NAT or a proxy on the way keeps it."""
 KEEPALIVE_TIMEOUT_MS = 400_000
-"""The time to answer a ping. It waits behind up to ``LOOKAHEAD_BYTES`` of a model, which take 320 s
+"""The time to answer a ping. It waits behind up to ``LOOKAHEAD_BYTES`` of a model, which take 160 s
 on the slowest line that the default deadline allows. So pings only clean up after a power failure.
 Readers notice a dead connection much sooner: see :mod:`.client.redial`."""
 

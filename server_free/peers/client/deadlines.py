@@ -23,8 +23,8 @@ segment ends two rounds later, and the node takes part again as soon as it has a
 them, the ServerApp hears nothing within a segment, and waits ``timeout`` for each of its rounds.
 
 A peer that turns requests away gets the time of a client that has not started, unless its client
-was seen at work. A transfer must bring 2 MiB instead of 256 KiB in each ``peer_timeout`` if the
-line was faster than 4 MB/s just before.
+was seen at work. A transfer must bring 1 MiB instead of 256 KiB in each ``peer_timeout`` if the
+line was faster than 2 MB/s just before.
 """
 
 from __future__ import annotations
