@@ -26,11 +26,11 @@ With a model of 1 GB, a fetch needs no memory beyond the client's models. The ra
 benchmarks/README.md does not have, and the CPU times, are:
 
                                       GB/s   CPU s per GB
-    publish to the node's own peer    4.89           0.20
-    fetch from another peer                          0.96
-    first fetch over a connection     0.38           3.55
-    bare gRPC stream                                 1.09
-    raw TCP                           2.41           0.57
+    publish to the node's own peer    4.30           0.23
+    fetch from another peer                          0.99
+    first fetch over a connection     0.64           2.32
+    bare gRPC stream                                 1.21
+    raw TCP                           3.02           0.55
 
     python benchmarks/peer_throughput.py [--quick] [--megabytes 100,1000] [--repeat N]
 """

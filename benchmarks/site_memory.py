@@ -11,12 +11,9 @@ A site's memory is the anonymous memory of its processes, beyond that of an idle
 the files in shared memory, which count as the peer's. It is sampled every 20 ms. The SuperNode's
 own process, through which the initial and the mean model pass, is not part of it.
 
-The table in README.md is from one run of six rounds each with 25 and 100 million
-parameters, which needs 14 GB; for "complete", with 25 million. Client and peer peak at different
-times, and the site that computes the mean needs the most. Each round that a slow reader has not
-fetched yet adds one model. Buffers of a fixed size count for more with a smaller model: with 17
-million parameters, a typical site has 7.5 models among 4 sites, and 7.2 among 17 (``--parameters
-17000000 --topologies complete --sites 4,17``).
+The table in README.md is from one run of six rounds with 25 million parameters; 100 million need
+14 GB or more. The site that computes the mean needs the most. Each round that a slow reader has not
+fetched yet adds one model, and buffers of a fixed size count for more with a smaller model.
 
     python benchmarks/site_memory.py [--quick] [--parameters 25000000,100000000] [--topologies ...]
     python benchmarks/site_memory.py --parameters 20000000 --topologies complete --sites 4,8,17
