@@ -193,11 +193,14 @@ class Sharing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         Whether they do without levels, in which each broken link costs all nodes a model.
     one_part_each : bool
         As in :func:`.parts.count`.
+    is_uncompressed : bool
+        True if no round of the run has a codec; see :func:`.parts.group`.
     """
 
     speeds: dict[Count, Annotated[float, msgspec.Meta(ge=1e-3, le=1e3)]] = {}
     is_flat: bool = False
     one_part_each: bool = False
+    is_uncompressed: bool = False
 
 
 class MeanTeam(msgspec.Struct, frozen=True):

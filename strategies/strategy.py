@@ -393,7 +393,6 @@ class Decentralized(SegmentStrategy):
         every = self._average_every(plan.num_rounds) or plan.average_every
         if every:
             refuse({"average_every": every, **self._chosen(plan), "topology": plan.topology})
-            plan = replace(plan, has_codec=self.settings.codec != "none")
         _, earlier_ends = self._resumed_averages
         if earlier_ends:
             plan = replace(plan, also_averaged=earlier_ends)

@@ -96,8 +96,15 @@ class ModelParts(Struct, frozen=True):
 
     def group(self, slot: int, round: int) -> tuple[int, ...]:
         """Return the slots whose models of ``round`` are averaged in parts, or () for none."""
-        cutting, one_each = cutting_in(self.cuttings, round), self.sharing.one_part_each
-        return parts.group(self.plan, slot, round, self.model_bytes, cutting, one_each=one_each)
+        return parts.group(
+            self.plan,
+            slot,
+            round,
+            self.model_bytes,
+            cutting_in(self.cuttings, round),
+            one_each=self.sharing.one_part_each,
+            is_uncompressed=self.sharing.is_uncompressed,
+        )
 
     def part_slots(self, slot: int, round: int) -> tuple[int, ...]:
         """Return the slots that name the parts of a model, or () if it is published whole."""

@@ -162,6 +162,7 @@ def group(
     cutting: Cutting = NOTHING_KNOWN,
     *,
     one_each: bool = False,
+    is_uncompressed: bool = False,
 ) -> tuple[int, ...]:
     """Return the slots whose models of ``round`` are averaged in parts with that of ``slot``.
 
@@ -174,7 +175,7 @@ def group(
         return ()
     slots = plan.group(slot, round)
     # With a codec, whole models can cost less than a mean, which is passed on uncompressed.
-    saves_traffic = plan._averages(round) and not plan.has_codec and len(slots) > 2
+    saves_traffic = plan._averages(round) and is_uncompressed and len(slots) > 2
     if saves_traffic and cutting.size(model_bytes) >= 2 * MIN_PART_BYTES:
         return slots
     return slots if count(len(slots), model_bytes, cutting, one_each=one_each) else ()

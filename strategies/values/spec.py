@@ -125,6 +125,11 @@ class RunSpec:
             return False
         return not self.whole_models
 
+    @property
+    def is_uncompressed(self) -> bool:
+        """True if no round of this run has a codec."""
+        return self.settings.codec == NONE
+
     @cached_property
     def bytes_in_parts(self) -> int:
         """The size of a model if a deployment averages in parts where it can, else 0."""

@@ -54,10 +54,18 @@ class PlannedAverages:
             return averages
         holders = [job.node.node for job in before.jobs.values()]
         cutting = cutting_on(clock.network, holders, max(sizes.exact))
+        is_uncompressed = max(sizes.model) >= max(sizes.exact)
         for slot in round.jobs:
             if slot in averages:
                 continue
-            if slots := parts.group(plan, slot, before.number, self.whole_bytes, cutting):
+            if slots := parts.group(
+                plan,
+                slot,
+                before.number,
+                self.whole_bytes,
+                cutting,
+                is_uncompressed=is_uncompressed,
+            ):
                 num_parts = parts.count_in_group(len(slots), self.whole_bytes, cutting)
                 averages |= self._of_group(plan, clock, slots, num_parts, before, round, sizes)
         return averages
