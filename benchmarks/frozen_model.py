@@ -11,8 +11,8 @@ Linux, transformers and about 6 GB of memory, and downloads the model.
 The results for four nodes and two rounds:
 
              peak memory   through the server   CPU time
-    FedAvg       5.52 GB              7.71 GB     11.0 s
-    Gossip       2.86 GB              2.41 GB     18.3 s
+    FedAvg       5.52 GB              7.71 GB     10.0 s
+    Gossip       2.79 GB              0.96 GB     15.1 s
 """
 
 from __future__ import annotations

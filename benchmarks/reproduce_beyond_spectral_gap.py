@@ -10,29 +10,29 @@ spectral gap. Prints two tables, and writes a figure and the numbers.
 
 The figure in benchmarks/README.md is from ``--rounds 400 --seeds 1``. All nodes have the whole
 training set of MNIST-1D. They train an MLP with 100 hidden units, and a round has one step and one
-exchange. The fitted gamma is 0.82; with the paper's 0.951, the rank correlation is 0.97. The table
+exchange. The fitted gamma is 0.83; with the paper's 0.951, the rank correlation is 0.97. The table
 has the mean training loss of the nodes' models at the end, with the best learning rate (lr):
 
                            measured loss     lr     n_W   loss predicted from n_W   spectral gap
-    complete                       0.453   2.83   32.00                     0.453         1.0000
-    hypercube                      0.539   4.00   15.33                     0.499         0.3333
-    exponential                    0.559   2.83   16.03                     0.493         0.3333
-    two-cliques                    0.577   2.83   16.56                     0.490         0.0066
-    torus:4x8                      0.599   2.83   11.97                     0.576         0.1172
-    base-graph:1                   0.820   2.00    6.15                     0.848         1.0000
-    davis-southern-women           0.840   1.00    8.35                     0.737         0.0821
-    ring                           0.841   2.00    5.30                     0.900         0.0128
-    one-peer-exponential           0.853   1.41    6.15                     0.848         1.0000
-    chain                          0.879   1.41    4.90                     0.927         0.0032
-    binary-tree                    0.940   1.41    4.03                     0.992         0.0097
-    star                           1.186   0.50    1.39                     1.306         0.0312
-    alone                          1.342   0.35    1.00                     1.395         0.0000
+    exponential                    0.535   2.83   16.52                     0.564         0.3333
+    complete                       0.542   2.83   32.00                     0.542         1.0000
+    two-cliques                    0.556   2.83   16.60                     0.564         0.0066
+    hypercube                      0.561   2.83   15.80                     0.567         0.3333
+    torus:4x8                      0.624   2.83   12.36                     0.614         0.1172
+    davis-southern-women           0.802   2.00    8.66                     0.734         0.0821
+    one-peer-exponential           0.834   2.00    6.45                     0.830         1.0000
+    ring                           0.850   2.00    5.43                     0.890         0.0128
+    base-graph:1                   0.854   1.41    6.45                     0.830         1.0000
+    chain                          0.889   1.41    5.01                     0.918         0.0032
+    binary-tree                    0.962   1.41    4.14                     0.984         0.0097
+    star                           1.190   0.50    1.42                     1.302         0.0312
+    alone                          1.343   0.35    1.00                     1.395         0.0000
 
 - A better connected topology allows a larger learning rate, so tune it again after a change.
 - The spectral gap misleads. The star has a larger one than ring, chain and tree, and is far worse.
 - n_W is less accurate if some nodes have far fewer neighbours than others, as in the Davis network.
-- Unlike in the paper, the one-peer exponential graph is no better than the ring. With one seed,
-  that may be noise.
+- Unlike in the paper, the one-peer exponential graph is hardly better than the ring. With one
+  seed, that may be noise.
 """
 
 from __future__ import annotations
