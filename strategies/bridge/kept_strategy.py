@@ -88,13 +88,8 @@ class KeptStrategy(ProjectStrategy):
             return
         drawn = f"drawn with seed={self.settings.seed}"
         how = f"{drawn} unless configure_round chooses others" if self._own_rounds else drawn
-        log(
-            INFO,
-            "%d of %d nodes are active in each round, %s.",
-            plan.num_slots,
-            plan.num_nodes,
-            how,
-        )
+        text = "%d of %d nodes are active in each round, %s."
+        log(INFO, text, plan.num_slots, plan.num_nodes, how)
         if not self.traits.extends_fedavg:
             text = (
                 "num_active is 'sampled', but %s does not extend FedAvg, so the size of its sample "
