@@ -322,12 +322,13 @@ class Settings:
         deployment or on a simulated network, where you can try it on your data. On "complete", use
         ``wait_for``.
 
-        - If a node is r times slower than the others, ``2 * r`` is enough for nobody to wait. With
-          a lower value s, the others train about ``s / 2 + 1`` rounds or more while it trains once.
+        - If a node is r times slower than the others, ``2 * r`` lets them run ahead freely. With a
+          lower value s, the others train about ``s / 2 + 1`` rounds or more while it trains once.
         - The data of a slow node count less, because it trains less often. If they differ much from
           those of the others, the final model suits them less.
         - All nodes train the last of the rounds that were planned at once (``rounds_per_message``),
-          so the final model has no old parts. The others wait for the slow node there.
+          so the final model has no old parts. The others wait for the slow node there. If its local
+          updates take more than a few seconds, set ``rounds_per_message`` to ``4 * r`` or more.
         - A node does wait while a model is being sent. On a slow link, use ``codec``.
         - ``result.stale_models`` lists which models were used, so that the run can be recomputed.
           If a node fails, its part of the list is lost.

@@ -255,6 +255,23 @@ def test_stale_models_give_the_numbers_of_the_reference() -> None:
 
 
 @pytest.mark.parametrize(
+    ("update_s", "options", "is_faster", "num_warnings"),
+    [
+        (60, {}, False, 0),
+        (60, {"max_staleness": 10}, False, 1),
+        (60, {"max_staleness": 10, "rounds_per_message": 20}, True, 0),
+        (1, {"max_staleness": 10}, True, 0),
+        (1, {"max_staleness": 10, "rounds_per_message": 2}, False, 1),
+    ],
+)
+def test_staleness_saves_time_or_warns(update_s, options, is_faster, num_warnings, caplog):
+    network = Network(compute_s=[update_s, update_s, 5 * update_s], server_bytes_per_s=1e9)
+    result = run(Gossip("ring", **options), network, 3, 12)
+    assert (result.simulated_seconds < 0.6 * 12 * 5 * update_s) == is_faster
+    assert caplog.text.count("set rounds_per_message, for example to 20") == num_warnings
+
+
+@pytest.mark.parametrize(
     ("make", "network"),
     [
         (lambda: Gossip("ring", rounds_per_message=10), ONE_OUTAGE),

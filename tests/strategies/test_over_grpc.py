@@ -208,6 +208,13 @@ def test_nobody_waits_for_a_node_that_is_at_most_so_many_rounds_behind(
     np.testing.assert_allclose(to_vector(result.arrays), final.mean(axis=0), **CLOSE)
 
 
+@pytest.mark.slow
+def test_staleness_warns_of_segments_in_which_no_round_can_be_skipped(caplog):
+    with peers(2) as hosts:
+        deployed(Gossip(max_staleness=3, rounds_per_message=1), hosts, Calls(), 5)
+    assert caplog.text.count("have waited for the slowest one 3 times in 3 rounds") == 1
+
+
 @pytest.mark.parametrize(
     ("make", "message"),
     [

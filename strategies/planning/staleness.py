@@ -1,0 +1,43 @@
+"""Warns if the segments are too short for ``max_staleness`` to save time.
+
+All nodes train the last round of a segment, so the others wait for a straggler there. Segments are
+planned by time: with local updates of minutes, they have only one or two rounds.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from logging import WARNING
+
+from ...server_free.support.logs import log
+
+_SEGMENTS = 3
+"""The first segment of a run is always short, and the second one can be."""
+
+_SHORT_ROUNDS = 2
+"""A straggler trains a segment's first and last round, so it can skip none of so few."""
+
+_GAINS_LITTLE = (
+    "max_staleness gains little: all nodes have waited for the slowest one %d times in %d rounds. "
+    "They do so after each series of rounds that the ServerApp plans. To make these longer, set "
+    "rounds_per_message, for example to %d, and raise evaluate_every if your server code evaluates."
+)
+
+
+class StalenessWatch:
+    """Follows the segments of a deployment, or those that a simulated network imitates."""
+
+    def __init__(self, max_staleness: int = 0) -> None:
+        self._max_staleness = max_staleness
+        self._firsts: deque[int] = deque(maxlen=_SEGMENTS + 1)
+        self._has_warned = False
+
+    def begin_segment(self, first: int) -> None:
+        """Note the first round of a segment, and warn once if those before it were short."""
+        if not self._max_staleness or self._has_warned or first in self._firsts:
+            return
+        self._firsts.append(first)
+        rounds = first - self._firsts[0]
+        if len(self._firsts) > _SEGMENTS and rounds <= _SEGMENTS * _SHORT_ROUNDS:
+            self._has_warned = True
+            log(WARNING, _GAINS_LITTLE, _SEGMENTS, rounds, max(10, 2 * self._max_staleness))
