@@ -1,6 +1,6 @@
 """Compare serverless training with FedAvg after the same number of local updates.
 
-    python benchmarks/accuracy.py [--quick] [--folder runs/accuracy]
+    python benchmarks/accuracy.py [--quick] [--data mnist1d] [--nodes 64] [--alphas 0.1]
 
 Prints a table of test accuracies for each data set, number of nodes and Dirichlet parameter.
 ``--quick`` prints the first one, in about three minutes on one core. All take hours.
@@ -21,51 +21,7 @@ so Flower's FedAvg would weight them differently. All methods take the same numb
 five in each local update: 8,000 with 16 nodes, and 32,000 with 64. Teleportation trains 4 of the 16
 nodes, or 8 of the 64. "one-peer" is the one-peer exponential graph.
 
-These are the results that benchmarks/README.md does not have. A cell has the accuracy of the mean
-model and of the worst node, as means of five seeds. The standard deviations are mostly below 1 for
-the mean model, up to 5 with MNIST-1D, and up to 22 for the worst node of plain averaging.
-
-    16 nodes, alpha 0.1                        digits      MNIST-1D         MNIST
-    FedAvg                                97.8 / 97.8   54.2 / 54.2   91.4 / 91.4
-    FedAvg, momentum                      97.2 / 97.2   58.3 / 58.3   91.2 / 91.2
-    Gossip, ring                          94.5 / 81.0   46.4 / 24.8   87.3 / 70.2
-    Gossip, ring, momentum                97.6 / 95.4   52.5 / 42.1   88.7 / 83.0
-    Gossip, ring, exact diffusion         97.8 / 96.6   50.3 / 39.6   90.5 / 89.1
-    Gossip, one-peer                      96.4 / 85.4   47.5 / 29.3   88.8 / 75.8
-    Gossip, one-peer, momentum            97.6 / 96.0   54.7 / 45.8   89.6 / 86.9
-    Gossip, one-peer, gradient tracking   96.9 / 95.2   43.0 / 24.7   90.1 / 79.7
-    Teleportation                         98.1 / 97.8   58.1 / 50.2   92.2 / 91.2
-    Teleportation, momentum               97.1 / 97.1   57.4 / 54.1   92.1 / 92.0
-
-    16 nodes, alpha 1                          digits      MNIST-1D         MNIST
-    FedAvg                                98.6 / 98.6   60.3 / 60.3   93.1 / 93.1
-    FedAvg, momentum                      97.7 / 97.7   61.1 / 61.1   91.7 / 91.7
-    Gossip, ring                          98.3 / 96.1   56.2 / 43.0   92.2 / 90.0
-    Gossip, ring, momentum                97.9 / 96.7   59.0 / 53.0   91.8 / 91.1
-    Gossip, ring, exact diffusion         98.4 / 97.9   60.6 / 51.7   93.6 / 92.2
-    Gossip, one-peer                      97.8 / 86.0   59.2 / 43.4   93.2 / 90.2
-    Gossip, one-peer, momentum            98.0 / 98.0   62.1 / 56.1   92.0 / 91.9
-    Gossip, one-peer, gradient tracking   98.7 / 93.3   55.0 / 38.8   92.3 / 88.4
-    Teleportation                         98.4 / 98.1   63.0 / 57.6   93.2 / 93.0
-    Teleportation, momentum               93.4 / 92.7   58.4 / 56.4   92.2 / 92.2
-
-    64 nodes, alpha 0.1                        digits      MNIST-1D         MNIST
-    FedAvg, momentum                      96.7 / 96.7   57.5 / 57.5   90.5 / 90.5
-    Gossip, ring, momentum                94.7 / 86.0   36.6 / 24.1   87.5 / 77.0
-    Gossip, one-peer, gradient tracking   94.9 / 93.6   31.2 / 25.9   88.3 / 78.7
-    Teleportation, momentum               97.9 / 97.9   57.5 / 54.2   92.8 / 92.8
-
-    64 nodes, alpha 1                          digits      MNIST-1D         MNIST
-    FedAvg                                98.3 / 98.3   58.8 / 58.8   92.5 / 92.5
-    FedAvg, momentum                      98.1 / 98.1   59.9 / 59.9   92.4 / 92.4
-    Gossip, ring                          94.9 / 88.1   43.2 / 27.4   88.8 / 84.3
-    Gossip, ring, momentum                95.8 / 93.1   45.9 / 35.4   88.4 / 86.0
-    Gossip, ring, exact diffusion         98.3 / 94.8   57.0 / 45.0   92.9 / 88.3
-    Gossip, one-peer                      97.9 / 94.6   54.6 / 37.1   91.9 / 85.6
-    Gossip, one-peer, momentum            97.4 / 96.4   57.4 / 51.6   91.7 / 91.5
-    Gossip, one-peer, gradient tracking   97.6 / 96.3   53.4 / 38.3   91.8 / 86.8
-    Teleportation                         98.2 / 97.4   63.0 / 58.6   93.4 / 93.3
-    Teleportation, momentum               97.8 / 97.8   61.7 / 59.4   92.1 / 92.1
+The results are in benchmarks/README.md.
 """
 
 from __future__ import annotations
@@ -138,6 +94,9 @@ def compare(
 def main() -> None:
     """Print a table for each setting, the smallest settings first."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--data", nargs="+", choices=DATA, default=DATA)
+    parser.add_argument("--nodes", nargs="+", type=int, choices=ACTIVE, default=list(ACTIVE))
+    parser.add_argument("--alphas", nargs="+", type=float, default=ALPHAS)
     parser.add_argument("--rounds", type=int, default=100, help="of FedAvg, with 5 local steps")
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--workers", type=int, help="number of processes (default: one per core)")
@@ -147,7 +106,8 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, default=Path("runs/accuracy"))
     arguments = parser.parse_args()
     arguments.folder.mkdir(parents=True, exist_ok=True)
-    settings, rates, seeds = list(product(ACTIVE, DATA, ALPHAS)), LEARNING_RATES, arguments.seeds
+    settings = list(product(arguments.nodes, arguments.data, arguments.alphas))
+    rates, seeds = LEARNING_RATES, arguments.seeds
     if arguments.quick:
         settings, rates, seeds = settings[:1], LEARNING_RATES[1:4], 2
     console = Console(width=None if sys.stdout.isatty() else 120)

@@ -3,7 +3,7 @@
 ``traffic``
     The models that a node sends in a round on ``home`` links, on average and at most, once the
     speeds are known. The timeline counts them without any arrays, so 100 MB need no memory. The
-    other side is the former rule: a part for each node if it has 16 kB, else whole models.
+    other side is a simpler rule: a part for each node if it has 16 kB, else whole models.
 ``time``
     The simulated seconds of ``serverless(FedAvg())`` and of FedAvg with a server of 1 Gbit/s, for a
     model of 308 kB and trainings of 1 s. Both have an ``evaluate_fn``, so the mean goes to the
@@ -12,16 +12,10 @@
     The CPU seconds of a whole run with a tiny model: an ordered one without and with a network, and
     a planned one, which has no ``evaluate_fn``.
 
-The times are in benchmarks/README.md. A round with a server has two transfers in a row. For
-20 of 500 devices on ``home``, they take 0.37 s. Without one, the average in two levels and the
-upload take 0.74 s, and the orders and the hand-over to the next devices 0.35 s. A server also waits
-for offline devices only once in a round. Without one, each level can wait ``peer_timeout`` on the
-way up and on the way down, in up to three passes. So with 50 devices on ``mobile``, the median
-average takes 2.4 s, but one in five takes more than 8 s.
-
-A device sends 1.75 to 2 models in a round on average (computed for 8 to 1,000 devices and models of
-100 kB to 100 MB). Two rounds on ``mobile`` take 2.4, 13 and 79 CPU seconds for 500, 2,000 and
-10,000 devices, and 2.8, 11 and 60 with an ``evaluate_fn``.
+The times are in benchmarks/README.md. A round with a server has two transfers in a row. Without
+one, it has an average in two levels, the upload, and the hand-over to the next devices. A server
+also waits for offline devices only once in a round. Without one, each level can wait
+``peer_timeout`` on the way up and on the way down, in up to three passes.
 
     python benchmarks/exact_average.py [--tables traffic time cpu] [--rounds 10] [--seeds 3]
 """

@@ -15,16 +15,6 @@ The delay is the median time by which a run took longer than the median run with
 ``--silent`` repeats each run without Flower's error replies for machines that are down, as from
 Flower 1.43 on. The last column is then the ratio of the median times, without replies to with them.
 
-A selection of the scenarios, with ``--seeds 5 --jobs 2``. A run without a fault took 2 to 4 s, so
-shorter delays do not show:
-
-                                                   models missing   median delay
-    client killed while it trains                               8         -0.2 s
-    peer killed and restarted without its models                0         -0.5 s
-    machine killed for good                                    10          0.2 s
-    peer frozen for good                                        4          7.7 s
-    network cut for good                                        8          5.0 s
-
     python benchmarks/faults.py [--seeds N] [--only TEXT] [--jobs J] [--silent]
 """
 

@@ -16,14 +16,9 @@ A run is correct if
   models of the hostile member are missing, or none at all (float64, 1e-12),
 - the result names no honest node as missing or failed.
 
-Further results:
-
-- The stranger succeeds in three of three runs by opening 5,000 valid connections, and by accepting
-  no answer.
-- If a member claims forever to wait for others, nine rounds take 35 s at ``timeout=24``, against
-  less than 2 s with most other attacks.
-- The middleman failed in all 42 trials. Withholding a quarter of the data slowed six orders from
-  0.1 s to up to 21 s.
+The stranger succeeds by opening 5,000 valid connections, and by accepting no answer. Two other
+attacks only slow the run down: a member that claims forever to wait for others, and a middleman
+that withholds some of the data.
 
     python benchmarks/hostile.py [--seeds N] [--only TEXT]
 """

@@ -20,28 +20,8 @@ Each event gets a run of its own, which is then recomputed in numpy. It passes i
 ``--soak`` has one long run for each strategy instead, with a random event every few minutes. The
 time that the run needs to recover comes on top. Memory, disk and processes must then stay flat.
 
-The main results are in docs/benchmarks.md. Its single runs train for 0.5 s in a round. In the soaks
-of benchmarks/README.md, a round took 3.6 s with ``serverless`` and 3.1 s with Gossip, and the rest
-of the time went into the recoveries. The number of processes, and the sites' memory and disk,
-stayed flat. The table has the seconds that their events cost, and in brackets the rounds that a
-site missed:
-
-                                    serverless            Gossip
-    NATs forget their connections   4                     6
-    the only relay is away          121 to 136            119
-    the coordinator is cut off      341 to 346            325
-    the ServerApp is killed         38                    27 to 30
-    the SuperLink is killed         45                    29 to 52
-    the same without a database     51 to 72              66 to 69
-    the coordinator reboots         142 to 144            115
-    a site is cut off               12 to 19 (16)         28 (14)
-    a site reboots                  8 to 18 (16 to 17)    25 to 36 (12 to 16)
-    the sites split two and two     10 to 22 (33 to 36)   29 to 31 (31 to 32)
-
-A split that comes just as the leases are renewed costs more, since the renewal waits until Flower
-has the other sites offline. With ``--ports open``, Gossip trained 486 rounds while its coordinator
-was cut off for 300 s, and lost 2 s. A split cost it 33 s, and 57 s if the coordinator still reached
-both halves (``split-sites``).
+The results are in docs/benchmarks.md, for local updates of 0.5 s. A split that comes just as the
+leases are renewed costs more, since the renewal waits until Flower has the other sites offline.
 
 The exit code is 1 if a run does not pass. A machine without power loses its processes, connections
 and temporary files, but not what it has written without fsync. Needs root, iproute2, nftables,

@@ -11,9 +11,10 @@ A site's memory is the anonymous memory of its processes, beyond that of an idle
 the files in shared memory, which count as the peer's. It is sampled every 20 ms. The SuperNode's
 own process, through which the initial and the mean model pass, is not part of it.
 
-The table in README.md is from one run of six rounds with 25 million parameters; 100 million need
-14 GB or more. The site that computes the mean needs the most. Each round that a slow reader has not
-fetched yet adds one model, and buffers of a fixed size count for more with a smaller model.
+The table in README.md is from one run of six rounds with 25 million parameters. The default also
+runs 100 million, for which the machine needs about 16 GB (computed). The site that computes the
+mean needs the most. Each round that a slow reader has not fetched yet adds one model, and buffers
+of a fixed size count for more with a smaller model.
 
     python benchmarks/site_memory.py [--quick] [--parameters 25000000,100000000] [--topologies ...]
     python benchmarks/site_memory.py --parameters 20000000 --topologies complete --sites 4,8,17

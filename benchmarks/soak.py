@@ -11,8 +11,6 @@ equal that of the dense reference with the same models missing.
 At the same time, the machines take part in other runs, one after another, as a ring with a seventh
 member. This member is hostile: it answers each request in one of the ways of ``hostile.py``.
 
-With the defaults, a peer had 99 MB after half a minute, and 100 MB in the end.
-
     python benchmarks/soak.py [--rounds N] [--every M] [--seed S]
 """
 
