@@ -61,7 +61,7 @@ class Schedule(Hashable, Protocol):
         """Number of slots: n for ``AllActive``, k for ``Teleport``."""
 
     def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
-        """Return slot -> node for round ``round`` (from 1); -1 marks a slot without a node.
+        """Return the node that trains each slot in ``round`` (from 1), or -1 for none.
 
         ``live`` lists the nodes that can be active, sorted; None means all nodes.
         """
@@ -121,7 +121,7 @@ class Teleport:
         return self.num_active
 
     def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
-        """Return slot -> node (Algorithm 1, line 3); -1 marks a slot without a node."""
+        """Return the node that trains each slot (Algorithm 1, line 3), or -1 for none."""
         _check_round(round)
         population = self.num_nodes if live is None else len(live)
         count = min(self.num_active, population)
@@ -178,7 +178,7 @@ class Batches:
         return _split(first, first // size, self.seed) + later
 
     def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
-        """Return slot -> node; -1 marks a slot without a node."""
+        """Return the node that trains each slot, or -1 for none."""
         _check_round(round)
         nodes: tuple[int, ...] = ()
         if able := self._able(round, live):
@@ -238,7 +238,7 @@ class Chosen:
         return bisect_right(self.turns, round, key=itemgetter(0))
 
     def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
-        """Return slot -> node; -1 marks a slot without a node. Only live nodes are chosen."""
+        """Return the node that trains each slot, or -1 for none. Only live nodes are chosen."""
         _check_round(round)
         place = self.place(round)
         nodes = self.turns[place - 1][1] if place else ()
@@ -281,7 +281,7 @@ class Listed:
         return self.turns.num_slots
 
     def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
-        """Return slot -> node; -1 marks a slot without a node."""
+        """Return the node that trains each slot, or -1 for none."""
         return self.turns.active(round)
 
 

@@ -24,7 +24,7 @@ simulation.
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """The state of a slot between two local trainings. It moves with the slot from node to node.
+    """The state of a slot between two local updates. It moves with the slot from node to node.
 
     Parameters
     ----------
@@ -33,14 +33,14 @@ class State:
     mixed : mapping of str to Vector
         Averaged with W as well, such as the tracker of gradient tracking.
     own : mapping of str to Vector
-        Handed to the slot's next holder without mixing, such as a momentum.
+        Handed to the slot's next node without mixing, such as a momentum.
     mass : float, or a column with one for each slot (default: 1.0)
-        The slot's weight in the sum that mixing preserves. The runtime sets it before a training;
+        The slot's weight in the sum that mixing preserves. It is set before each local update;
         it is 1 unless :meth:`Algorithm.reweighted` or :meth:`Algorithm.by_speed` says otherwise.
     local : mapping of str to Vector
         Stays at the node, and is never sent. In its first turn, these are those of ``init``.
     gap : int (default: 1)
-        The rounds since the node has kept ``local``. The runtime sets it before a training.
+        The rounds since the node has kept ``local``. It is set before each local update.
     """
 
     model: Vector
@@ -88,13 +88,13 @@ class Algorithm(ABC):
         Whether models must be mixed as planned, which rules out ``robust`` and ``max_staleness``.
         Both ``mixed`` arrays and ``needs_same_node`` imply this.
     overlaps : bool
-        Whether a training starts from the slot's own state alone, so that the other models can
+        Whether a local update starts from the slot's own state alone, so that the other models can
         arrive meanwhile. Only :class:`.Overlap` sets it.
     steps_after_mixing : bool
         Whether all slots take the same step after an exact average, as a server would. Only
         :class:`.ServerOptimizer` sets it.
     spares_frozen : bool
-        Whether arrays that a training has left as they were are published so, whatever
+        Whether arrays that a local update has left as they were are published so, whatever
         :meth:`after_training` makes of them. Corrections that must sum to zero rule this out.
     """
 
@@ -150,14 +150,14 @@ class Algorithm(ABC):
         return
 
     def reweighted(self, topology: Topology) -> Topology:
-        """Return the same graph with the weights to use while all slots have a holder.
+        """Return the same graph with the weights to use while all slots have a node.
 
         Unlike the result of :meth:`fit`, it is not sent to the clients: each computes it.
         """
         return topology
 
     def by_speed(self, topology: Topology, round: int, speeds: Sequence[float | None]) -> Topology:
-        """Return the topology for one round, given the models per second that each holder uploads.
+        """Return the topology for one round, given the models per second that each node uploads.
 
         A speed is None until it was measured; at least one is known. Each node computes this, so it
         must be a pure function. Another topology than the given one needs a spec of its own.

@@ -82,8 +82,7 @@ class Codec(OldCodec):
         if self.text in FOR_MODELS and FOR_MODELS[self.text].has_error_floor:
             raise PlanError(
                 f"codec is {self.text!r}: {FOR_MODELS[self.text].description} in every "
-                "exchange, so that training ends at an error floor (mean squared error on "
-                "quadratics: about 1e-4 of the optimum's squared norm; benchmarks/README.md). "
+                "exchange, so that training ends at an error floor (see benchmarks/README.md). "
                 "Write "
                 f"codec={FEEDBACK + self.text!r} for Gossip over a fixed topology, which has no "
                 f"error floor, or accept it with codec={self.text + ACCEPTED!r}."

@@ -56,7 +56,7 @@ class InProcessGrid(Grid):
     max_workers : int (default: 1)
         Number of clients that run at the same time, in threads. More than one helps only if the
         train function spends most of its time outside Python, as large torch models do, and if
-        there are idle cores: with updates of 5 ms, two workers were no faster than one. If there
+        there are idle cores. Local updates of a few milliseconds gain nothing from it. If there
         are fewer workers than active nodes, a message must carry a single round; the strategies
         take care of that. Use a current patch release of Python: with 3.11.7, for example, reading
         arrays in several threads occasionally raises a ``SystemError`` (python/cpython#106905).

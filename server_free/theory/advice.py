@@ -127,7 +127,7 @@ def recommend(
         graphs, ``{workers: loss}``, and those of topologies over all n nodes, ``{spec: loss}``.
     heterogeneity : float (default: 1.0)
         How much the nodes' data differ, as zeta^2 / sigma^2: the variance of the gradients between
-        nodes, divided by that of the gradient noise within a node. 0 means that data are alike.
+        nodes, divided by that of the gradient noise within a node. 0 means that data are IID.
     max_degree : int, optional
         Maximum number of neighbours in a round, 0 or more. :class:`Recommendation` describes the
         ranking without limits.

@@ -151,7 +151,7 @@ class Candidate:
     effective_neighbors : float
         n_W(gamma) of the average node.
     learning_rate_multiplier : float
-        The best learning rate, divided by that of training alone, if the nodes' data are alike.
+        The best learning rate, divided by that of training alone, if the nodes' data are IID.
     rounds : int or None
         Predicted number of rounds; None if the target is never reached.
     learning_rate : float or None

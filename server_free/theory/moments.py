@@ -39,7 +39,7 @@ class Moments:
     errors : (T + 1,) float64
         ``(1/k) sum_s E |x_s - x*|^2`` over the slots, where x* is the mean of all optima.
     mean_errors : (T + 1,) float64
-        ``E |mean x - x*|^2`` of the mean model. It does not depend on W.
+        ``E |mean x - x*|^2`` of the global model. It does not depend on W.
     """
 
     errors: Vector

@@ -144,7 +144,7 @@ def from_neighbors(spec: str, neighbors: Sequence[Collection[int]]) -> Topology:
 
 
 def balanced(spec: str, rows: list[Weights]) -> Topology:
-    """Return the topology of a strongly connected directed graph, in which all nodes count alike.
+    """Return the topology of a strongly connected directed graph, with equal weight for all nodes.
 
     The rows and columns of the given weights are divided by their sums in turn until W is doubly
     stochastic (R. Sinkhorn, P. Knopp, "Concerning nonnegative matrices and doubly stochastic

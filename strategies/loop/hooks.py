@@ -49,7 +49,7 @@ from .training_run import TrainingRun
 
 _ONE_ROUND = (
     "%s overrides configure_train, so in each round all nodes wait for the ServerApp. "
-    "That takes a round trip to their peers, or about 6 s if it cannot call them. To avoid it, "
+    "That takes a round trip to their peers, or seconds if it cannot call them. To avoid it, "
     'compute the values in the train function from config["server-round"], and log with on_round.'
 )
 _OLD_ARRAYS = (

@@ -187,7 +187,7 @@ class AllReduce:
             # As "known", since this node has not asked, and must not confirm another one's report.
             told = Missing(id, "known", "a node that adds up its parts has not received them")
             if slot in failed:
-                told = Missing(id, FAILED, not_trained(node, "so its readers say"))
+                told = Missing(id, FAILED, not_trained(node, "according to other nodes"))
             found.append((Source(slot, node, 0.0), walk.sums.not_arrived.get(slot, told)))
         return found
 

@@ -30,9 +30,9 @@ OUTCOMES = ("served", "gone", "dropped", "refused", "challenged", "later", "left
 - ``gone``: the client of the model's node has ended or failed
 - ``dropped``: the model is no longer stored
 - ``refused``: the request was invalid, not allowed or beyond a limit
-- ``challenged``: the reader was asked for a new token
-- ``later``: the reader was told to ask again, as the model is not here yet or too large for now
-- ``left``: the reader disconnected before it had the answer
+- ``challenged``: the receiver was asked for a new token
+- ``later``: the receiver was told to ask again, as the model is not here yet or too large for now
+- ``left``: the receiver disconnected before it had the answer
 - ``relayed``: the answer of another peer was forwarded
 """
 

@@ -66,7 +66,7 @@ class Step(OldStep):
         Time at which the last slot of this round finished or was given up.
     arrivals : mapping of (receiving slot, sending slot) to float
         Times at which the models of round t - 1 arrived. Empty in round 1. If a group averages in
-        parts, it is the time of the reader's parts of that model, or else that of the average.
+        parts, it is the time of the receiver's parts of that model, or else that of the average.
     missing : mapping of (receiving slot, t - 1, sending slot) to str
         The models that slots had to mix without, and the reason: "lost" (the transfer failed),
         "sender offline", "receiver offline" or "untrained" (nobody trained the sending slot in
@@ -168,7 +168,7 @@ class Timeline:
     model_bytes : int
         Size of one model as it is sent, 0 or more.
     slot_bytes : int (default: 0)
-        Size of what only the next holder of a slot fetches, beside its model.
+        Size of what only the next node of a slot fetches, beside its model.
     whole_bytes : int (default: 0)
         Size of a model without compression, if nodes average in parts where they can. By default
         they send each other whole models, and so they do with ``max_staleness``.
@@ -178,12 +178,12 @@ class Timeline:
         Seconds that others wait for a node that is offline, or for a failed transfer. There is no
         limit for a node that is online but slow.
     replan_every : int, optional
-        Rounds in a segment. Before each segment, the server learns which nodes are online and
-        leaves the others out. This is a barrier: the segment, and the exchange before it, begins
-        only when all slots have finished the previous one. By default there are no barriers.
+        Rounds that are planned at once. Before each such series, the server learns which nodes are
+        online and leaves the others out. This is a barrier: the series, and the exchange before it,
+        begins only when all slots have finished the previous one. By default there are no barriers.
         Offline nodes then stay in the plan, and their models are missing.
     segment_s : float (default: 0.0)
-        Seconds that the server's messages take before each segment.
+        Seconds that the server's messages take before each series of rounds.
     max_staleness : int (default: 0)
         By how many rounds a model may be older than the one that a node needs; only if all nodes
         are active. A slow node skips rounds, for which its slot is ``VACANT``.
@@ -191,7 +191,7 @@ class Timeline:
     Notes
     -----
     As on real links, a faster node can delay others, because its transfers then compete with
-    theirs. A single node (n = 1) is never given up. If all nodes of a segment are offline at once,
+    theirs. A single node (n = 1) is never given up. If all nodes in the plan are offline at once,
     each round takes ``timeout_s``. Only rounds in progress are kept in memory, so apart from live
     lists it does not grow with the number of nodes.
 

@@ -146,7 +146,7 @@ def run_record(
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SimulationResult:
-    """The history and the models of a training.
+    """The history and the models of a run.
 
     Attributes
     ----------

@@ -54,11 +54,15 @@ class NetworkFlags:
     ] = None
     example_seconds: Annotated[
         float | None,
-        _option("SECONDS", "Instead: training time for each example that a node reports.", _TIMES),
+        _option("SECONDS", "Training time for each example, in place of --train-seconds.", _TIMES),
     ] = None
     slowdown: Annotated[
         float | None,
-        _option("F", "Instead: measure the training, and take F times as long.", _TIMES),
+        _option(
+            "F",
+            "Devices train F times as slowly as this machine; in place of --train-seconds.",
+            _TIMES,
+        ),
     ] = None
     message_seconds: Annotated[
         float | None,
