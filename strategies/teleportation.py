@@ -197,6 +197,11 @@ class Teleportation(Decentralized):
         """
         for name in sorted({"algorithm", "topology"}.intersection(options)):
             raise PlanError(f"for_devices has its own {name}: leave that option out.")
+        if str(num_active) == "sampled":  # convert writes that
+            raise PlanError(
+                "num_active is 'sampled', but for_devices takes only a number. Leave it out to "
+                "follow your strategy's sampling."
+            )
         check_int("num_active", num_active, least=1)
         rules = ForDevices(options.pop("momentum", ForDevices.beta))
         given: Options = {"peer_timeout": PEER_TIMEOUT_S, **options, "algorithm": rules}

@@ -168,6 +168,8 @@ class SegmentStrategy(Strategy):
         options = self.settings.plain()
         if self._noise:  # all sites then have the same weight, whatever the option says
             del options["weighting"]
+        if self._drops_by_default:
+            del options["unreturned"]
         changed = [f"; {k}={v!r}" for k, v in options.items() if v != defaults[k]]
         log(INFO, "%s: %s%s", type(self).__name__, self.describe(), "".join(changed))
 

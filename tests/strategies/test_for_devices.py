@@ -99,6 +99,11 @@ def test_what_would_break_the_rules_is_refused(make):
         make()
 
 
+def test_the_error_for_a_converted_line_says_what_to_leave_out():
+    with pytest.raises(PlanError, match=r"'sampled', but for_devices .* Leave it out"):
+        Teleportation.for_devices(num_active="sampled")
+
+
 @pytest.mark.slow
 def test_only_the_first_nodes_get_the_initial_model():
     network = Network.home(server_bytes_per_s=1e6)

@@ -144,9 +144,9 @@ def run_app(
         status, code = _outcome(supervisor, say, outlives=local is None)
         if status == "failed" and local is None:
             _say(
-                "Its checkpoints, if it has any, stay until it is continued, or until you "
-                f"delete gossip/trainings/{record.content.training} in the ServerApp's Flower "
-                "home."
+                "If the cause is gone, the same command tries again. The run's checkpoints, if it "
+                "has any, stay until then, or until you delete "
+                f"gossip/trainings/{record.content.training} in the ServerApp's Flower home."
             )
     if as_json:
         print(json.dumps({"success": code == 0, "run-id": supervisor.run_id, "status": status}))
