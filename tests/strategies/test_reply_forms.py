@@ -199,6 +199,12 @@ def test_gossip_hands_out_all_arrays_and_says_so_once(caplog):
     assert len(warnings_of(caplog)) == 1
 
 
+@pytest.mark.parametrize("options", [{}, {"unreturned": "drop"}])
+def test_the_log_lists_unreturned_only_if_it_was_given(options, caplog):
+    final(Gossip(strategy=FedAvg(**QUIET), **options), reordered, LAYERS, rounds=1)
+    assert ("; unreturned='drop'" in caplog.text) == bool(options)
+
+
 def test_an_algorithm_refuses_arrays_whose_place_is_a_guess():
     with pytest.raises(NoNodesLeft, match="do not tell which of the 3 initial ones"):
         final(serverless(FedAvg(**QUIET), momentum=0.5), short_list, LAYERS)
