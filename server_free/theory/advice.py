@@ -275,6 +275,8 @@ def _why_best(ranked: Sequence[Candidate], heterogeneity: float, usual_degree: i
         if excess
         else ("the fewest" if best.seconds is None else "the shortest time")
     )
+    if any(one.cost < least for one in ranked):  # a denser graph, which the ranking puts last
+        text += f" (among graphs with up to {most} neighbours)"
     gossips = best.strategy == "Gossip"
     rival = next((one for one in ranked if one.strategy != best.strategy), None)
     if rival is not None and rival.rounds is not None:

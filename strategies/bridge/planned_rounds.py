@@ -387,7 +387,11 @@ def policy_for(strategy: ProjectStrategy, plan: Plan, arguments: StartArguments)
     policy = _mean_policy(strategy, plan, arguments)
     if traits.steers_training or isinstance(plan.schedule, Chosen) or not plan.is_known_ahead:
         if settings.max_staleness:
-            text = "max_staleness gains nothing, since %s has a say in each round."
+            text = (
+                "max_staleness gains nothing, since code of your %s runs in each round: a function "
+                "for the train config or metrics, or a subclass. Remove that code, or use "
+                "serverless(strategy, wait_for=0.8) instead."
+            )
             log(WARNING, text, traits.name)
         # That code may also begin to evaluate in a later round.
         every = strategy._evaluate_every(plan.num_rounds)

@@ -19,15 +19,19 @@ _SHORT_ROUNDS = 2
 
 _GAINS_LITTLE = (
     "max_staleness gains little: all nodes have waited for the slowest one %d times in %d rounds. "
-    "They do so after each series of rounds that the ServerApp plans. To make these longer, set "
-    "rounds_per_message, for example to %d, and raise evaluate_every if your server code evaluates."
+    "They do so after each series of rounds that the ServerApp plans. %s"
+)
+_PLAN_MORE = "To make these longer, set rounds_per_message, for example to {}."
+_PAUSE_LESS = (
+    "A series ends wherever your server code runs, so raise evaluate_every or remove callbacks."
 )
 
 
 class StalenessWatch:
     """Follows the segments of a deployment, or those that a simulated network imitates."""
 
-    def __init__(self, max_staleness: int = 0) -> None:
+    def __init__(self, max_staleness: int = 0, rounds_per_message: int | None = None) -> None:
+        self._is_long_enough = (rounds_per_message or 0) > _SHORT_ROUNDS
         self._max_staleness = max_staleness
         self._firsts: deque[int] = deque(maxlen=_SEGMENTS + 1)
         self._has_warned = False
@@ -40,4 +44,6 @@ class StalenessWatch:
         rounds = first - self._firsts[0]
         if len(self._firsts) > _SEGMENTS and rounds <= _SEGMENTS * _SHORT_ROUNDS:
             self._has_warned = True
-            log(WARNING, _GAINS_LITTLE, _SEGMENTS, rounds, max(10, 2 * self._max_staleness))
+            plan_more = _PLAN_MORE.format(max(10, 2 * self._max_staleness))
+            advice = _PAUSE_LESS if self._is_long_enough else plan_more
+            log(WARNING, _GAINS_LITTLE, _SEGMENTS, rounds, advice)

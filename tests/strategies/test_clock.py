@@ -271,6 +271,15 @@ def test_staleness_saves_time_or_warns(update_s, options, is_faster, num_warning
     assert caplog.text.count("set rounds_per_message, for example to 20") == num_warnings
 
 
+def test_staleness_names_the_server_code_for_which_all_nodes_wait(caplog):
+    own = FedAvg(train_metrics_aggr_fn=lambda *_: MetricRecord())
+    strategy = Gossip("ring", strategy=own, max_staleness=10, rounds_per_message=20)
+    run(strategy, Network(compute_s=[1, 1, 5], server_bytes_per_s=1e9), 3, 6)
+    assert "your FedAvg runs in each round: a function for the train" in caplog.text
+    assert "remove callbacks" in caplog.text
+    assert "set rounds_per_message" not in caplog.text
+
+
 @pytest.mark.parametrize(
     ("make", "network"),
     [

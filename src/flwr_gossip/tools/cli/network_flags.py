@@ -118,7 +118,7 @@ class NetworkFlags:
         factor, per = self._training()
         unit = "times as long as measured" if per == "measured" else f"s per {per}"
         if self.network not in PRESETS:
-            unit += " x compute_s"
+            unit += ", multiplied by the file's compute_s"
         if self.availability:
             online = f"online as in {self.availability}"
         elif self.network in PRESETS and self._devices().availability:
