@@ -6,20 +6,8 @@ on the simulated clock. Nothing is fitted to the times that are compared: the si
 rates of the links, the time of the sleep, and the cost of a Flower message. That cost is measured
 between the strategies, as a round of FedAvg with one parameter and no training. Needs root.
 
-The errors in benchmarks/README.md are from these single runs with four nodes. The first is
-``--strategies FedAvg --parameters 1000000 --rate 6 --server-rate 8 --rounds 6``.
-
-                         model    rounds        node, server Mbit/s   message   real    error
-    FedAvg               4 MB     6 of 3 s      6, 8                   9.1 s    235 s    +7 %
-    FedAvg               6 MB     7 of 3 s      16, 12                10.6 s    318 s    -7 %
-    FedAvg               4 MB     10 of 2 s     10, 20                 9.9 s    187 s   +20 %
-    FedAvg               4 MB     7 of 4 s      6, 16                 15.7 s    205 s   +18 %
-    Gossip("complete")   6 MB     7 of 3 s      16, 12                 7.4 s    107 s    -9 %
-    Gossip("complete")   100 kB   60 of 0.2 s   1, 12                  6.9 s    134 s   -10 %
-
-FedAvg's rows have links with a burst of 256 kB. With that burst, the clock is 23 % too slow in the
-last row. An empty round probably overstates a message: Flower looks for replies only every 3 s, and
-all nodes start their processes at once.
+The results are in benchmarks/README.md. An empty round probably overstates a message: Flower looks
+for replies only every 3 s, and all nodes start their processes at once.
 
     sudo python benchmarks/edge_clock.py [--nodes 8] [--parameters 5000000] [--codec bf16]
 """

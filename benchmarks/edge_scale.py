@@ -11,15 +11,15 @@ imports and a run with a few devices. The speed of shared cores drifts, so the s
 repeated for as long as the large ones take, and their mean counts.
 
 It fails if the clock adds over 20 %, or if ten times the devices cost over twelve times as much.
-The results of ``--nodes 500``, with the growth of time and memory in the last column:
+With ``--nodes 500``, Teleportation's memory misses that aim, though it grows from very little:
 
-                    devices   CPU s   the clock adds   MB with the clock   growth
-    FedAvg              500     6.7              3 %                  27
-                      5,000      72              2 %                 301   10.6, 11.0 times
-    Gossip              500    11.8              1 %                  67
-                      5,000     125             -1 %                 597   10.4, 8.9 times
-    Teleportation       500     1.4             -6 %                  13
-                      5,000    10.9              1 %                  85   8.3, 6.5 times
+                    devices   CPU s   MB with the clock   growth of time and memory
+    FedAvg              500     5.0                  27
+                      5,000      48                 300   9.9, 11.1 times
+    Gossip              500     7.9                  61
+                      5,000      82                 592   10.1, 9.7 times
+    Teleportation       500     1.1                   6
+                      5,000     8.8                  78   7.6, 13.4 times
 
     python benchmarks/edge_scale.py [--nodes 1000] [--rounds 2] [--strategies gossip fedavg]
 """

@@ -13,20 +13,12 @@ stores models. FedAvg in this process shows the cost of Flower's messages and re
 train function. The models have 650 parameters in 2 tensors, or 50,826 in 6. A round of FedAvg uses
 only some of the nodes, which hardly changes the cost per update.
 
-These are the updates per second in one process, and in brackets their ratios "to same" and "to
-FedAvg", with ``--cases linear,mlp-torch --shards 1,2``:
-
-                                       FedAvg           Gossip    Teleportation
-    650 parameters            1,745 (12, 12)    523 (14, 3.5)    444 (11, 2.9)
-    50,826, with torch        294 (5.2, 5.2)   161 (5.3, 2.8)   171 (4.6, 3.0)
-
-With the small model, Flower's messages and records and the train function alone cost 0.6 ms of CPU
-time. Mixing and storing models costs another 1.5 ms in Gossip.
+The results are in benchmarks/README.md.
 
 A second table is about the ShardedGrid. "together" is the share of a round in which both halves of
 the nodes trained. The updates per second with 16 and 64 cores are computed: the ServerApp's process
 works alone, and the rest of the CPU time is divided by the number of shards. With the torch model,
-two shards of Gossip made 1.5 times as many updates as one process.
+two shards of Gossip made 1.7 times as many updates as one process.
 
 With --scaling, the only table has the CPU seconds of a round with all nodes in an InProcessGrid,
 for Flower's FedAvg and for serverless(FedAvg()). The time of a run of one round is subtracted.

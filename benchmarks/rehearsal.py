@@ -5,8 +5,7 @@ slow line, which sets the pace, and site 1 trains three times as long as the oth
 strategy, a rehearsal and the run take turns. The last column is the forecast divided by what was
 measured. At the end, a run with codec="bf16" shows how well its effect was forecast. Needs root.
 
-The times are in benchmarks/README.md. With Gossip, the forecast traffic was 1 % too low, and
-the time with codec="bf16" was right within 1 %.
+The results are in benchmarks/README.md.
 
     sudo python benchmarks/rehearsal.py [--quick] [--repeats N]
 """

@@ -12,11 +12,11 @@ Then the relay's memory is read while a reader takes only 1 MB/s of an endless s
 sites have a tunnel each. The kernel's buffers are not part of a process's memory, so the bytes that
 wait between the sender and the slow reader are counted too.
 
-Further results, for a model of 100 MB and five pairs: at 200 Mbit/s, a gigabyte takes 5.0 CPU
-seconds directly and 7.0 through the relay. On loopback, a direct fetch has 491 MB/s and takes 2.4
-CPU seconds for a gigabyte; a relayed one has 264 MB/s and takes 4.4. Without the 200 sites, the
-relay needs 72 MB. A slow reader adds nothing to that, but fills 90 MB of the kernel's buffers along
-the way, with a ``tcp_rmem`` of 32 MB.
+Further results, for a model of 100 MB and five pairs: at 200 Mbit/s, a gigabyte takes 5.7 CPU
+seconds directly and 7.5 through the relay. On loopback, a direct fetch has 764 MB/s and takes 2.5
+CPU seconds for a gigabyte; a relayed one has 221 MB/s and takes 4.2. Without the 200 sites, the
+relay needs 73 MB. A slow reader adds nothing to that, but fills 74 MB of the kernel's buffers along
+the way; that depends on ``tcp_rmem``.
 """
 
 from __future__ import annotations
