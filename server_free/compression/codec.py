@@ -83,9 +83,8 @@ class Codec(OldCodec):
             raise PlanError(
                 f"codec is {self.text!r}: {FOR_MODELS[self.text].description} in every "
                 "exchange, so that training ends at an error floor (see benchmarks/README.md). "
-                "Write "
-                f"codec={FEEDBACK + self.text!r} for Gossip over a fixed topology, which has no "
-                f"error floor, or accept it with codec={self.text + ACCEPTED!r}."
+                f"Write codec={FEEDBACK + self.text!r} for Gossip over a fixed topology, which has "
+                f"no error floor, or accept it with codec={self.text + ACCEPTED!r}."
             )
         if self.text not in CODECS:
             raise PlanError(f"codec is {self.text!r}, allowed are {', '.join(CODECS)}.")

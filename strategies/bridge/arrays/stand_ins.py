@@ -171,7 +171,7 @@ def _weights(
         rounds.add(reply[0])
         weights[reply[1]] = weights.get(reply[1], 0.0) + float(weight)
     if len(rounds) > 1:
-        max(rounds, key=lambda one: one.round).stop("averages replies of different rounds")
+        max(rounds, key=lambda one: one.round).stop("averages replies of different training steps")
     return (rounds.pop(), weights) if rounds else None
 
 

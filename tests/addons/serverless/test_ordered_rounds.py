@@ -315,7 +315,7 @@ def test_a_second_training_is_refused_if_rounds_are_counted_or_mixed(tmp_path):
         Project().start(serverless(TrainingTwice("after"), checkpoint=tmp_path))
     with pytest.raises(PlanError, match=r"train a second time in round 1\. With .*ring"):
         Project().start(serverless(TrainingTwice("after"), topology="ring"))
-    with pytest.raises(PlanError, match=r"replies of different rounds .*ordered_rounds.py"):
+    with pytest.raises(PlanError, match=r"replies of different training steps .*ordered_rounds.py"):
         Project().start(serverless(TrainingTwice("after", pools=True)))
 
 

@@ -59,8 +59,8 @@ def serverless(
       So does reshaping a reply's array, but not transposing or concatenating it.
     - Adding a reply in place to an array of your own that has a second name or a view. Write
       ``total[i] = total[i] + ...``, or start from ``np.zeros_like`` of a reply's array.
-    - A negative weight, replies of different rounds in one mean, pickling a reply, or a second
-      ``ArrayRecord`` in it.
+    - A negative weight, replies of different training steps in one mean, pickling a reply, or a
+      second ``ArrayRecord`` in it.
     - A second training within one of Flower's rounds, if the run has ``checkpoint``,
       ``evaluate_every``, ``should_stop`` or ``on_round``.
     - A loop outside the strategy's ``start``, before it sends a model.

@@ -7,9 +7,9 @@ planned by time: with local updates of minutes, they have only one or two rounds
 from __future__ import annotations
 
 from collections import deque
-from logging import WARNING
 
-from ...server_free.support.logs import log
+from ...server_free.support.logs import warn_once
+from ..settings import Settings
 
 _SEGMENTS = 3
 """The first segment of a run is always short, and the second one can be."""
@@ -30,20 +30,21 @@ _PAUSE_LESS = (
 class StalenessWatch:
     """Follows the segments of a deployment, or those that a simulated network imitates."""
 
-    def __init__(self, max_staleness: int = 0, rounds_per_message: int | None = None) -> None:
-        self._is_long_enough = (rounds_per_message or 0) > _SHORT_ROUNDS
-        self._max_staleness = max_staleness
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
         self._firsts: deque[int] = deque(maxlen=_SEGMENTS + 1)
-        self._has_warned = False
+        self._warned: set[str] = set()
 
     def begin_segment(self, first: int) -> None:
         """Note the first round of a segment, and warn once if those before it were short."""
-        if not self._max_staleness or self._has_warned or first in self._firsts:
+        if not self._settings.max_staleness or first in self._firsts:
             return
         self._firsts.append(first)
         rounds = first - self._firsts[0]
         if len(self._firsts) > _SEGMENTS and rounds <= _SEGMENTS * _SHORT_ROUNDS:
-            self._has_warned = True
-            plan_more = _PLAN_MORE.format(max(10, 2 * self._max_staleness))
-            advice = _PAUSE_LESS if self._is_long_enough else plan_more
-            log(WARNING, _GAINS_LITTLE, _SEGMENTS, rounds, advice)
+            warn_once(self._warned, "short", _GAINS_LITTLE, _SEGMENTS, rounds, self._advice())
+
+    def _advice(self) -> str:
+        if (self._settings.rounds_per_message or 0) > _SHORT_ROUNDS:
+            return _PAUSE_LESS
+        return _PLAN_MORE.format(max(10, 2 * self._settings.max_staleness))
