@@ -10,7 +10,7 @@ from ..server_free.arrays.trees import MOST_IN_CELL
 from ..server_free.flower_internals import from_record
 from ..server_free.peers.client.connect import PeerClient, connect
 from ..server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, ModelId
-from ..server_free.reports import Report, TrafficFacts
+from ..server_free.reports import Measured, Report, TrafficFacts
 from ..server_free.requests import InitialRequest
 from .session import context_of, own_peer
 
@@ -22,7 +22,8 @@ def take_parts(request: InitialRequest, content: RecordDict, ctxt: Context) -> R
         traffic = TrafficFacts(
             bytes_fetched=link.traffic.bytes_fetched, relayed=dict(link.traffic.relayed)
         )
-    return Report(failure=failure, traffic=traffic)
+        measured = Measured(rates=dict(link.traffic.rates))
+    return Report(failure=failure, traffic=traffic, measured=measured)
 
 
 def _take(request: InitialRequest, content: RecordDict, link: PeerClient) -> str:

@@ -161,8 +161,7 @@ def _mix_last_round(
         if mix.sketch:
             sketches[last] = session.sketch(model)
         if is_common and mix.slot in mix.average:  # so it is the mean of all
-            if mix.offer:
-                exchange.mean.offer_as_mean(mix.slot, last, model, notes.examples)
+            model = exchange.mean.serve(mix, last, model, notes)
             return LastMixing(sketches, [mix.slot], findings, exchange.traffic), dict(model)
         if mix.collect:
             collected = dict(model)

@@ -366,7 +366,8 @@ OWN_MODEL, OTHER_MODELS = "the slot's own model", "the other models"
 def replaced_by(has_own: bool, is_exact: bool) -> Replacement:
     """Return the replacement if other models of the row have arrived.
 
-    An average by examples that ``is_exact`` gives the own model no more weight than the others.
+    An average that ``is_exact`` gives the own model no more weight than the others. That holds for
+    a global average, and for a group that averages by examples.
     """
     return Replacement(OWN_MODEL if has_own and not is_exact else OTHER_MODELS)
 
@@ -390,9 +391,9 @@ class Replacement(NamedTuple):
         return Replacement(f"the untrained model of slot {slot}", untrained_slot=slot)
 
     @staticmethod
-    def for_all_nodes(is_weighted: bool) -> Replacement:
+    def for_all_nodes(is_exact: bool) -> Replacement:
         """Return the replacement in an exact average, if one entry stands for all readers."""
-        return Replacement(replaced_by(has_own=True, is_exact=is_weighted).used + FOR_ALL_NODES)
+        return Replacement(replaced_by(has_own=True, is_exact=is_exact).used + FOR_ALL_NODES)
 
 
 NO_ANSWER = frozenset({"unreachable", "silent"})

@@ -106,6 +106,8 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     stored_rounds : tuple of int
         The rounds whose offered models the next training starts from, instead of mixing again.
         These can be the last round of this order, and the one before its first.
+    unstored : frozenset of int
+        The slots whose offered models the first round must not start from.
     """
 
     training: str
@@ -122,6 +124,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     ordered: ModelOrder | None = None
     evaluators: tuple[int, ...] = ()
     stored_rounds: tuple[int, ...] = ()
+    unstored: frozenset[int] = frozenset()
 
     @cached_property
     def plan(self) -> Plan:

@@ -26,7 +26,14 @@ def new_mixture(
     """Return an empty mixture with the run's weighting; ``is_exact`` if a group averages so."""
     if options.weighted_by:
         return WeightedMixture(own, is_exact, options.roles, in_parts, by_number)
-    return Mixture(own, roles=options.roles, in_parts=in_parts, by_number=by_number)
+    # Only global averages are computed by number, and they are the same for all slots.
+    return Mixture(
+        own,
+        own_gets_rest=not by_number,
+        roles=options.roles,
+        in_parts=in_parts,
+        by_number=by_number,
+    )
 
 
 def mean_examples(terms: Iterable[tuple[Notes, int]]) -> float | None:

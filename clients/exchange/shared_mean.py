@@ -126,13 +126,13 @@ class SharedMean:
             failed = [(Source(one, active[one], 0.0), mean.missing[one]) for one in slots]
             return self.fallback.replacement(summed, round, slot, failed, heard)
         mixture = Mixture(summed, own_gets_rest=False, roles=self.options.roles)
-        rest = 0.0
+        rest, is_exact = 0.0, is_weighted or self.plan._averages(round)
         if own is not None:
-            if not is_weighted:  # the own slot gets the weight of the missing models
+            if not is_exact:  # the own slot gets the weight of the missing models
                 rest = len(mean.missing) / size
             mixture.add(summed, own.model, rest)
         mixture.add(VACANT, model, 1.0 - rest)
-        used = Replacement.for_all_nodes(is_weighted)
+        used = Replacement.for_all_nodes(is_exact)
         return Mixed(
             self.whole.completed(mixture.finish(), summed, round, own),
             next_round=round + 1,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import inf, log2
 from statistics import median_high, median_low
@@ -24,6 +24,10 @@ _USUAL = 2.0
 """A line within this factor of the median counts as a usual one, since measurements are rough."""
 
 _MOST_DOUBLINGS = 4
+
+_NEWEST = 0.25
+"""The weight of the newest rate. A slow line can look fast in an average in which it owns no part,
+since few transfers share it. It must not get parts again for that alone."""
 
 _FAST = 50e6
 """Bytes per second from which lines count alike, since the processors are the limit then."""
@@ -78,6 +82,20 @@ def of_lines(rates: Mapping[int, Mapping[int, float]]) -> dict[int, float]:
         node: at_once * min(uploads.get(node, usual), downloads.get(node, usual))
         for node in sorted(uploads.keys() | downloads.keys())
     }
+
+
+def updated(
+    known: Mapping[int, float], rates: Mapping[int, Mapping[int, float]]
+) -> dict[int, float]:
+    """Return node -> the bytes per second of its line, after one more exchange with ``rates``."""
+    found = {node: min(rate, _FAST) for node, rate in of_lines(rates).items()}
+    blended = {n: known[n] * (found[n] / known[n]) ** _NEWEST for n in found if known.get(n)}
+    return {**known, **found, **blended}
+
+
+def fastest_first(nodes: Iterable[int], speeds: Mapping[int, float]) -> list[int]:
+    """Return the nodes by the result of :func:`unusual`; equal ones keep their order."""
+    return sorted(nodes, key=lambda node: -speeds.get(node, 1.0))
 
 
 def unusual(rates: Mapping[int, float]) -> dict[int, float]:

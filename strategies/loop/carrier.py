@@ -140,7 +140,9 @@ class MessageCarrier:
         if order.sharing:
             run = replace(run, options=replace(run.options, sharing=order.sharing))
         if order.from_stored:
-            run = replace(run, stored_rounds=(order.first - 1, *run.stored_rounds))
+            run = replace(
+                run, stored_rounds=(order.first - 1, *run.stored_rounds), unstored=order.unstored
+            )
         segment = order.segment_in(spec.run_no) or secrets.token_hex(4)
         final_key = b""
         if order.signs_final_model:

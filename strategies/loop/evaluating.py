@@ -20,7 +20,7 @@ from ..planning.mean_model import is_reusable, is_shared
 from ..values.order import EvaluationOrder, EvaluationTask, UserRecords
 from ..values.outcome import MetricChange, NodeChange
 from .contract import SegmentStrategy
-from .fetching import all_have_mean, mix_again
+from .fetching import mix_again, slots_with_mean
 from .training_run import TrainingRun
 
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
@@ -39,21 +39,21 @@ class Evaluated:
     metrics: dict[int, Metrics]
 
 
-def _provide_mean(run: TrainingRun) -> bool:
+def _provide_mean(run: TrainingRun) -> list[int]:
     """Have the mean of the last round computed for its evaluation, unless that was done.
 
-    Returns True if the evaluators must get it from its holder, since the slots have other models.
+    Returns the slots that have it; none if the evaluators must get it from its holder.
     """
     state = run.state
     if state.plan._is_complete_in(state.last) and state.last not in run.collected.sketches:
         mix_again(run, with_mean=bool(run.runtime.network))
-    if all_have_mean(run):
-        return False
+    if having := slots_with_mean(run):
+        return having
     if run.collected.holder is None:
         mix_again(run, with_mean=True)
     if run.collected.holder is None:
         log(WARNING, _WITHOUT_MEAN, state.last, "all nodes")
-    return True
+    return []
 
 
 def evaluation_order(
@@ -69,9 +69,12 @@ def evaluation_order(
     from_holder = state.is_over and is_shared(spec, plan)
     slots = dict(evaluators)
     if evaluators and round and not state.is_over and (of_mean or plan._averages(round)):
-        from_holder = _provide_mean(run)
-        if not from_holder and is_reusable(spec, plan, round):
+        having = _provide_mean(run)
+        from_holder = not having
+        if having and is_reusable(spec, plan, round):
             slots |= stored_slots(plan, round)
+        lacking = set(slots.values()).difference(having) if having else ()
+        slots |= {node: having[s % len(having)] for node, s in slots.items() if s in lacking}
     tasks = {node: EvaluationTask(slot=slots[node]) for node in evaluators}
     save_as = run.carrier.strategy if state.is_over and spec.has_final_model else ""
     for node in run.planner.saving(spec) if save_as else ():

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from ...server_free.arrays.parts import cutting_in, group
 from ...server_free.plans import holders
 from ..planning import mean_model
-from ..planning.mean_model import held_slots
-from ..values.order import Task
+from ..planning.mean_model import held_slots, stored_averages
+from ..values.order import SegmentOrder, Task
 from ..values.outcome import ModelChange
 from .training_run import TrainingRun
 
@@ -32,36 +34,67 @@ def mix_again(run: TrainingRun, with_mean: bool) -> None:
         for node in sorted(run.roster.removed.intersection(plan.active(last))):
             run.roster.mark_absent(node, "it was removed, so it has no part in the global model")
         run.request(run.planner.mixing_tasks(spec, run.state, last, with_mean))
-    if with_mean and not run.collected.models and (slots := held_slots(plan, last)):
-        collect_mean(run, slots)
+    outvoted = _outvoted_holder(run)
+    is_wanted = outvoted is not None or not run.collected.models
+    if with_mean and is_wanted and (slots := held_slots(plan, last)):
+        collect_mean(run, slots, without=outvoted)
     run.apply(ModelChange(served=run.mean_model()))
 
 
-def all_have_mean(run: TrainingRun) -> bool:
-    """Return whether each holder of the last round has averaged all its models, and is still there.
-
-    A simulated network tells only later which models it has withheld.
-    """
+def slots_with_mean(run: TrainingRun) -> list[int]:
+    """Return the slots whose average of the last round is the global model, and is still there."""
     plan, last = run.state.plan, run.state.last
-    if not plan._is_complete_in(last) or run.runtime.network or run.state.lacks_models(last):
-        return False
-    staying = run.roster.live - run.planner.arrivals.leaving()
-    return holders(plan, last).keys() <= staying.intersection(run.collected.sketches.get(last, ()))
+    if not plan._is_complete_in(last) or run.runtime.network:  # it reports missing models later
+        return []
+    if run.state.lacks_models(last) and not mean_model.is_reusable(run.spec, plan, last):
+        return []
+    active = plan.active(last)
+    agreeing = stored_averages(run.spec, plan, last).agreeing(_missing(run))
+    return [slot for slot in agreeing if active[slot] in run.roster.live]
 
 
-def can_start_from_stored(run: TrainingRun) -> bool:
-    """Return whether the next round can start from the average that the holders have stored.
+def with_stored_start(run: TrainingRun, order: SegmentOrder) -> SegmentOrder:
+    """Return the order that starts from the averages that the holders have stored, if it can.
 
     The ServerApp decides this for all, since nodes that average in parts wait for each other.
     """
     plan, last = run.state.plan, run.state.last
     if not (last and run.runtime.deployed and mean_model.is_reusable(run.spec, plan, last)):
-        return False
-    following = holders(plan, last + 1)
-    # A node whose trainings fail learns from the others' models whether it may pause.
-    if not run.state.failing.keys().isdisjoint(following):
-        return False
-    return set(following.values()).issubset(run.collected.offered) and all_have_mean(run)
+        return order
+    offering = run.roster.live & {plan.active(last)[slot] for slot in run.collected.offered}
+    unstored = stored_averages(run.spec, plan, last).unstored(_missing(run), offering)
+    return order if unstored is None else replace(order, from_stored=True, unstored=unstored)
+
+
+def _missing(run: TrainingRun) -> dict[int, set[int]]:
+    """Return slot -> the slots that its average lacks, for the holders that have reported one."""
+    last = run.state.last
+    slots = holders(run.state.plan, last)
+    if slots.keys() & {*run.planner.arrivals.leaving(), *run.roster.removed}:
+        return {}  # the others must not trust an average that such a node has worked on
+    found = {
+        slots[node]: set[int]() for node in slots.keys() & run.collected.sketches.get(last, ())
+    }
+    for one in run.state.result.missing_models:
+        if one.round == last and slots.get(one.reader) == one.reader_slot in found:
+            found[one.reader_slot].add(one.slot)
+    return found
+
+
+def _outvoted_holder(run: TrainingRun) -> int | None:
+    """Return the node that has sent its own average as the mean, if the others have another one."""
+    plan, last, holder = run.state.plan, run.state.last, run.collected.holder
+    stored = stored_averages(run.spec, plan, last)
+    if (
+        holder is None
+        or run.spec.settings.secure
+        or not (stored.is_common and run.runtime.deployed)
+    ):
+        return None
+    slot, missing = plan.slot(holder, last), _missing(run)
+    is_own = (slot,) in run.collected.models and len(missing) > 1 and plan._is_global(last)
+    differs = any(one != missing.get(slot) for one in missing.values())
+    return holder if is_own and differs and slot not in stored.agreeing(missing) else None
 
 
 def holder_leaves(run: TrainingRun) -> bool:
@@ -70,14 +103,19 @@ def holder_leaves(run: TrainingRun) -> bool:
     return holder is not None and holder in run.planner.arrivals.leaving()
 
 
-def collect_mean(run: TrainingRun, slots: Sequence[int], is_candidate: bool = False) -> None:
+def collect_mean(
+    run: TrainingRun, slots: Sequence[int], is_candidate: bool = False, without: int | None = None
+) -> None:
     """Collect the mean of the mixed models of ``slots``, from the first node that returns it.
 
     The mean of a search's candidate is offered to all nodes. One of its own holders computes it,
-    since a node can offer only one mean of a round.
+    since a node can offer only one mean of a round. For the same reason, the node ``without`` is
+    not asked again.
     """
     plan, last = run.state.plan, run.state.last
     active = plan.active(last)
+    if plan._averages(last):
+        slots = sorted(set(slots).intersection(run.runtime.time.agreeing())) or slots
     wanted = run.planner.serving(run.spec, slots)
     run.discard_models()
     if plan.robust:
@@ -87,8 +125,8 @@ def collect_mean(run: TrainingRun, slots: Sequence[int], is_candidate: bool = Fa
     in_parts = run.runtime.deployed and group(
         plan, wanted[0], last, run.spec.bytes_in_parts, cutting
     )
-    if mean_model.is_common(plan, last, bool(in_parts)) and all_have_mean(run):
-        slot = wanted[0]  # its model is the mean, so nobody adds anything up
+    if mean_model.is_common(plan, last, bool(in_parts)) and (having := slots_with_mean(run)):
+        slot = having[0]  # its model is the mean, so nobody adds anything up
         task = Task(slot=-1 if slot in run.collected.offered else slot, offer=True, average=[slot])
         run.request({active[slot]: task})
         if run.collected.models:
@@ -97,7 +135,7 @@ def collect_mean(run: TrainingRun, slots: Sequence[int], is_candidate: bool = Fa
         run.request({active[slot]: Task(slot=slot, offer=True) for slot in wanted})
     # The others get the mean after the last round, and this round may turn out to be the last.
     task = Task(offer=run.spec.has_common_model or is_candidate)
-    live = run.roster.live
+    live = run.roster.live - {without} or run.roster.live
     nodes = live & {active[slot] for slot in slots} if is_candidate else live
     for node in run.planner.averagers(nodes)[:_MAX_TRIES]:
         if run.collected.models:

@@ -43,7 +43,7 @@ from .evaluating import (
     evaluate_at_server,
     evaluation_order,
 )
-from .fetching import can_start_from_stored, holder_leaves, mix_again
+from .fetching import holder_leaves, mix_again, with_stored_start
 from .hooks import Hooks
 from .minimum import Minimum
 from .preparation import connect, leave_out_unreached, readmit
@@ -200,7 +200,7 @@ class SegmentLoop:
         if records.by_node is not None:
             order = self._plan_around(order, set(records.by_node)).only(records.by_node)
         warn_of_resting(run.state.plan, order.first, self._warned)
-        order = structs.replace(order, from_stored=can_start_from_stored(run))
+        order = with_stored_start(run, order)
         metrics = SegmentMetrics(self.strategy, run, order)
         answers = self.carry_out(order, records, partial(self._add_rounds, metrics))
         add_training(self.strategy, run, order.first, answers)

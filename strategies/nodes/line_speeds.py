@@ -14,7 +14,7 @@ _RELAYED = 0.6
 
 @dataclass(slots=True)
 class LineSpeeds:
-    """Keeps the rate of each node's line from the latest order in which it was timed."""
+    """Keeps the rate of each node's line from the initial model and the averages so far."""
 
     _rates: dict[int, float] = field(default_factory=dict)
     _peak_rates: dict[int, float] = field(default_factory=dict)  # of all orders, by holder
@@ -33,7 +33,11 @@ class LineSpeeds:
                     else self._peak_rates
                 )
                 peaks[holder] = max(peaks.get(holder, 0.0), rate)
-        self._rates |= speeds.of_lines({n: one.measured.rates for n, one in reports.items()})
+        self.add_rates({reader: report.measured.rates for reader, report in reports.items()})
+
+    def add_rates(self, rates: Mapping[int, Mapping[int, float]]) -> None:
+        """Take note of reader -> holder -> the bytes per second of its parts."""
+        self._rates = speeds.updated(self._rates, rates)
 
     def peak(self, node: int) -> float:
         """Return the rate of a node's quickest transfer; 0 if none was timed."""

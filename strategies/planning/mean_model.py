@@ -7,11 +7,13 @@ from collections.abc import Callable, Iterable, Mapping
 from msgspec.structs import replace
 
 from ...server_free.algorithms import DSGD, Momentum
+from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.compression.codec import NONE
 from ...server_free.decisions import held_in
 from ...server_free.messages import MeanTeam
 from ...server_free.plans import Plan
 from ...server_free.schedules import AllActive, Teleport
+from ...server_free.stored_averages import StoredAverages, any_holder_serves
 from ...server_free.topologies import num_parts
 from ..settings import Settings
 from ..values.order import Task
@@ -61,6 +63,16 @@ def is_reusable(spec: RunSpec, plan: Plan, round: int) -> bool:
     is_planned = type(plan.schedule) in (AllActive, Teleport) and plan.is_known_ahead
     is_plain = plan._is_linear and type(plan.algorithm) in (DSGD, Momentum)
     return plan.is_complete and is_planned and is_plain
+
+
+def stored_averages(spec: RunSpec, plan: Plan, round: int) -> StoredAverages:
+    """Return the rules for the averages of a complete round."""
+    return StoredAverages(plan, round, spec.settings.weighting == EXAMPLES)
+
+
+def is_sent_by_fastest(spec: RunSpec, plan: Plan, round: int) -> bool:
+    """Return whether the holder with the fastest line sends the mean of a round to the server."""
+    return is_reusable(spec, plan, round) and any_holder_serves(plan, round)
 
 
 def is_common(plan: Plan, round: int, in_parts: bool) -> bool:

@@ -12,6 +12,7 @@ from ...server_free.arrays import mean_trees
 from ...server_free.arrays.layouts import left_out
 from ...server_free.arrays.models import signature_bytes
 from ...server_free.arrays.parts import Cutting, cutting_in
+from ...server_free.arrays.speeds import fastest_first
 from ...server_free.messages import MeanTeam
 from ...server_free.plans import VACANT, Plan, holders
 from ...server_free.schedules import Batches, warn_of_waiting
@@ -122,7 +123,8 @@ class OrderPlanner:
         if not serving or plan.robust or self.runtime.sequential:
             return tasks
         active = plan.active(round)
-        holder = self.averagers([active[slot] for slot in serving], plan._averages(round))[0]
+        nodes = [active[slot] for slot in serving]
+        holder = self.averagers(nodes, mean_model.is_sent_by_fastest(spec, plan, round))[0]
         team = self.mean_team(spec, plan, round, serving, cutting)
         return mean_model.with_mean(tasks, team, holder)
 
@@ -141,14 +143,14 @@ class OrderPlanner:
         """Return those of ``slots`` whose models go into their mean."""
         return mean_model.spread(slots, spec.settings, self.runtime.time.is_online)
 
-    def averagers(self, nodes: Iterable[int], by_slot: bool = False) -> list[int]:
+    def averagers(self, nodes: Iterable[int], by_speed: bool = False) -> list[int]:
         """Return the nodes in the order in which they are asked to compute a mean.
 
-        Those come first that stay, and can connect with most others. Nodes that are given
-        ``by_slot`` otherwise keep their order: a mean has the counters of the lowest slot.
+        Those come first that stay, and can connect with most others. Then come the lowest ones, or
+        ``by_speed`` those with the fastest lines, in the given order.
         """
         leaving, lacking = self.arrivals.leaving(), self.roster.connections.num_unreachable()
-        given = nodes if by_slot else sorted(nodes)
+        given = fastest_first(nodes, self.runtime.speeds()) if by_speed else sorted(nodes)
         return sorted(given, key=lambda node: (node in leaving, lacking[node]))
 
     def saving(self, spec: RunSpec) -> set[int]:

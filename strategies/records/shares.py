@@ -290,7 +290,8 @@ class _Trace:
         if plan._is_global(turn.round) and (turn.examples.any() or not self._is_weighted):
             # All rows are the same, and with thousands of slots W would not fit into memory.
             weights = turn.examples if self._is_weighted else 1.0 * (turn.nodes != VACANT)
-            rest = 0.0 if self._is_weighted else len(unread) / (weights.sum() or 1.0)
+            is_exact = self._is_weighted or plan._averages(turn.round)
+            rest = 0.0 if is_exact else len(unread) / (weights.sum() or 1.0)
             weights[list(unread)] = 0.0
             own = rest * mixed * (weights > 0)  # each slot gives that rest to its own model
             return own + float(mixed.sum() - own.sum()) * _normalized(weights)
@@ -313,7 +314,7 @@ class _Trace:
         """Return the weights that a slot has mixed with; see :mod:`.mixing`, :mod:`.weighting`."""
         sources = self._plan.row(slot, turn.round)
         row = {one.slot: one.weight for one in sources if one.slot not in missing}
-        gets_rest = slot in row
+        gets_rest = slot in row and not self._plan._averages(turn.round)
         if self._is_weighted:
             q = {r: float(turn.sizes[turn.nodes[r]] * turn.has_trained[r]) for r in row}
             if q.get(slot) and not self._plan.group(slot, turn.round, least=1):
@@ -321,7 +322,7 @@ class _Trace:
             elif any(q.values()):
                 row = {r: weight * q[r] for r, weight in row.items()}
                 gets_rest = False
-            elif gets_rest and not self._plan._averages(turn.round):
+            elif gets_rest:
                 row = {slot: 1.0}
         total = sum(row.values())
         if gets_rest:

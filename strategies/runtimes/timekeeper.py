@@ -35,6 +35,10 @@ class Timekeeper:
         """Return those of the ``active`` nodes that get the order beginning with ``first``."""
         return active
 
+    def agreeing(self) -> list[int]:
+        """Return the slots to which a simulated network has brought the global model, if known."""
+        return []
+
     def is_online(self, slot: int) -> bool:
         """Return whether a node takes part for ``slot`` in the exchange after the last round."""
         return True

@@ -91,6 +91,8 @@ class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """True if the ServerApp needs models or metrics of the last round before the next order."""
     from_stored: bool = False
     """True if the first round starts from the average that the holders before it have stored."""
+    unstored: frozenset[int] = frozenset()
+    """The slots whose averages it does not use then, since they differ or are gone."""
     signs_final_model: bool = False
     """True if nodes that are away at the end can get the final model from others later."""
     probed: frozenset[int] = frozenset()

@@ -433,7 +433,8 @@ def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
     divided by their sum. Nodes that join later are no part of the topology. Each starts from its
     neighbours in round 1 of the topology that it joins, or else from the last two live nodes.
     A vacant slot without live neighbours starts from the nearest live one. The rows that
-    ``configure_round`` has changed take the place of all this, and so does a global average.
+    ``configure_round`` has changed take the place of all this, and so does a global average: it is
+    the plain mean of the models that arrive.
     """
     live = np.array(plan.active(round)) != VACANT
     begins = max([1, *(first for first, _ in plan.live if first <= round)])
@@ -452,12 +453,14 @@ def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
         w[slot, :count] = from_spec(spec, count).matrix(1)[slot]
         if not w[slot, live].any():
             w[slot, np.flatnonzero(live)[-2:]] = 1.0
-    if plan.average_every and (round % plan.average_every == 0 or round in plan.also_averaged):
+    every = plan.average_every
+    is_averaged = bool(every and (round % every == 0 or round in plan.also_averaged))
+    if is_averaged:
         w[:] = live / max(1, live.sum())
     lost = np.tile(~live, (plan.num_slots, 1))
     for reader, when, slot in missing:
         lost[reader, slot] |= when == round
-    has_own, moved = ~np.diag(lost), np.where(lost, w, 0.0).sum(axis=1)
+    has_own, moved = ~np.diag(lost) & (not is_averaged), np.where(lost, w, 0.0).sum(axis=1)
     w[lost] = 0.0
     w[np.diag(has_own)] += moved[has_own]
     total = w.sum(axis=1, keepdims=True)

@@ -152,8 +152,8 @@ class AllReduce:
             return None
         average = walk.finish() | dict(rest)
         ties.restore(average, tied)
-        is_weighted = bool(self.options.weighted_by)
-        if has_own and missing and not is_weighted:
+        is_exact = bool(self.options.weighted_by) or self.plan._averages(round)
+        if has_own and missing and not is_exact:
             # The average is over the other models. The own slot gets the weight of missing ones.
             own = self.fetcher.fetch(ModelId(round, slot, self.plan.active(round)[slot]))
             if isinstance(own, Missing):
@@ -162,10 +162,10 @@ class AllReduce:
             weights = {0: share, 1: 1.0 - share}
             average = mix({0: own.model, 1: average}, weights, 0, self.options.roles)
         private = self.fetcher.private(slot, round, average) if has_own else {}
-        used = replaced_by(has_own, is_exact=is_weighted)
+        used = replaced_by(has_own, is_exact)
         listed = missing_models(self._reasons(walk, missing), self.link.context.node, slot, used)
-        # A failed training is missing at all nodes, but any other model perhaps only at this one.
-        lacks_only_failed = is_weighted and all(one.kind == FAILED for one in listed)
+        # A failed training is missing at all nodes. For other models, the ServerApp checks that.
+        has_most = is_exact and 2 * sum(one.kind != FAILED for one in listed) < len(slots)
         # With average_every, a slot's only private state is momentum, which changes no mean.
         is_plain = not private or self.plan._leaves_mean(round)
         return Mixed(
@@ -173,7 +173,7 @@ class AllReduce:
             round + 1,
             missing=listed,
             heard=self._heard(walk),
-            is_common=is_plain and (lacks_only_failed or not missing),
+            is_common=is_plain and (has_most or not missing),
         )
 
     def _reasons(self, walk: Walk, missing: frozenset[int]) -> NotArrived:

@@ -103,7 +103,7 @@ class PlannedAverages:
         """Learn the speeds from the exchanges of a round that has ended; drop the earlier ones."""
         for average in dict.fromkeys(self.before(round).values()):
             if isinstance(average, TreeAverage):
-                self.speeds.add(average)
+                self.speeds.add(average.rates())
         self._by_round.pop(round - 1, None)
 
     def of(self, round: int, slot: int) -> Exchange | None:

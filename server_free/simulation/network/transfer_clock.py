@@ -18,6 +18,7 @@ import numpy as np
 
 from ....addons.serverless.holders import KEEPERS, Holders, passing_tree
 from ...arrays import parts
+from ...arrays.speeds import fastest_first
 from ...errors import NoNodesLeft
 from ...sections.ordered_models import COPIES
 from .jobs import Job, Node, RoundJobs, Transfer, usual_s
@@ -266,7 +267,7 @@ def _average_in_parts(
     speeds.begin_order(round)
     top = speeds.tree(group, round)
     ended: list[Job] = []
-    sender = min(readers) if mean.is_read else None
+    sender = fastest_first(sorted(readers), speeds.latest())[0] if mean.is_read else None
     uploads: list[Transfer] = []
 
     def on_end(reader: Job) -> None:
@@ -282,7 +283,7 @@ def _average_in_parts(
         trees.begin(node)
         trees.watch(node)  # the ServerApp waits for it
     clock.run_until(inf, lambda: len(ended) == len(readers))
-    speeds.add(trees)
+    speeds.add(trees.rates())
     # If nodes have gone offline and come back, a few may have another mean than most.
     lacking = {node: trees.lacking(node) for node in readers if trees.has_average(node)}
     usual = mode(lacking.values()) if lacking else frozenset()

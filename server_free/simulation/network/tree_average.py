@@ -78,9 +78,9 @@ class KnownSpeeds:
         """Return a copy, to try out further steps."""
         return KnownSpeeds(dict(self._rates), self._orders)
 
-    def add(self, average: TreeAverage) -> None:
-        """Note the times of the parts in an exchange that has ended."""
-        self._rates |= speeds.of_lines(average.rates())
+    def add(self, rates: Mapping[int, Mapping[int, float]]) -> None:
+        """Note reader -> holder -> the rate of its parts, in an exchange that has ended."""
+        self._rates = speeds.updated(self._rates, rates)
 
     def latest(self) -> dict[int, float]:
         """Return node -> its speed, if that is not 1, after all exchanges so far."""
@@ -91,9 +91,13 @@ class KnownSpeeds:
         earlier = [order for order in self._orders if order[0] < first]
         self._orders = (*earlier[-_KEPT_ORDERS:], (first, self.latest()))
 
+    def in_order(self, round: int) -> dict[int, float]:
+        """Return the speeds that go with the order that has ``round``."""
+        return next((one for first, one in reversed(self._orders) if first <= round), {})
+
     def tree(self, group: Group, round: int) -> Cell:
         """Return the trees of a group that averages in the order that has ``round``."""
-        known = next((one for first, one in reversed(self._orders) if first <= round), {})
+        known = self.in_order(round)
         readers = (member.reader for member in group.members)
         of_members = tuple(known.get(job.node.node, 1.0) if job else 0.0 for job in readers)
         return trees.tree(of_members, group.num_parts)

@@ -116,8 +116,11 @@ class BatchMixer:
         edges = frozenset((reader, slot) for reader, when, slot in missing if when == round)
         topology, own_round = self.plan.topology_in(round)
         planned = partial(self._exchange, topology, topology.phase(own_round), vacant)
-        if (shares := self.shares(round)) is None:
-            return planned(edges)
+        shares = self.shares(round)
+        if shares is None:
+            if not (edges and self.plan._averages(round)):
+                return planned(edges)
+            shares = np.ones(self.plan.num_slots)  # all that arrive share the missing weight
         slots = range(self.plan.num_slots)
         is_exact = np.array([bool(self.plan.group(slot, round, least=1)) for slot in slots])
         return _by_examples(planned(frozenset()), planned(edges), shares, is_exact)

@@ -101,7 +101,7 @@ class Deliveries:
         for reader, arrived in gaps.items():
             round, holders, node = arrived.round, self.plan.active(arrived.round), readers[reader]
             if reader in alike[:1]:
-                used = Replacement.for_all_nodes(is_weighted)
+                used = Replacement.for_all_nodes(is_weighted or self.plan._averages(round))
             else:
                 used = self._replacement(reader, arrived, is_weighted)
             for slot, reason in arrived.missing.items():
@@ -176,7 +176,7 @@ class Deliveries:
         if len(arrived.missing) == len(plan.row(reader, round)):
             return Replacement(FROM_SCRATCH)
         has_own = reader not in arrived.missing and plan.active(round)[reader] != VACANT
-        is_exact = is_weighted and plan.group(reader, round, least=1)
+        is_exact = plan._averages(round) or (is_weighted and plan.group(reader, round, least=1))
         return replaced_by(has_own and not plan.mixer, bool(is_exact))
 
     def _is_trained(self, slot: int) -> bool:

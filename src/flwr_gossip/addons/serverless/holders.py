@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from ...server_free.arrays.speeds import fastest_first
 from ...server_free.sections.ordered_models import MOST_HOLDERS
 
 KEEPERS = 3
@@ -27,7 +28,7 @@ class Holders(NamedTuple):
     @staticmethod
     def of(nodes: Sequence[int], speeds: Mapping[int, float]) -> Holders:
         """Return the holders with the fastest first; ``speeds`` is that of :class:`.Sharing`."""
-        ranked = sorted(nodes, key=lambda node: -speeds.get(node, 1.0))
+        ranked = fastest_first(nodes, speeds)
         num_usual = sum(speeds.get(node, 1.0) >= 1 for node in nodes) or len(nodes)
         return Holders(ranked[:num_usual], ranked[num_usual:])
 

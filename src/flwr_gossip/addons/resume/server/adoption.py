@@ -84,7 +84,9 @@ class Adoption:
         if work:
             self._adopt(work)
             # Sites that have begun from a stored average would not help others to compute it.
-            order = structs.replace(order, from_stored=work.order.from_stored)
+            order = structs.replace(
+                order, from_stored=work.order.from_stored, unstored=work.order.unstored
+            )
         self.checkpoint.note_caller(run.spec, run.roster.members)
         id = work.order.id if work else secrets.token_hex(8)
         sharing = work.order.sharing if work else run.runtime.peer_setup(run.spec).sharing

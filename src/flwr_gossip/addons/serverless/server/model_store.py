@@ -264,7 +264,7 @@ class ModelStore:
                 break
             if not order.keepers:
                 break
-            sender = self.run.planner.averagers(order.keepers)[0]
+            sender = self.run.planner.averagers(sorted(order.keepers), by_speed=collect)[0]
             answers = self._carry_out(order, sender if collect else None, upload)
             tried.add(sender)
             if upload is not None and order.keepers.isdisjoint(self.run.roster.live):

@@ -1,0 +1,72 @@
+"""The start of a round from the averages of a pause; see :mod:`...stored_averages`.
+
+A real node that gets the average from none of its sources fetches the models of all other holders.
+Here it has their average at once. A slot also keeps its momentum if that transfer fails.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from ...stored_averages import StoredAverages
+from .clock import Clock
+from .jobs import Job, RoundJobs, Transfer
+from .networks import chances
+from .planned_averages import SlotBytes
+
+
+@dataclass(slots=True)
+class StoredStart:
+    """Brings each job its average. ``lacking`` is slot -> the models that the stored one lacks."""
+
+    clock: Clock
+    before: RoundJobs
+    sizes: SlotBytes
+    stored: StoredAverages
+    unstored: Collection[int]
+    lacking: Mapping[int, Mapping[int, str]]
+    missing: dict[int, Mapping[int, str]] = field(default_factory=dict)
+    """Slot -> the models that its job does without, and the reasons."""
+
+    def begin(self, job: Job) -> None:
+        """Let a job fetch the average and its slot's state, unless its node has them."""
+        slot, sources = job.slot, [job.slot]
+        holder = self.before.jobs.get(slot)
+        if not (holder and holder.node is job.node) or slot in self.unstored:
+            sources = self.stored.sources(job.node.node, slot, self.unstored)
+        job.pending += 1
+        if holder and sources[0] != slot and slot not in self.lacking[sources[0]]:
+            job.pending += 1
+            self._fetch(job, slot, 0)
+        self._ask(job, sources, {})
+
+    def _ask(self, job: Job, sources: Sequence[int], failed: dict[int, str]) -> None:
+        source = sources[0]
+
+        def ended(transfer: Transfer) -> None:
+            lacking = self.lacking[source]
+            if transfer.reason:
+                failed[source] = transfer.reason
+                if sources[1:]:
+                    self._ask(job, sources[1:], failed)
+                    return
+                lacking = {**lacking, **failed}
+            self.missing[job.slot] = lacking
+            self.clock.count_down(job)
+
+        self._fetch(job, source, max(self.sizes.exact), ended)
+
+    def _fetch(
+        self, job: Job, source: int, size: int, then: Callable[[Transfer], None] | None = None
+    ) -> None:
+        clock, sender = self.clock, self.before.jobs[source].node
+        size += self.sizes.own[source] * (source == job.slot) + clock.network.overhead_bytes
+        transfer = Transfer(sender, job.node, size, job, source, then=then)
+        job.inputs.append(transfer)
+        if sender is job.node:
+            clock.at(clock.now, clock.arrive, transfer)
+            return
+        link = sender.node, job.node.node
+        ((transfer.latency, transfer.fails),) = chances(clock.network, [link], self.before.number)
+        clock.at(clock.now, clock.fetch, transfer)

@@ -1,0 +1,94 @@
+"""The averages that the holders of a complete round store when the run pauses after it.
+
+Evaluations and the next round start from them, so the models are averaged only once. The ServerApp,
+the clients and the simulated clock all follow the rules here.
+
+In a global average, and with weights by examples, the models that arrive share the weight of the
+missing ones. Holders that lack the same models then have the same mean, and any other node can get
+it from them. Otherwise that weight goes to the own slot, so each slot needs its own average.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from .plans import VACANT, Plan, holders
+from .schedules import AllActive
+
+_MOST_SOURCES = 3
+"""A node asks so many holders for the average. After that, it fetches all models itself."""
+
+
+def any_holder_serves(plan: Plan, round: int) -> bool:
+    """Return whether the global model has the same bits, whichever holder sends it to the server.
+
+    That holder gives it the counters of the lowest slot.
+    """
+    is_plain = plan.average_every is None and type(plan.schedule) is AllActive
+    return is_plain or plan._averages(round)
+
+
+@dataclass(frozen=True, slots=True)
+class StoredAverages:
+    """The rules for the averages of one complete ``round``.
+
+    In the methods, ``missing`` is slot -> the slots that its average lacks. It has an entry for
+    each holder that has finished the exchange.
+    """
+
+    plan: Plan
+    round: int
+    is_weighted: bool
+
+    @property
+    def is_common(self) -> bool:
+        """True if an average depends only on the models that have arrived, not on its slot."""
+        return self.is_weighted or self.plan._averages(self.round)
+
+    def agreeing(self, missing: Mapping[int, Collection[int]]) -> list[int]:
+        """Return the slots whose average is the global model; none if that has to be added up.
+
+        It is the average that most holders have, or else the one that lacks nothing.
+        """
+        if not self.is_common and any(missing.values()):
+            return []
+        usable = self._usable(missing)
+        counts = Counter(usable.values())
+        usual = next((one for one in counts if 2 * counts[one] > len(missing)), frozenset())
+        return sorted(slot for slot in usable if usable[slot] == usual)
+
+    def unstored(
+        self, missing: Mapping[int, Collection[int]], live: Collection[int]
+    ) -> frozenset[int] | None:
+        """Return the slots whose averages the next round does without; None if it mixes again."""
+        active = self.plan.active(self.round)
+        slots = self.agreeing(missing) or self._usable(missing)
+        stored = {slot for slot in slots if active[slot] in live}
+        needed = holders(self.plan, self.round + 1).values()
+        if not stored or not (self.is_common or stored.issuperset(needed)):
+            return None
+        return frozenset(holders(self.plan, self.round).values()) - stored
+
+    def sources(self, node: int, slot: int, unstored: Collection[int]) -> list[int]:
+        """Return the slots whose averages ``node`` tries in turn, to train ``slot`` next."""
+        plan, active = self.plan, self.plan.active(self.round)
+        if not self.is_common:
+            return [slot]
+        # Only after a global average do all slots have the same bits.
+        own = node if plan._averages(self.round) else VACANT
+        # A node that waits for the next model of this one does not drop its average meanwhile.
+        waiting = set(plan.readers(node, self.round + 1))
+        in_turn = [*range(slot, len(active)), *range(slot)]
+        stored = [one for one in in_turn if active[one] != VACANT and one not in unstored]
+        stored.sort(key=lambda one: (active[one] != own, one != slot, active[one] not in waiting))
+        return stored[:_MOST_SOURCES]
+
+    def _usable(self, missing: Mapping[int, Collection[int]]) -> dict[int, frozenset[int]]:
+        """Return the entries of the averages that have most of the models."""
+        size = len(holders(self.plan, self.round))
+        # Thousands of simulated nodes may share one long entry.
+        distinct = {id(one): one for one in missing.values()}
+        sets = {key: frozenset(one) for key, one in distinct.items()}
+        return {slot: sets[id(one)] for slot, one in missing.items() if 2 * len(one) < size}
