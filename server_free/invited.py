@@ -81,6 +81,7 @@ class SiteStatus(msgspec.Struct, frozen=True):
     update_s: float | None = None
     error: str = ""
     error_at: float = 0.0
+    is_slow: bool = False
 
 
 def _status_file(record: Path, node_id: int) -> Path:

@@ -202,7 +202,9 @@ class RunProgress:
         if self.missing or self.missing_models:
             found.append(("missing", with_names(self._missing())))
         if self.slow:
-            found.append(("slow", node_list(self.slow)))
+            found.append(
+                ("slow", f"{node_list(self.slow)} (end local updates after the same time)")
+            )
         if self.simulated_seconds is not None:
             found.append(("simulated time", time_text(self.simulated_seconds)))
         if self.seconds:

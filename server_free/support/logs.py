@@ -19,6 +19,8 @@ LOGGER = "flwr"
 LINES, PER_S = 20, 60.0
 WAIT_S = 30.0
 BYTES_PER_MBIT = 125_000
+DEADLINE_ADVICE = "Let all sites end their local update after the same time; see docs/go-faster.md."
+"""The remedy for a site that trains slowly. It does nothing for a slow link."""
 _MAX_RANGES = 8
 _OF_THE_PACKAGES = re.compile(r"[/\\]flwr(_gossip)?[/\\]")
 # Also the marks that reverse the direction of text, and surrogates, which cannot be encoded.

@@ -16,7 +16,7 @@ from statistics import median_low
 
 from ...server_free.invited import note_status
 from ...server_free.reports import Report
-from ...server_free.support.logs import node_list, time_text, warn_once
+from ...server_free.support.logs import DEADLINE_ADVICE, node_list, time_text, warn_once
 from ...server_free.support.names import node_name
 from .disks import DiskLog
 from .joining import Member
@@ -26,7 +26,7 @@ _FEWEST, _MOST = 3, 10
 _MARGIN_S = 0.2
 _EVERY_S = 5.0
 
-_SLOW = "Slow site: %s needs %s for a local update, and the others about %s."
+_SLOW = "Slow site: %s needs %s for a local update, and the others about %s. " + DEADLINE_ADVICE
 _RELAYED = (
     "%s has fallen back to the relay: no direct connection from %s to its address %s. If that "
     "lasts, check its --advertise, and the firewalls on both sides."
@@ -70,7 +70,8 @@ class SiteHealth:
                 self.slow.add(node)
                 times = time_text(usual[node]), time_text(others_s)
                 warn_once(self._logged, f"slow {node}", _SLOW, name, *times, level=INFO)
-            note_status(member.node_id, route=self._route(node, member), update_s=usual[node])
+            route, is_slow = self._route(node, member), node in self.slow
+            note_status(member.node_id, route=route, update_s=usual[node], is_slow=is_slow)
 
     def _route(self, node: int, member: Member) -> str:
         """Return how a site's latest models have reached their readers; "" if that is not known."""

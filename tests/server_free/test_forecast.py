@@ -58,6 +58,13 @@ def test_the_text_begins_with_what_may_stop_the_run() -> None:
         assert line.startswith(beginning)
 
 
+def test_a_deadline_is_advised_for_slow_training_but_not_for_a_slow_link() -> None:
+    forecast = Forecast(120.0, 9, 1, (SITE,) * 3, {(0, 1): 1.0, (1, 2): 1.0, (2, 0): 9.0})
+    assert "Slowest link" in str(forecast) and "same time" not in str(forecast)
+    slow = replace(forecast, sites=(SITE, SITE, replace(SITE, round_s=45.0)))
+    assert "end their local update after the same time" in str(slow).splitlines()[1]
+
+
 def test_sites_and_links_that_are_alike_are_not_named() -> None:
     forecast = Forecast(
         120.0, 9, 1, (SITE, replace(SITE, round_s=12.0)), {(0, 1): 1.0, (1, 0): 1.2}

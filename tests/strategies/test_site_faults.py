@@ -102,7 +102,7 @@ def test_a_site_has_one_name_everywhere(record, tmp_path, caplog):
     with naming({3: "lima"}):
         joined = EventRow(Event.now("join", 7, [3]))
     watch.update([joined, SegmentRow(7, 9, 1.0, 4, _slow=(3,))])
-    assert "slow: lima" in watch.line()
+    assert "slow: lima (end local updates after the same time)" in watch.line()
 
 
 def test_an_error_has_the_names(record):
@@ -189,6 +189,25 @@ def test_only_a_site_that_is_slow_again_and_again_is_named(seconds, is_slow, cap
         health.review(MEMBERS, at_once=True)
     assert health.slow == ({1} if is_slow else set())
     assert caplog.text.count("Slow site: node 1 needs 3 s") == is_slow
+    assert caplog.text.count("end their local update after the same time") == is_slow
+
+
+def test_the_table_of_sites_names_the_remedy_while_a_site_trains_slowly(record, monkeypatch):
+    nodes = {one.node_id: SimpleNamespace(status="online", offline_at="N/A") for one in MEMBERS}
+    monkeypatch.setattr(Flwr, "nodes", lambda self: nodes)
+
+    def table_after(seconds):
+        health = SiteHealth()
+        for round in (1, 2, 3):
+            for node, own_s in enumerate(seconds):
+                health.add(node, trained(round, own_s))
+        health.review(MEMBERS)
+        return site_table(record.parent)
+
+    assert "\nSlow to train: oslo. Let all sites end their local update" in table_after([1, 1, 9])
+    assert "Slow" not in table_after([1, 1, 1])
+    nodes[1002].status = "unregistered"
+    assert "Slow" not in table_after([1, 1, 9])
 
 
 @pytest.mark.slow
@@ -204,7 +223,8 @@ def test_the_report_has_the_slow_site_of_a_deployment(tmp_path, monkeypatch):
     with peers(2) as hosts:
         deployed(Gossip("ring", folder=tmp_path / "run"), hosts, None, 4)
     make_report([tmp_path / "run"])
-    assert "node 1 slow" in (tmp_path / "run" / "report.html").read_text()
+    page = (tmp_path / "run" / "report.html").read_text()
+    assert "node 1 slow" in page and "Slow to train: node 1. Let all sites end" in page
 
 
 def test_a_site_that_falls_back_to_the_relay_is_named_but_not_one_that_is_down(record, caplog):

@@ -375,6 +375,7 @@ def test_a_warning_names_the_share_of_a_site_that_is_too_slow(rounds, weighting,
     network = Network(compute_s=[1.0, 1.0, 1.0, 24.0])
     train(strategy, {"w": -np.ones(2)}, toward_own_number, rounds, (1, 1, 1, 7), network)
     assert lost(caplog) == [(share, "node 3")]
+    assert "If the cause is slow training, let all sites end their local update" in caplog.text
 
 
 @pytest.mark.slow

@@ -148,6 +148,13 @@ def test_slow_nodes_are_named_in_deployments_only(tmp_path: Path) -> None:
     for runtime, odd in (("in-process", {}), ("deployment", {2: "slow"})):
         path = write_run(tmp_path / runtime, more=[segment], runtime=runtime)
         assert odd_nodes(read(path), "accuracy") == odd
+        assert not problems([read(path)])  # the node's link may be what is slow
+
+
+def test_a_site_that_trains_slowly_is_a_problem_with_a_remedy(tmp_path: Path) -> None:
+    path = write_run(tmp_path / "run", more=[SegmentRow(7, 12, 4.0, 4, _slow=(2,))])
+    (text,) = problems([read(path)])
+    assert text.startswith("Slow to train: node 2. Let all sites end their local update after")
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from ...server_free.errors import RunError
 from ...server_free.files import flower_home, write_whole
 from ...server_free.invited import CoordinatorRecord, InvitedSite, read_record, read_status
 from ...server_free.runs.writer import is_held
-from ...server_free.support.logs import listed, printable, time_text
+from ...server_free.support.logs import DEADLINE_ADVICE, listed, printable, time_text
 from ..supervisor.flwr_cli import Flwr
 from .certificates import CA
 from .invitations import Invitation, check_name, new_key, read_invitation
@@ -169,6 +169,7 @@ def site_table(folder: Path) -> str:
     sites = read_record(folder / RECORD).sites
     nodes = Flwr(CONNECTION).nodes()
     rows = [_HEADER]
+    slow = []
     labels = {site.node_id: (name, str(site.partition)) for name, site in sites.items()}
     for node_id, known in nodes.items():
         if known.status != "unregistered":
@@ -184,6 +185,8 @@ def site_table(folder: Path) -> str:
         if name in sites:
             state = _STATES.get(state, state)
         status = read_status(folder / RECORD, node_id)
+        if status.is_slow and state == "online":
+            slow.append(name)
         update = "" if status.update_s is None else time_text(status.update_s)
         error = status.error and f"{_ago(status.error_at)}: {status.error}"
         row = name, partition, state, node_id, contact, status.version, status.route, update, error
@@ -191,7 +194,8 @@ def site_table(folder: Path) -> str:
     if all(cell in ("-", _JUST_NOW) for row in rows[1:] for cell in row[4:]):
         rows = [row[:4] for row in rows]  # before the first run, the others would add nothing
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    table = "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    return f"{table}\n\nSlow to train: {listed(slow)}. {DEADLINE_ADVICE}" if slow else table
 
 
 def _ago(moment: float) -> str:

@@ -26,7 +26,14 @@ import numpy as np
 
 from ...server_free.runs.display import outlier_text
 from ...server_free.runs.metric_names import is_loss
-from ...server_free.support.logs import counted, listed, node_list, size_text, time_text
+from ...server_free.support.logs import (
+    DEADLINE_ADVICE,
+    counted,
+    listed,
+    node_list,
+    size_text,
+    time_text,
+)
 from ...server_free.support.names import naming
 from .faults import failure_texts, failures
 from .reading import Evaluation, Reading, is_finite, logs_weighted_means, plain, sign
@@ -79,6 +86,9 @@ def _problems(reading: Reading) -> Iterator[str]:
     yield from failure_texts([f for f in failures(reading) if not story or f not in story.lost])
     for node, counts in reading.outliers.items():
         yield outlier_text(node, *counts)
+    # The wall times of earlier releases cannot tell slow training from a slow link.
+    if any(segment._slow for segment in run.segments):
+        yield f"Slow to train: {node_list(_slow_nodes(reading))}. {DEADLINE_ADVICE}"
 
 
 def odd_nodes(reading: Reading, metric: str) -> dict[int, str]:

@@ -33,7 +33,8 @@ MAX_AGE = 20
 
 _LOST = (
     "wait_for has lost %s of the weight: it has left out %s, with no usable model from the last %d "
-    "rounds. Raise wait_for, or give slow nodes less work in a round."
+    "rounds. Raise wait_for. If the cause is slow training, let all sites end their local update "
+    "after the same time; see docs/go-faster.md."
 )
 _SLOW_PACE = 0.5
 _MORE_ROUNDS = (
