@@ -95,7 +95,7 @@ $(FLOWER)/.installed: $(STAMP)
 	    echo "$$said" | tail -n 1 >&2; rm -rf $(FLOWER); exit 1; }
 	@touch $@
 
-# A benchmark that misses its aim fails, which must not keep the others from running.
+# A benchmark that finds a wrong result fails, which must not keep the others from running.
 bench: $(STAMP)
 	@failed=; for name in $(BENCHMARKS); do \
 	    $(BIN)/python benchmarks/$$name.py $(ARGS) || failed="$$failed $$name"; done; \

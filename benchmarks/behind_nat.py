@@ -38,6 +38,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
+from common.aims import aim
 from common.real_sites import HUB, STRATEGIES, Deployment, Project, Result, Timing, call, convert
 from harness.local_processes import LocalError, private_folder
 from support import nats
@@ -171,11 +172,6 @@ def describe(measured: Measurement, with_open_ports: Timing | None, has_aims: bo
         if re.search(r"relay|\bdirect(ly)?\b|\bport\b|went between", line, re.IGNORECASE):
             lines.append(f"log: {' '.join(line.split())}")
     return textwrap.indent("\n".join([*lines, measured.sites]), "    ")
-
-
-def aim(text: str, is_met: bool) -> str:
-    """Return an aim, to be printed after its figure."""
-    return f" (aim: {text}, {'met' if is_met else 'MISSED'})"
 
 
 def main() -> bool:

@@ -8,7 +8,8 @@ are evaluated.
 
 ``choice`` is the median time of the recommended candidate, divided by the best one. An answer is
 false if the other side is at least as fast there. ``CPU`` is that of the command with all its
-processes, divided by that of the exhaustive run.
+processes, divided by that of the exhaustive run. The answers are estimates from three draws, so a
+false one misses an aim, and does not fail the script.
 
     python benchmarks/compare_choice.py [--apps sensors] [--networks home] [--nodes 500]
 
@@ -35,6 +36,7 @@ from typing import Any
 
 import msgspec
 
+from common.aims import aim, at_most
 from flwr_gossip.tools.cli.network_flags import NetworkFlags
 from flwr_gossip.tools.compare.project import AppFlags, copy_project
 from flwr_gossip.tools.compare.runners import LocalRunner, num_cores
@@ -169,8 +171,8 @@ def time_starter() -> None:
             print(f"{network}: {answer['verdict']} after {seconds:.0f} s, load {load:.1f}")
 
 
-def main() -> int:
-    """Run the cases; return 1 if an aim is missed."""
+def main() -> None:
+    """Run the cases, and print their summary."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     names = sorted(one.name for one in APPS.iterdir() if one.is_dir())
     parser.add_argument("--apps", nargs="+", default=names, choices=names)
@@ -183,18 +185,19 @@ def main() -> int:
         arguments.apps, arguments.networks, arguments.nodes = ["sensors"], ["home"], [20]
     if arguments.starter:
         time_starter()
-        return 0
+        return
     cases = product(arguments.nodes, arguments.apps, arguments.networks)
     checked = [check(app, network, nodes) for nodes, app, network in cases]
     good = sum(one.choice <= WITHIN for one in checked)
     false = sum(one.is_false for one in checked)
     share = sum(one.cpu_s for one in checked) / sum(one.exhaustive_cpu_s for one in checked)
     worst = max(one.cpu_s / one.exhaustive_cpu_s for one in checked)
-    print(f"Within 15 % of the best: {good} of {len(checked)}. False answers: {false}.")
+    enough = aim("seven in eight", good >= 7 / 8 * len(checked))
+    print(f"Within 15 % of the best: {good} of {len(checked)}{enough}")
+    print(f"False answers: {false}{aim('none', not false)}")
     print(f"Answers: {dict(Counter(one.verdict for one in checked))}")
-    print(f"CPU: {share:.2f} of the exhaustive runs, and at most {worst:.2f} in one case.")
-    return int(good < 7 / 8 * len(checked) or false > 0 or share > 0.5)
+    print(f"CPU, as a share of the exhaustive runs: {at_most(share, 0.5)}; worst case {worst:.2f}")
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

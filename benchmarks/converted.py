@@ -6,12 +6,14 @@ best of 0.03, 0.1 and 0.2 for the original, on seed 100.
 
 Each method gets a copy of the app, which goes through ``flwr-gossip convert --apply`` and
 ``flwr-gossip simulate``. The two sparse apps then run with ``flwr-gossip run . --local 4``. The
-exit status is 1 if an aim is missed:
+aims are:
 
 - The mean accuracy is at most two points behind the original's; Gossip has momentum in long runs.
 - The plain conversion, which draws the same samples, is within one point of the original.
 - In long runs, Gossip sends less than a FedAvg that trains all nodes, if both evaluate ten times.
-- Real sites end with the simulation's digest.
+
+The exit code is 1 if real sites do not end with the simulation's digest, or if the plain conversion
+misses its aim with ``--float64``, where rounding cannot explain that.
 
     python benchmarks/converted.py [--seeds 0 1 2 3 4] [--rounds 3 10 50] [--methods REGEX]
                                    [--sizes unequal|equal|skewed] [--float64]
@@ -36,6 +38,7 @@ from rich.console import Console
 from rich.table import Table
 
 from common import learning_data
+from common.aims import aim
 from common.cnn_app.cnn_app.task import load_sites
 from flwr_gossip.server_free.runs import Run, read_run
 from flwr_gossip.server_free.runs.saved_models import list_models
@@ -90,7 +93,7 @@ Results = dict[Method, list[Run]]
 
 
 def main() -> None:
-    """Print a table for each number of rounds, the digests, and the aims that were missed."""
+    """Print a table for each number of rounds, and the digests."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seeds", type=int, nargs="+", default=range(5))
     parser.add_argument("--rounds", type=int, nargs="*", default=[3, 10, 50])
@@ -101,7 +104,7 @@ def main() -> None:
     parser.add_argument("--no-sites", action="store_true", help="only simulate")
     options = parser.parse_args()
     os.environ["OMP_NUM_THREADS"] = "1"  # torch's sums depend on the number of threads
-    missed = []
+    errors = []
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         data = write_data(folder, np.float64 if options.float64 else np.float32)
@@ -119,13 +122,15 @@ def main() -> None:
                     simulate(app, NODES, config | {"num-server-rounds": rounds, "seed": seed})
                     for seed in options.seeds
                 ]
-            Console(width=120).print(table(rounds, results))
-            missed += missed_aims(rounds, results)
+            Console(width=150).print(table(rounds, results))
+            if options.float64 and PLAIN in results:
+                gap = leads(PLAIN, results).mean()
+                if abs(gap) > PLAIN_POINTS:
+                    errors.append(f"The {PLAIN.label} is {gap:+.1f} points off in round {rounds}")
         if not options.no_sites:
-            missed += compare_digests(folder, config | {"num-server-rounds": SITE_ROUNDS})
-    for aim in missed:
-        print(f"Missed: {aim}")
-    sys.exit(bool(missed))
+            errors += compare_digests(folder, config | {"num-server-rounds": SITE_ROUNDS})
+    if errors:
+        sys.exit("\n".join(errors))
 
 
 def methods(rounds: int, pattern: str) -> Sequence[Method]:
@@ -223,8 +228,8 @@ def run_config(config: Config) -> str:
 
 
 def compare_digests(folder: Path, config: Config) -> list[str]:
-    """Train both sparse apps in a simulation and on real sites; return the missed aims."""
-    missed = []
+    """Train both sparse apps in a simulation and on real sites; return what differs."""
+    errors = []
     # In the plain conversion, Flower samples among the ids of real nodes, which are random.
     for method in (GOSSIP, TELEPORTATION):
         app = prepare(method, folder)
@@ -234,13 +239,18 @@ def compare_digests(folder: Path, config: Config) -> list[str]:
         (real,) = list_models(runs).values()
         print(f"{method.label}: {simulated.digest[:12]} simulated, {real.digest[:12]} on sites")
         if real.digest != simulated.digest:
-            missed.append(f"{method.label} has another digest on real sites")
-    return missed
+            errors.append(f"{method.label} has another digest on real sites")
+    return errors
 
 
 def accuracies(runs: Sequence[Run]) -> np.ndarray:
     """Return each run's final accuracy on the test set, in percent."""
     return np.array([100 * run.server_evaluations[-1].metrics["accuracy"] for run in runs])
+
+
+def leads(method: Method, results: Results) -> np.ndarray:
+    """Return the points by which a method is ahead of the original, for each seed."""
+    return accuracies(results[method]) - accuracies(results[ORIGINAL])
 
 
 def megabytes(runs: Sequence[Run]) -> tuple[float, float]:
@@ -256,34 +266,34 @@ def table(rounds: int, results: Results) -> Table:
     shown = Table(*columns, title=f"{rounds} rounds")
     for method, runs in results.items():
         found = accuracies(runs)
-        lead = found - accuracies(results[ORIGINAL])
+        lead = leads(method, results)
+        total, server = megabytes(runs)
         shown.add_row(
             method.label,
             f"{found.mean():.1f} ± {found.std():.1f}",
-            f"{lead.mean():+.1f} ± {lead.std():.1f}",
+            f"{lead.mean():+.1f} ± {lead.std():.1f}" + accuracy_aim(method, rounds, lead.mean()),
             " ".join(f"{value:.1f}" for value in found),
-            *(f"{value:.1f}" for value in megabytes(runs)),
+            f"{total:.1f}" + traffic_aim(method, total, results),
+            f"{server:.1f}",
         )
     return shown
 
 
-def missed_aims(rounds: int, results: Results) -> list[str]:
-    """Return a sentence for each aim of accuracy or traffic that these results miss."""
-    missed = []
-    for method in (TELEPORTATION, GOSSIP if rounds <= SHORT else MOMENTUM):
-        if method in results:
-            lag = accuracies(results[ORIGINAL]).mean() - accuracies(results[method]).mean()
-            if lag > POINTS:
-                missed.append(f"{method.label} is {lag:.1f} points behind after {rounds} rounds")
-    if PLAIN in results:
-        gap = accuracies(results[PLAIN]).mean() - accuracies(results[ORIGINAL]).mean()
-        if abs(gap) > PLAIN_POINTS:
-            missed.append(f"the {PLAIN.label} differs by {gap:+.1f} points after {rounds} rounds")
-    if rounds > SHORT and TEN_EVALUATIONS in results and FEDAVG_ALL in results:
-        excess = megabytes(results[TEN_EVALUATIONS])[0] - megabytes(results[FEDAVG_ALL])[0]
-        if excess >= 0:
-            missed.append(f"Gossip sends {excess:.1f} MB more than FedAvg in {rounds} rounds")
-    return missed
+def accuracy_aim(method: Method, rounds: int, lead: float) -> str:
+    """Return the aim for a method's lead over the original, if it has one."""
+    if method == PLAIN:
+        return aim(f"within {PLAIN_POINTS:g}", abs(lead) <= PLAIN_POINTS)
+    if method in (TELEPORTATION, GOSSIP if rounds <= SHORT else MOMENTUM):
+        return aim(f"at least {-POINTS:g}", lead >= -POINTS)
+    return ""
+
+
+def traffic_aim(method: Method, total: float, results: Results) -> str:
+    """Return the aim for a method's megabytes, if it has one."""
+    if method != TEN_EVALUATIONS or FEDAVG_ALL not in results:
+        return ""
+    limit, _ = megabytes(results[FEDAVG_ALL])
+    return aim(f"under {limit:.1f}", total < limit)
 
 
 if __name__ == "__main__":

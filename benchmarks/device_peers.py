@@ -4,13 +4,15 @@ The SuperLink and each site have a network namespace. Uplinks have 3 to 30 Mbit/
 50. Six slots train a model of 1 MB, in a sleep of 0.5 s. There are three runs:
 
 1. ``for_devices``, whose model must be that of the dense reference, computed from ``result.plan``.
-2. Plain Teleportation. The simulated clock gets only the rates and the time of the sleep, and must
-   agree with the rounds of both runs within 20 %.
+2. Plain Teleportation. The simulated clock gets only the rates and the time of the sleep, and
+   should agree with the rounds of both runs within 20 %.
 3. ``for_devices``, while one site loses its line for 20 s. Later, another one loses its power too,
    and is started again after 20 s.
 
 A round's time is that between the mean beginnings of its trainings and the next round's, from round
 10 on. A stall is the longest round in excess of the mean one. Needs root, and takes 15 minutes.
+
+The exit code is 1 if the model is not the reference's, or if a site does not return.
 
     sudo python benchmarks/device_peers.py [--keep FOLDER]
 """
@@ -34,6 +36,7 @@ os.environ.setdefault("FLWR_GOSSIP_RUNS", "")
 
 import numpy as np
 
+from common.aims import aim, within
 from common.device_app.device_app import apps
 from edge_clock import BYTES_PER_MBIT, line
 from flwr_gossip.server_free.plans import Plan
@@ -119,37 +122,40 @@ def reference_error(found: dict[str, Any]) -> float:
 
 
 def report(results: Path) -> list[str]:
-    """Print the figures, and return the aims that were missed."""
+    """Print the figures, and return what is wrong."""
     found = {
         name: json.loads((results / f"{name}.json").read_text()) for name in [*ROUNDS, "times"]
     }
     rounds_s = {name: np.diff(found[name]["began"][SETTLED - 1 :]) for name in ROUNDS}
     error, usual_s = reference_error(found["devices"]), rounds_s["devices"].mean()
     print(f"difference from the reference: {error:.1g}; load: {found['times']['load'][1]:.1f}")
-    met = {"the reference": error < 1e-4, "shorter rounds": usual_s < rounds_s["plain"].mean()}
+    errors = [] if error < 1e-4 else ["The model is not the reference's."]
     for name in ("devices", "plain"):
         real, clock = rounds_s[name].mean(), simulated_round_s(name)
         longest, missing = rounds_s[name].max(), found[name]["missing"]
         print(
             f"{name}: a round takes {real:.2f} s, at most {longest:.1f}, and {clock:.2f} on the "
-            f"clock ({clock / real - 1:+.0%}); {missing} missing models"
+            f"clock: {within(clock / real - 1, 0.2)}; {missing} missing models"
         )
-        met[f"the clock for {name}"] = abs(clock / real - 1) <= 0.2
+    ratio = usual_s / rounds_s["plain"].mean()
+    print(f"a round of devices takes {ratio:.2f} plain ones{aim('under 1', ratio < 1)}")
     events = found["times"]["events"]
     latest = np.searchsorted([*events.values()], found["outage"]["began"][SETTLED:]) - 1
     for place, event in enumerate(events):
         stall_s = rounds_s["outage"][latest == place].max(initial=0.0) - usual_s
-        print(f"a site {event}: a stall of {stall_s:.1f} s, or {stall_s / usual_s:.1f} rounds")
+        stall = f"a site {event}: a stall of {stall_s:.1f} s, or {stall_s / usual_s:.1f} rounds"
         if event.endswith("again"):
-            met[f"a site that {event}"] = stall_s <= 2 * usual_s
+            stall += aim("at most 2", stall_s <= 2 * usual_s)
+        print(stall)
     plan = Plan.from_json(found["outage"]["plan"])
     # A site that had stayed away would have been out of the plan after a dozen rounds.
-    met["the return of both"] = not plan.live or len(plan.live[-1][1]) == apps.NODES
-    return [aim for aim, is_met in met.items() if not is_met]
+    if plan.live and len(plan.live[-1][1]) != apps.NODES:
+        errors.append("A site has not returned.")
+    return errors
 
 
 def main() -> None:
-    """Deploy unless the results are there, and fail if an aim is missed."""
+    """Deploy unless the results are there, and print them."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--keep", type=Path, help="folder for the results; a new one starts a run")
     kept = parser.parse_args().keep
@@ -158,8 +164,8 @@ def main() -> None:
         if not results.exists():
             results.mkdir()
             deploy(results)
-        if missed := report(results):
-            sys.exit(f"Missed: {', '.join(missed)}.")
+        if errors := report(results):
+            sys.exit("\n".join(errors))
 
 
 if __name__ == "__main__":

@@ -17,7 +17,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import sys
 from dataclasses import asdict, dataclass, fields
 from itertools import pairwise
 from pathlib import Path
@@ -28,6 +27,7 @@ from typing import TypedDict
 from rich.console import Console
 from rich.table import Table
 
+from common.aims import aim, within
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.server_free.simulation.app_folder import run_flower_app
 from support.local_flower import Value, run_app
@@ -128,15 +128,14 @@ def simulate(setting: Setting, message_s: float) -> dict[str, float]:
         return read_times(file)["seconds"]
 
 
-def agree(real: dict[str, float], simulated: dict[str, float]) -> bool:
-    """Return true if all times are within the tolerance, and in the same order without a tie."""
-    close = all(abs(simulated[name] / real[name] - 1) <= TOLERANCE for name in real)
+def have_same_order(real: dict[str, float], simulated: dict[str, float]) -> bool:
+    """Return true if the simulated times are in the order of the real ones, without a tie."""
     ordered = [round(simulated[name], 1) for name in sorted(real, key=real.__getitem__)]
-    return close and all(faster < slower for faster, slower in pairwise(ordered))
+    return all(faster < slower for faster, slower in pairwise(ordered))
 
 
 def main() -> None:
-    """Run both, print a table, and fail if they disagree."""
+    """Run both, and print a table."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     for one in fields(Setting):
         flag = f"--{one.name.replace('_', '-')}"
@@ -158,13 +157,13 @@ def main() -> None:
     simulated = simulate(setting, fmean(messages))
     table = Table("strategy", "real, s", "simulated, s", "difference")
     for name, seconds in real.items():
-        difference = f"{simulated[name] / seconds - 1:+.1%}"
+        difference = within(simulated[name] / seconds - 1, TOLERANCE)
         table.add_row(name, f"{seconds:.1f}", f"{simulated[name]:.1f}", difference)
     Console().print(asdict(setting), table)
+    order = ", ".join(sorted(simulated, key=simulated.__getitem__))
+    print(f"simulated order: {order}{aim('the real one', have_same_order(real, simulated))}")
     print(f"a message: {fmean(messages):.1f} s ({min(messages):.1f} to {max(messages):.1f})")
     print("load average:", ", ".join(f"{value:.1f}" for value in measured["load"]))
-    if not agree(real, simulated):
-        sys.exit(f"The order differs, or a time by more than {TOLERANCE:.0%}.")
 
 
 if __name__ == "__main__":

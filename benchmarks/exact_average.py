@@ -3,7 +3,8 @@
 ``traffic``
     The models that a node sends in a round on ``home`` links, on average and at most, once the
     speeds are known. The timeline counts them without any arrays, so 100 MB need no memory. The
-    other side is a simpler rule: a part for each node if it has 16 kB, else whole models.
+    other side is a simpler rule: a part for each node if it has 16 kB, else whole models. The
+    manual promises about two models on average, so the exit code is 1 above 2.2.
 ``time``
     The simulated seconds of ``serverless(FedAvg())`` and of FedAvg with a server of 1 Gbit/s, for a
     model of 308 kB and trainings of 1 s. Both have an ``evaluate_fn``, so the mean goes to the
@@ -41,6 +42,7 @@ from flwr.serverapp.strategy import FedAvg
 from rich.console import Console
 from rich.table import Table
 
+from common.aims import at_most
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, Timeline
@@ -117,21 +119,20 @@ def cpu_s(network: Network | None, nodes: int, rounds: int, reads_mean: bool = T
 
 
 def traffic_table() -> tuple[Table, list[str]]:
-    """Return the table, and the cases that miss the aim."""
-    table, missed = Table("nodes", "model", "before", "in trees", "busiest node"), []
+    """Return the table, and the cases that send more than the manual promises."""
+    table, errors = Table("nodes", "model", "before", "in trees", "busiest node"), []
     for nodes, size in product((8, 50, 200, 1000), (10**5, 10**6, 10**7, 10**8)):
         mean, most = models_sent(nodes, size)
         figures = (models_sent_before(nodes, size), mean, most)
         table.add_row(f"{nodes:,}", size_text(size), *(f"{one:.2f}" for one in figures))
         if mean > MOST_MODELS:
-            missed.append(f"{nodes} nodes send {mean:.2f} models of {size_text(size)}")
-    return table, missed
+            errors.append(f"{nodes} nodes send {mean:.2f} models of {size_text(size)}")
+    return table, errors
 
 
-def time_table(rounds: int, seeds: int) -> tuple[Table, list[str]]:
-    """Return the table with the means over the networks' seeds, and the cases that miss the aim."""
-    table = Table("network", "active", "FedAvg", "serverless", "ratio", "aim", "without reading")
-    missed = []
+def time_table(rounds: int, seeds: int) -> Table:
+    """Return the table with the means over the networks' seeds."""
+    table = Table("network", "active", "FedAvg", "serverless", "ratio", "without reading")
     for (name, preset), (nodes, active, aim) in product(NETWORKS.items(), CASES):
         networks = [preset(server_bytes_per_s=SERVER_BYTES_PER_S, seed=n) for n in range(seeds)]
         theirs, ours, planned = (
@@ -139,14 +140,12 @@ def time_table(rounds: int, seeds: int) -> tuple[Table, list[str]]:
             for side in ({"has_server": True}, {}, {"reads_mean": False})
         )
         case, ratio = f"{active} of {nodes}", ours / theirs
-        figures = f"{theirs:.1f}", f"{ours:.1f}", f"{ratio:.2f}", f"{aim:g}"
+        figures = f"{theirs:.1f}", f"{ours:.1f}", at_most(ratio, aim)
         table.add_row(name, case, *figures, f"{planned:.1f} ({planned / theirs:.2f})")
-        if ratio > aim:
-            missed.append(f"{case} devices on {name} take {ratio:.2f} times as long as FedAvg")
-    return table, missed
+    return table
 
 
-def cpu_table(sizes: Sequence[int]) -> tuple[Table, list[str]]:
+def cpu_table(sizes: Sequence[int]) -> Table:
     """Return the table for two rounds on ``mobile``."""
     network = Network.mobile(server_bytes_per_s=SERVER_BYTES_PER_S)
     table = Table("devices", "CPU s", "with clock", "ms for each device", "planned")
@@ -155,11 +154,11 @@ def cpu_table(sizes: Sequence[int]) -> tuple[Table, list[str]]:
         plain, timed = cpu_s(None, nodes, 2), cpu_s(network, nodes, 2)
         figures = plain, timed, 1e3 * timed / nodes, cpu_s(network, nodes, 2, reads_mean=False)
         table.add_row(f"{nodes:,}", *(f"{one:.1f}" for one in figures))
-    return table, []
+    return table
 
 
 def main() -> None:
-    """Print the tables, and fail if an aim is missed."""
+    """Print the tables, and fail if the nodes send too much."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--tables", nargs="+", choices=TABLES, default=TABLES)
     parser.add_argument("--rounds", type=int, default=10, help="for the simulated time")
@@ -170,18 +169,16 @@ def main() -> None:
     if options.quick:
         options.tables = ["traffic"]
     logging.getLogger("flwr").setLevel(logging.ERROR)
-    tables = {
-        "traffic": traffic_table,
-        "time": lambda: time_table(options.rounds, options.seeds),
-        "cpu": lambda: cpu_table(options.devices),
-    }
-    all_missed = []
-    for name in options.tables:
-        table, missed = tables[name]()
-        Console().print(table)
-        all_missed += missed
-    if all_missed:
-        sys.exit("Aims that are missed:\n" + "\n".join(all_missed))
+    console, errors = Console(width=110), []
+    if "traffic" in options.tables:
+        table, errors = traffic_table()
+        console.print(table)
+    if "time" in options.tables:
+        console.print(time_table(options.rounds, options.seeds))
+    if "cpu" in options.tables:
+        console.print(cpu_table(options.devices))
+    if errors:
+        sys.exit("\n".join(errors))
 
 
 if __name__ == "__main__":

@@ -14,9 +14,10 @@ Each event gets a run of its own, which is then recomputed in numpy. It passes i
   may miss rounds, and the model is the reference's without the rounds that the result names;
 - no site trains more than one round twice, loses its state, or trains apart: from another model
   than the reference's, or while it and others do without each other;
-- a site that was left out misses at most two rounds once it is able to take part. That is 5 s after
-  its network is back, or 20 s (two Flower messages) after its SuperNode has connected;
 - with open ports, Gossip trains for at least half of the time without its coordinator.
+
+The aim is that a site that was left out misses at most two rounds once it is able to take part.
+That is 5 s after its network is back, or 20 s (two Flower messages) after its SuperNode connects.
 
 ``--soak`` has one long run for each strategy instead, with a random event every few minutes. The
 time that the run needs to recover comes on top. Memory, disk and processes must then stay flat.
@@ -43,6 +44,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
+from common.aims import at_most
 from harness.local_processes import LocalError
 from outage_lab import usage
 from outage_lab.deployment import deployed
@@ -52,6 +54,7 @@ from outage_lab.trials import CALM_ROUNDS, Report, Step, Trial, carry_out
 from support.machines import as_script
 
 STRATEGIES = ("serverless", "gossip")
+BACK_WITHIN = 2
 UNBROKEN = "unbroken"
 NAMES = (UNBROKEN, *(event.name for event in EVENTS))
 CALM_S, QUICK_CALM_S = (60.0, 180.0), (10.0, 30.0)
@@ -60,7 +63,7 @@ RETURN_S, RESTART_S = 20.0, 90.0
 """The training that a run has left after a fault of the network, and of a program."""
 PERIODS = 6
 
-console = Console(width=None if sys.stdout.isatty() else 160, highlight=False, markup=False)
+console = Console(width=None if sys.stdout.isatty() else 190, highlight=False, markup=False)
 
 
 def step_of(
@@ -140,13 +143,13 @@ def run_all(trials: Sequence[Trial], options: argparse.Namespace) -> Iterator[Re
 def show(report: Report) -> None:
     """Print how a run has gone, as soon as it has ended."""
     trial, judgement = report.trial, report.judgement
-    lines = [f"{trial.name}, {trial.strategy}: {'MISSED' if report.misses else 'passed'}"]
+    lines = [f"{trial.name}, {trial.strategy}: {'FAILED' if report.misses else 'passed'}"]
     if judgement is not None:
         lines.append(
             f"{trial.num_rounds} rounds of {judgement.round_s:.2f} s at load {report.load:.1f}; "
             f"{report.share_in_training:.0%} of the time outside the faults is training"
         )
-    lines += [f"miss: {miss}" for miss in report.misses]
+    lines += [f"wrong: {miss}" for miss in report.misses]
     lines += [f"its result says: {problem}" for problem in report.problems]
     console.print("\n  ".join(lines), soft_wrap=True)
     if trial.is_soak and report.samples:
@@ -164,7 +167,7 @@ def summary(reports: Sequence[Report]) -> Table:
     table.caption = "Numbers without a unit are rounds; left out: site (rounds)."
     for report in reports:
         trial, judgement = report.trial, report.judgement
-        verdict = "MISSED" if report.misses else "passed"
+        verdict = "FAILED" if report.misses else "passed"
         if judgement is None:
             table.add_row(trial.name, trial.strategy, "none", *[""] * 9, verdict)
             continue
@@ -176,10 +179,11 @@ def summary(reports: Sequence[Report]) -> Table:
         for one in judgement.effects:
             left_out = ", ".join(f"{site} ({count})" for site, count in one.left_out.items())
             fault_s = one.incident.ended - one.incident.began
-            numbers = (one.twice, one.apart, one.meanwhile, one.back_rounds)
-            texts = [f"{value:.0f}" for value in (*numbers, fault_s, one.back_s, one.lost_s)]
+            texts = [str(count) for count in (one.twice, one.apart, one.meanwhile)]
+            texts.append(at_most(one.back_rounds, BACK_WITHIN, "d") if one.left_out else "0")
+            texts += [f"{value:.0f}" for value in (fault_s, one.back_s, one.lost_s)]
             if len(judgement.effects) > 1:
-                verdict = "MISSED" if one.misses else "passed"
+                verdict = "FAILED" if one.misses else "passed"
             table.add_row(one.incident.name, *run, left_out, *texts, verdict)
     return table
 

@@ -11,7 +11,8 @@ The training takes almost no time, which is the worst case for the ratios. The p
     A whole run of a small model, from its first message to its final model, against Flower's
     ``SecAggPlusWorkflow``. The aim is a tenth of the time.
 
-The error is the largest distance from FedAvg's model, computed with numpy.
+The error is the largest distance from FedAvg's model, computed with numpy. The exit code is 1 if it
+is more than rounding, except for SecAgg+, which quantizes.
 
     sudo python benchmarks/secure_round.py [--parts round] [--parameters 10000000] [--rate 100]
 """
@@ -30,6 +31,7 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
+from common.aims import at_most
 from common.secure_app.secure_app import task
 from support.local_flower import SuperLink, Value, run_app
 from support.machines import Link, as_script, machines
@@ -39,6 +41,8 @@ APP = Path(__file__).parent / "common" / "secure_app"
 SITES = 4
 SMALL_MODEL = 100_000
 TIMEOUT_S = 3600.0
+TOLERANCE = 1e-5
+"""For rounding in float32. A round that lacks a site moves the model by about 1e-3 or more."""
 
 
 class Run(NamedTuple):
@@ -61,13 +65,16 @@ def run(link: SuperLink, side: str, parameters: int, rounds: int) -> Run:
         trained = [task.trained(model, node) for node in range(SITES)]
         model = np.average(trained, axis=0, weights=weights).astype(np.float32)
     result = np.load(folder / "result.npz")
+    error = np.abs(result["final"] - model).max()
+    if side != "secagg" and not error < TOLERANCE:
+        sys.exit(f"The model of the {side} run is {error:.0e} from FedAvg's.")
     # The first round connects the sites, and waits for the last one to start.
     logs = [np.diff(np.loadtxt(path)[1:], axis=0) for path in sorted(folder.glob("site-*.txt"))]
-    return Run(float(result["seconds"]), np.abs(result["final"] - model).max(), np.array(logs))
+    return Run(float(result["seconds"]), error, np.array(logs))
 
 
-def compare_rounds(link: SuperLink, parameters: int, rounds: int, repeat: int) -> list[str]:
-    """Print the cost of a round, and return the aims that it misses."""
+def compare_rounds(link: SuperLink, parameters: int, rounds: int, repeat: int) -> None:
+    """Print the cost of a round."""
     runs: dict[str, list[Run]] = {"plain": [], "secure": []}
     for side in [*runs] * repeat:
         runs[side].append(run(link, side, parameters, rounds))
@@ -78,25 +85,23 @@ def compare_rounds(link: SuperLink, parameters: int, rounds: int, repeat: int) -
         error = max(one.error for one in found)
         table.add_row(side, f"{costs[side][0]:.2f}", f"{costs[side][1] / 1e6:.1f}", f"{error:.0e}")
     time_ratio, byte_ratio = costs["secure"] / costs["plain"]
-    table.add_row("ratio", f"{time_ratio:.2f}", f"{byte_ratio:.3f}", "")
-    Console().print(table)
-    return ["a round's time"] * bool(time_ratio > 1.3) + ["its bytes"] * bool(byte_ratio > 1.05)
+    table.add_row("ratio", at_most(time_ratio, 1.3), at_most(byte_ratio, 1.05, ".3f"), "")
+    Console(width=110).print(table)
 
 
-def compare_with_secagg(link: SuperLink, rounds: int) -> list[str]:
-    """Print the times of whole runs, and return the aims that they miss."""
+def compare_with_secagg(link: SuperLink, rounds: int) -> None:
+    """Print the times of whole runs."""
     runs = {side: run(link, side, SMALL_MODEL, rounds) for side in ("secure", "secagg")}
     ratio = runs["secure"].seconds / runs["secagg"].seconds
     table = Table("", f"{rounds} rounds, s", "error")
     for side, found in runs.items():
         table.add_row(side, f"{found.seconds:.0f}", f"{found.error:.0e}")
-    table.add_row("ratio", f"{ratio:.3f}", "")
+    table.add_row("ratio", at_most(ratio, 0.1, ".3f"), "")
     Console().print(table)
-    return ["the time against SecAgg+"] * (ratio > 0.1)
 
 
 def main() -> None:
-    """Print a table for each part, and fail if an aim is missed."""
+    """Print a table for each part."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parts = ["round", "secagg"]
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
@@ -108,18 +113,16 @@ def main() -> None:
     options = parser.parse_args()
     if min(options.rounds, options.secagg_rounds) < 3 or options.parameters < task.MARKER_SIZE:
         parser.error(f"a run needs 3 rounds and {task.MARKER_SIZE} parameters, or more")
-    names, missed = ["superlink", *(f"node-{node}" for node in range(SITES))], []
+    names = ["superlink", *(f"node-{node}" for node in range(SITES))]
     line = Link(f"{options.rate:g}mbit", tcp="cubic")
     with machines(names, line) as network, deployed(network) as link, network.all[0].inside():
         run(link, "server", task.MARKER_SIZE, 3)  # the nodes connect and install the app
         if "round" in options.parts:
-            missed += compare_rounds(link, options.parameters, options.rounds, options.repeat)
+            compare_rounds(link, options.parameters, options.rounds, options.repeat)
             print(f"load average: {os.getloadavg()[1]:.1f}")
         if "secagg" in options.parts:
-            missed += compare_with_secagg(link, options.secagg_rounds)
+            compare_with_secagg(link, options.secagg_rounds)
             print(f"load average: {os.getloadavg()[1]:.1f}")
-    if missed:
-        sys.exit(f"Missed: {'; '.join(missed)}.")
 
 
 if __name__ == "__main__":

@@ -35,6 +35,7 @@ from rich.console import Console
 from rich.table import Table
 from sklearn.datasets import load_digits
 
+from common.aims import aim
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.runs.display import epsilon_text
@@ -134,9 +135,8 @@ def main() -> None:
     error = gaps.std(ddof=1) / math.sqrt(SEEDS)
     console = Console()
     console.print(table)
-    console.print(
-        f"Shared noise less Flower's: {gaps.mean():+.1f} points, standard error {error:.1f}"
-    )
+    gap = f"{gaps.mean():+.1f} points" + aim("within 2", abs(gaps.mean()) <= 2)
+    console.print(f"Shared noise less Flower's: {gap}, standard error {error:.1f}")
     console.print(f"Epsilon at delta 1e-5: {epsilon_text(epsilon)}")
     console.print(f"{time.process_time():.0f} CPU seconds, load {os.getloadavg()[0]:.1f}")
 

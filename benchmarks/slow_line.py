@@ -17,7 +17,7 @@ model until all have the average. The cases:
 Rounds take turns: in one, the work is shared equally; in the next, it follows the speeds that the
 ServerApp derives from the transfers so far. The clock plays both, and gets only the rates of the
 links. The limit is the time in which a slow line sends one model and then receives one, as it would
-with a server. Times are medians.
+with a server. Times are medians. The aim is that the clock is within 15 % of each.
 
 The ranges in benchmarks/README.md span both kinds of rounds of one run; ``one-slow`` has the
 second kind. The clock leaves out the CPU time, so ``levels`` needs cores that are otherwise idle.
@@ -29,7 +29,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
 from statistics import median
@@ -39,6 +38,7 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
+from common.aims import within
 from edge_clock import BYTES_PER_MBIT, TOLERANCE
 from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.clients.exchange import HalfStep
@@ -140,7 +140,7 @@ def simulated(mbits: Sequence[float], parameters: int) -> Times:
 
 
 def main() -> None:
-    """Print a table, and fail if the clock is too far from a real round."""
+    """Print the real and the simulated time of each case."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--parameters", type=int, default=2_000_000)
@@ -152,21 +152,17 @@ def main() -> None:
         parser.error("all numbers must be positive")
     limit_s = 2 * 4 * options.parameters / (options.rate * BYTES_PER_MBIT)
     columns = ("case", "work", "round, s", "clock, s", "error", "round / limit", "speeds", "load")
-    table, missed = Table(*columns, title=f"The limit is {limit_s:.2f} s"), []
+    table = Table(*columns, title=f"The limit is {limit_s:.2f} s")
     for case in options.cases:
         mbits, load = [options.rate * one for one in CASES[case]], os.getloadavg()[0]
         times, speeds = real(mbits, options.tcp, options.parameters, options.repeat)
         clock = simulated(mbits, options.parameters)
         for work, real_s, clock_s in zip(("equally", "by speed"), times, clock, strict=True):
-            error = clock_s / real_s - 1
-            figures = f"{real_s:.2f}", f"{clock_s:.2f}", f"{error:+.0%}", f"{real_s / limit_s:.2f}"
+            error = within(clock_s / real_s - 1, TOLERANCE)
+            figures = f"{real_s:.2f}", f"{clock_s:.2f}", error, f"{real_s / limit_s:.2f}"
             used = str(speeds) if speeds and work == "by speed" else ""
             table.add_row(case, work, *figures, used, f"{load:.1f}")
-            if abs(error) > TOLERANCE:
-                missed.append(f"{case}, {work}")
-    Console(width=110).print(table)
-    if missed:
-        sys.exit(f"The clock is off by more than {TOLERANCE:.0%}: {'; '.join(missed)}.")
+    Console(width=140).print(table)
 
 
 if __name__ == "__main__":

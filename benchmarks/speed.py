@@ -30,8 +30,8 @@ not average their models is an error.
 The SuperNodes and their peers run throughout. So their memory includes what they keep of earlier
 runs, and their polling takes a little of the machine from the other systems.
 
-The default takes about ten minutes on two idle cores. It fails if a ratio misses its aim, except
-with ``--quick``. The results are in docs/benchmarks.md.
+The default takes about ten minutes on two idle cores. The exit code is 1 if a system fails or does
+not average its models. The results are in docs/benchmarks.md.
 
     python benchmarks/speed.py [--quick] [--systems gossip+eval,...] [--repeats 3] [--rounds 30]
     python benchmarks/speed.py --parameters 5000000 --systems gossip,gossip+eval,floor-pairs
@@ -53,6 +53,7 @@ from unittest.mock import patch
 from rich.console import Console
 from rich.table import Table
 
+from common.aims import at_most
 from common.speed_app.speed_app.task import NUM_ARRAYS
 from common.speed_trials import FLOORS, ON_SUPERNODES, PROGRAMS, Figures, deployment, measure
 from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE
@@ -151,10 +152,9 @@ def programs_table(results: Results) -> Table:
     return table
 
 
-def ratios_table(results: Results, parameters: int) -> tuple[Table, int]:
-    """Return the ratios of the medians, and how many miss an aim for this size."""
-    table = Table("figure", "system", "against", "ratio", "in single repeats", "aim")
-    num_missed = 0
+def ratios_table(results: Results, parameters: int) -> Table:
+    """Return the ratios of the medians, with the aims for this size."""
+    table = Table("figure", "system", "against", "ratio", "in single repeats")
     for aim in AIMS:
         if aim.system not in results or aim.rival not in results:
             continue
@@ -162,15 +162,11 @@ def ratios_table(results: Results, parameters: int) -> tuple[Table, int]:
         theirs = values(results[aim.rival], aim.figure)
         ratio = median(ours) / median(theirs)
         singles = [one / other for one, other in zip(ours, theirs, strict=True)]
-        verdict = ""
-        if aim.parameters == parameters:
-            is_missed = ratio > aim.ratio
-            num_missed += is_missed
-            verdict = f"{aim.ratio:g}, {'missed' if is_missed else 'met'}"
+        shown = at_most(ratio, aim.ratio) if aim.parameters == parameters else f"{ratio:.2f}"
         figure = COLUMNS[aim.figure].partition(",")[0]
         spread = f"{min(singles):.2f} to {max(singles):.2f}"
-        table.add_row(figure, aim.system, aim.rival, f"{ratio:.2f}", spread, verdict)
-    return table, num_missed
+        table.add_row(figure, aim.system, aim.rival, shown, spread)
+    return table
 
 
 def main() -> None:
@@ -197,11 +193,9 @@ def main() -> None:
     console = Console(width=None if sys.stdout.isatty() else 120)
     title = f"{options.parameters:,} parameters, {rounds} rounds, medians of {options.repeats}"
     console.print(figures_table(results, title), programs_table(results))
-    ratios, num_missed = ratios_table(results, options.parameters)
+    ratios = ratios_table(results, options.parameters)
     if ratios.row_count:
         console.print(ratios)
-    if num_missed and not options.quick:
-        sys.exit(f"Aims missed: {num_missed}")
 
 
 if __name__ == "__main__":

@@ -2,7 +2,8 @@
 
 Runs one app in a simulation, and on a SuperLink with four SuperNodes and their peers, on loopback.
 The nodes evaluate in each round. Four nodes exchange the small model whole, and average the large
-one in parts. Exits with 1 if a simulated figure is more than 15 % off.
+one in parts. Both sides count the same messages, so a simulated figure that is more than 15 % off
+is wrong, and the exit code is then 1.
 
     python benchmarks/traffic.py [--rounds N]
 """
@@ -74,7 +75,8 @@ def main() -> None:
                 table.add_row(strategy, *sizes, f"{one / real:.2f}")
     Console().print(table)
     print(f"{os.cpu_count()} cores, load average {os.getloadavg()[1]:.0f}")
-    sys.exit(any(abs(ratio - 1) > TOLERANCE for ratio in ratios))
+    if any(abs(ratio - 1) > TOLERANCE for ratio in ratios):
+        sys.exit(f"A simulated figure is more than {TOLERANCE:.0%} off.")
 
 
 if __name__ == "__main__":

@@ -15,7 +15,6 @@ from .oracle import Mixing, Reference, as_reported, recompute
 
 TOLERANCE = 1e-9
 """For rounding. One wrong or missing training moves the weights by 1e-4 or more."""
-BACK_WITHIN = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,8 +158,6 @@ class _Run:
         ]
         meanwhile = self._num_ended(began, incident.ended)
         misses = self.misses(began, end, incident)
-        if max(late, default=0) > BACK_WITHIN:
-            misses.append(f"a site missed {max(late)} rounds in which it could have trained")
         if incident.trains_on and meanwhile * self.round_s < (incident.ended - began) / 2:
             misses.append(f"only {meanwhile} rounds were trained meanwhile")
         after = [one for one in self._trainings if one.ended > incident.ended]

@@ -10,12 +10,14 @@ import pytest
 from flwr.app import Array, ArrayRecord, Context, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
+import outages
 from flwr_gossip.server_free.simulation import InProcessGrid
 from outage_lab import usage
 from outage_lab.app import stateful_sites as app
 from outage_lab.checks import Incident, judge, share_in_training
 from outage_lab.ledger import SITES, Ledger, Result, Training, read_result
 from outage_lab.oracle import fedavg, recompute
+from outage_lab.trials import Report, Trial
 
 ROUNDS = 12
 CUT = Incident("cut", 3.7, 6.2, able=6.2, settled=11.7, may_lose=(frozenset({3}),))
@@ -90,13 +92,20 @@ def test_a_site_may_miss_the_rounds_of_its_fault():
 
 
 @pytest.mark.slow
+def test_a_late_return_misses_an_aim_but_passes():
+    judgement = judge("serverless", ROUNDS, *made_up(away=range(4, 10)), [CUT])
+    report = Report(Trial("cut", "serverless", ROUNDS, 1.0), judgement.misses, 0.0, judgement)
+    row = {column.header: next(column.cells) for column in outages.summary([report]).columns}
+    assert (row["until back"], row[""]) == ("3 (aim: at most 2, MISSED)", "passed")
+
+
+@pytest.mark.slow
 def test_each_kind_of_wrong_run_is_a_miss():
     away = range(4, 7)
     assert "site 3 is missing in 3 rounds" in misses(made_up(away), replace(CUT, may_lose=()))
     assert "without any event, site 3 is missing in round 1" in misses(
         made_up([1]), replace(CUT, began=6.0)
     )
-    assert "missed 3 rounds in which it could" in misses(made_up(range(4, 10)))
     assert "site 3 trained apart in 3 rounds" in misses(made_up(away, alone=True))
     forgetful = misses(made_up(away, forgets=True))
     assert "site 3 had the wrong state in round 7" in forgetful
