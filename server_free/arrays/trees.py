@@ -11,8 +11,8 @@ do not grow with the group, and those of an owner grow with the number of levels
 
 The cells depend only on the size of the group, and a model has at most 16 parts. A run does without
 levels if it knows of two nodes that cannot connect. Speeds decide who computes a sum, but not the
-order of its terms. The nodes time their parts, and the next order follows these times. Sites behind
-a relay get less work too.
+order of its terms. The nodes time their parts, also those of the initial model, and later orders
+follow these times. Sites behind a relay get less work too.
 
 If nodes fail, parts may lack different models, and a group with levels makes further passes. While
 nodes keep leaving, passes along many trees never agree. Then all parts take :func:`one_tree`: it is

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 from ..records.chronicle import roster_changes
-from ..values.order import Task
+from ..values.order import Policy, Task
 from ..values.outcome import Members, NewEvents, NodeChange, ProgressChange
 from .training_run import TrainingRun
 
 
-def connect(run: TrainingRun) -> None:
+def connect(run: TrainingRun, policy: Policy) -> None:
     """Let the nodes of a new run test their connections, if the settings act on the result.
 
     Otherwise they do so with their first segment. Raises ``PeerUnreachable`` if some pairs cannot
     connect and the settings say ``unreachable="refuse"``.
+
+    Nodes that pass the initial model on do that now too. It shows the speeds of their lines, by
+    which the first segment divides its averages.
     """
     roster = run.roster
     if run.runtime.deployed and roster.connections.mode != "report":
         run.request(dict.fromkeys(roster.live, Task()))
         roster.check_alive()
         roster.connections.check(roster.live)
+    elif nodes := run.planner.first_averagers(run.spec, run.state.plan, policy):
+        run.request(dict.fromkeys(nodes, Task()))
+        roster.check_alive()
 
 
 def readmit(run: TrainingRun) -> None:

@@ -122,7 +122,7 @@ class SegmentLoop:
         run, state = self.run, self.run.state
         run.checkpointer.begin(run)
         if state.plan.num_rounds and not run.spec.run_no:
-            connect(run)
+            connect(run, self.policy)
         self._minimum = Minimum(run)
         run.runtime.time.before_waiting(self.save_models)
         configure = self.strategy._own_rounds

@@ -28,6 +28,7 @@ from ..values.spec import RunSpec
 from ..values.state import RunState
 from . import mean_model
 from .evaluations import Evaluations
+from .initial_model import is_passed_on
 from .scheduler import SegmentScheduler
 
 _NO_TASK = Task()
@@ -96,6 +97,18 @@ class OrderPlanner:
             signs_final_model=can_be_late and mean_model.is_shared(spec, plan),
             expected_s=self.scheduler.expected_s(last - first + 1),
         )
+
+    def first_averagers(self, spec: RunSpec, plan: Plan, policy: Policy) -> set[int]:
+        """Return the first segment's nodes, if they pass the initial model on and then average."""
+        may_change = policy.by_round and plan.has_idle_nodes  # the user's code has yet to choose
+        if (
+            may_change
+            or spec.settings.secure
+            or not (self.runtime.all_live and is_passed_on(spec, plan))
+        ):
+            return set()
+        last = self.scheduler.last_round(1, policy)
+        return _active(plan, 1, last) if any(map(plan._is_global, range(1, last + 1))) else set()
 
     def mixing_tasks(
         self, spec: RunSpec, state: RunState, round: int, with_mean: bool
