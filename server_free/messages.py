@@ -361,6 +361,8 @@ FROM_SCRATCH = "initial arrays"
 
 OWN_MODEL, OTHER_MODELS = "the slot's own model", "the other models"
 """Values of ``MissingModel.used``: the models that got the weight of the missing one."""
+OUTVOTED = "the average of other nodes"
+"""``MissingModel.used`` if the average that lacks the model was dropped for a better one."""
 
 
 def replaced_by(has_own: bool, is_exact: bool) -> Replacement:
@@ -467,7 +469,7 @@ class MissingModel:
     used : str
         The replacement: "the slot's own model" or "the other models", which then have more weight,
         "slot 3 of round 11 from node 5", "this node's model of round 9", "the untrained model of
-        slot 3" or ``FROM_SCRATCH``.
+        slot 3", ``OUTVOTED`` or ``FROM_SCRATCH``.
     used_node, used_round : int, optional
         If a single trained model has replaced the whole row: the node that published it, and when.
     untrained_slot : int, optional

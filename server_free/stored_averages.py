@@ -11,9 +11,10 @@ it from them. Otherwise that weight goes to the own slot, so each slot needs its
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
+from .messages import MissingModel
 from .plans import VACANT, Plan, holders
 from .schedules import AllActive
 
@@ -46,6 +47,17 @@ class StoredAverages:
     def is_common(self) -> bool:
         """True if an average depends only on the models that have arrived, not on its slot."""
         return self.is_weighted or self.plan._averages(self.round)
+
+    def by_slot(
+        self, entries: Iterable[MissingModel], finished: Collection[int]
+    ) -> dict[int, set[int]]:
+        """Return ``missing`` from the reports of the nodes that have ``finished``."""
+        slots = {n: slot for n, slot in holders(self.plan, self.round).items() if n in finished}
+        found = {slot: set[int]() for slot in slots.values()}
+        for one in entries:
+            if one.round == self.round and slots.get(one.reader) == one.reader_slot:
+                found[one.reader_slot].add(one.slot)
+        return found
 
     def agreeing(self, missing: Mapping[int, Collection[int]]) -> list[int]:
         """Return the slots whose average is the global model; none if that has to be added up.

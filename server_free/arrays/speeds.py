@@ -88,8 +88,8 @@ def updated(
     known: Mapping[int, float], rates: Mapping[int, Mapping[int, float]]
 ) -> dict[int, float]:
     """Return node -> the bytes per second of its line, after one more exchange with ``rates``."""
-    found = {node: min(rate, _FAST) for node, rate in of_lines(rates).items()}
-    blended = {n: known[n] * (found[n] / known[n]) ** _NEWEST for n in found if known.get(n)}
+    found = {node: min(max(rate, 1.0), _FAST) for node, rate in of_lines(rates).items()}
+    blended = {n: known[n] * (found[n] / known[n]) ** _NEWEST for n in found if n in known}
     return {**known, **found, **blended}
 
 

@@ -68,33 +68,28 @@ def with_stored_start(run: TrainingRun, order: SegmentOrder) -> SegmentOrder:
 
 def _missing(run: TrainingRun) -> dict[int, set[int]]:
     """Return slot -> the slots that its average lacks, for the holders that have reported one."""
-    last = run.state.last
-    slots = holders(run.state.plan, last)
-    if slots.keys() & {*run.planner.arrivals.leaving(), *run.roster.removed}:
+    plan, last = run.state.plan, run.state.last
+    if holders(plan, last).keys() & {*run.planner.arrivals.leaving(), *run.roster.removed}:
         return {}  # the others must not trust an average that such a node has worked on
-    found = {
-        slots[node]: set[int]() for node in slots.keys() & run.collected.sketches.get(last, ())
-    }
-    for one in run.state.result.missing_models:
-        if one.round == last and slots.get(one.reader) == one.reader_slot in found:
-            found[one.reader_slot].add(one.slot)
-    return found
+    finished = run.collected.sketches.get(last, ())
+    return stored_averages(run.spec, plan, last).by_slot(run.state.result.missing_models, finished)
 
 
 def _outvoted_holder(run: TrainingRun) -> int | None:
-    """Return the node that has sent its own average as the mean, if the others have another one."""
-    plan, last, holder = run.state.plan, run.state.last, run.collected.holder
+    """Return the node that has sent a mean, if the averages of the others call for another one."""
+    plan, last = run.state.plan, run.state.last
     stored = stored_averages(run.spec, plan, last)
-    if (
-        holder is None
-        or run.spec.settings.secure
-        or not (stored.is_common and run.runtime.deployed)
-    ):
+    may_differ = run.runtime.deployed and not run.spec.settings.secure
+    if not (may_differ and stored.is_common and plan._is_global(last)):
         return None
-    slot, missing = plan.slot(holder, last), _missing(run)
-    is_own = (slot,) in run.collected.models and len(missing) > 1 and plan._is_global(last)
-    differs = any(one != missing.get(slot) for one in missing.values())
-    return holder if is_own and differs and slot not in stored.agreeing(missing) else None
+    missing, sent = _missing(run), set[int]().union(*run.collected.models)
+    if len(set(map(frozenset, missing.values()))) < 2:
+        return None
+    if having := slots_with_mean(run):
+        is_wrong = not sent.issubset(having)
+    else:  # a single average must then have all models
+        is_wrong = len(sent) == 1 and any(map(missing.get, sent))
+    return run.collected.holder if is_wrong else None
 
 
 def holder_leaves(run: TrainingRun) -> bool:
@@ -114,8 +109,9 @@ def collect_mean(
     """
     plan, last = run.state.plan, run.state.last
     active = plan.active(last)
-    if plan._averages(last):
-        slots = sorted(set(slots).intersection(run.runtime.time.agreeing())) or slots
+    having = [slot for slot in slots_with_mean(run) if active[slot] != without]
+    if mean_model.is_reusable(run.spec, plan, last):
+        slots = sorted(set(slots).intersection(having or run.runtime.time.agreeing())) or slots
     wanted = run.planner.serving(run.spec, slots)
     run.discard_models()
     if plan.robust:
@@ -125,7 +121,7 @@ def collect_mean(
     in_parts = run.runtime.deployed and group(
         plan, wanted[0], last, run.spec.bytes_in_parts, cutting
     )
-    if mean_model.is_common(plan, last, bool(in_parts)) and (having := slots_with_mean(run)):
+    if mean_model.is_common(plan, last, bool(in_parts)) and having:
         slot = having[0]  # its model is the mean, so nobody adds anything up
         task = Task(slot=-1 if slot in run.collected.offered else slot, offer=True, average=[slot])
         run.request({active[slot]: task})

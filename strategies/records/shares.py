@@ -25,7 +25,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from ...server_free.messages import FOR_ALL_NODES, SITS_OUT, MissingModel
+from ...server_free.messages import FOR_ALL_NODES, OUTVOTED, SITS_OUT, MissingModel
 from ...server_free.plans import VACANT, Plan
 from ..results import GossipResult
 from ..values.outcome import Contributions
@@ -259,7 +259,7 @@ class _Trace:
         readers = self._plan.active(min(round + 1, self._last))
         found: dict[int, list[MissingModel]] = {}
         for one in missing:
-            is_own = readers[one.reader_slot] == one.reader
+            is_own = readers[one.reader_slot] == one.reader and one.used != OUTVOTED
             if is_own and self._mixed[one.reader_slot] and not one.used.endswith(FOR_ALL_NODES):
                 found.setdefault(one.reader_slot, []).append(one)
         return found

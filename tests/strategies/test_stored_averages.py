@@ -124,13 +124,27 @@ def refuse(monkeypatch, pairs):
     monkeypatch.setattr(Fetcher, "accept", refusing)
 
 
-@pytest.mark.parametrize("reader", [0, pytest.param(2, marks=pytest.mark.slow)])
-def test_a_node_that_alone_has_missed_a_model_takes_the_mean_of_the_others(reader, monkeypatch):
-    refuse(monkeypatch, {(reader, 3)})
-    case = Case(every=1, nodes=4, rounds=2, options=MOMENTUM)
+BY_EXAMPLES = Case(every=None, options=(*COMPLETE, ("weighting", "examples")))
+
+
+@pytest.mark.parametrize(
+    ("case", "pairs"),
+    [
+        (Case(every=1, options=MOMENTUM), {(0, 3)}),
+        pytest.param(Case(every=1, options=MOMENTUM), {(2, 3)}, marks=pytest.mark.slow),
+        pytest.param(Case(every=1), {(0, 2), (0, 3)}, marks=pytest.mark.slow),
+        pytest.param(BY_EXAMPLES, {(2, 3)}, marks=pytest.mark.slow),
+    ],
+)
+def test_a_node_that_alone_has_missed_models_takes_the_mean_of_the_others(case, pairs, monkeypatch):
+    case = replace(case, nodes=4, rounds=2)
+    shares = run(case)[0].verdict.shares
+    refuse(monkeypatch, pairs)
     result, calls = deployed(case)
-    assert [(one.reader, one.holder) for one in result.missing_models] == [(reader, 3)]
-    assert_as_the_reference(case, result, calls)
+    assert {(one.reader, one.holder) for one in result.missing_models} == pairs
+    assert {one.used for one in result.missing_models} == {"the average of other nodes"}
+    assert_as_the_reference(case, result, calls, every=1)
+    assert result.verdict.shares == pytest.approx(shares)
 
 
 @pytest.mark.slow
@@ -210,3 +224,4 @@ def test_one_odd_measurement_moves_no_work_but_a_lasting_change_does():
         known = speeds.updated(known, rates(8e4))
         seen.append(speeds.unusual(known))
     assert seen == [{2: 0.25}, {2: 0.25}, {2: 0.5}, {}]
+    assert speeds.unusual(speeds.updated({}, rates(1e-320))) == {2: 1 / 16}
