@@ -1,6 +1,7 @@
 """The table of which option works with which strategy, runtime and other option.
 
-An option is applied wherever its row has no rule. docs/reference/compatibility.md lists them.
+An option is applied wherever its row has no rule. docs/reference/compatibility.md has the common
+conflicts, so the message of a rule is often its only explanation.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class Option:
     """An option with any value but its default, or only with the values that pass a ``test``."""
 
     name: str
-    values: str = ""  # describes those that pass
+    values: str = ""  # describes those that pass, for readers of the table
     test: Callable[[ChosenOptions], bool] = lambda chosen: True
 
     def is_in(self, chosen: ChosenOptions) -> bool:

@@ -129,7 +129,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
-OTHER_PAGES = ["CHANGELOG.md", "benchmarks/README.md", "tests/security_claims.md"]
+OTHER_PAGES = ["CHANGELOG.md", "UPGRADING.md", "benchmarks/README.md", "tests/security_claims.md"]
 
 
 @pytest.mark.slow
@@ -140,6 +140,9 @@ def test_links_and_pictures_are_there(page: Path) -> None:
         linked = page.parent / target if target else page
         assert linked.exists(), target
         assert not anchor or anchor in anchors(linked), f"{target}#{anchor}"
+    # mkdocs accepts a link to a file outside the site only as HTML.
+    for target in re.findall(r'<a href="(?!http)([^"]+)"', text):
+        assert (page.parent / target).exists(), target
     for path in re.findall(r"`((?:examples|benchmarks|tests|docs)/[\w./-]+)`", text):
         assert (ROOT / path).exists(), path
 

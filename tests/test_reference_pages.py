@@ -6,6 +6,7 @@ import re
 import sys
 from dataclasses import fields
 from importlib.util import module_from_spec, spec_from_file_location
+from itertools import product
 from typing import Any
 
 import pytest
@@ -13,7 +14,7 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 
 from compatibility import surface
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.options import TABLE, Option, Place
+from flwr_gossip.server_free.options import TABLE, Option, Refused
 from flwr_gossip.strategies import Gossip, Settings, Teleportation, TeleportationSearch, serverless
 from flwr_gossip.tools.cli.app import app
 from support.apps import play, quadratic_app
@@ -49,54 +50,42 @@ def test_each_option_has_a_heading() -> None:
     assert set(names[3:]) == {field.name for field in fields(Settings)}
 
 
-def conflicts_of(option: str) -> list[list[str]]:
-    """Return where, result and reason of the rows that have the option in their first column."""
-    simulations = [place.value for place in (Place.SIMULATION, Place.SHARDED, Place.IN_PROCESS)]
-    text = text_of("compatibility.md").replace("any simulation of your app", " ".join(simulations))
-    rows = [line.split(" | ") for line in text.splitlines()]
-    return [row[1:] for row in rows if len(row) == 4 and f"`{option}`" in row[0]]
+OUTSIDE_THE_TABLE = [
+    ("strategy=", "wait_for", lambda: Gossip(strategy=FedAvg(), wait_for=0.5)),
+    ("strategy=", "FedAdam", lambda: Gossip(strategy=FedAdam())),
+    (
+        "strategy=",
+        "learning_rates",
+        lambda: TeleportationSearch(strategy=FedAvg(), learning_rates=[1]),
+    ),
+    ("strategy=", "fraction_evaluate", lambda: Gossip(strategy=FedAvg(), fraction_evaluate=0)),
+    ("serverless", "fraction_evaluate", lambda: serverless(FedAvg(), fraction_evaluate=0)),
+    ("serverless", "average_every", lambda: serverless(FedAvg(), average_every=2)),
+    ("serverless", "momentum", lambda: serverless(FedAdam(), momentum=0.5)),
+    ("serverless", "weighting", lambda: serverless(FedAvg(), wait_for=0.5, weighting="equal")),
+    ("serverless", "overlap", lambda: serverless(FedAvg(0.5), overlap=True)),
+    ("serverless", "robust", lambda: serverless(FedAvg(0.5), robust=1)),
+    ("serverless", "max_staleness", lambda: serverless(FedAvg(0.5), max_staleness=1)),
+    ("for_devices", "topology", lambda: Teleportation.for_devices(topology="ring")),
+]
 
 
-def test_each_rule_is_in_the_table_of_conflicts() -> None:
-    stated_once = (
-        r"(?i)[:.] leave (?:it|one of them) out(?:, or run the app on an InProcessGrid)?\."
-    )
+def test_each_conflict_on_the_page_is_a_rule() -> None:
+    known = [{option, other} for option, other, _ in OUTSIDE_THE_TABLE]
     for name, rules in TABLE.items():
-        for rule in rules:
-            reason = re.sub(stated_once, ".", rule.why)[1:]
-            kind = type(rule).__name__.lower().replace("refused", "not supported")
-            rows = conflicts_of(name)
-            text = " ".join(
-                where for where, result, why in rows if result == kind and reason in why
-            )
-            if isinstance(rule.where, Option):
-                assert f"`{rule.where.name.split()[-1]}`" in text, name
-            else:
-                assert all(place.value in text for place in rule.where), name
+        for where in (rule.where for rule in rules if isinstance(rule, Refused)):
+            others = [where.name] if isinstance(where, Option) else [one.value for one in where]
+            known += [{name, other} for other in others]
+    rows = re.findall(r"(?m)^\| (`.*?) \| (.*?) \|", text_of("compatibility.md"))
+    assert len(rows) == 10
+    for row in rows:
+        names = [re.findall(r'`(\w+=?)(?:="\w+")?`', cell) for cell in row]
+        assert all(names), row
+        assert [pair for pair in product(*names) if set(pair) not in known] == []
 
 
-@pytest.mark.parametrize(
-    ("option", "other", "make"),
-    [
-        ("strategy=", "wait_for", lambda: Gossip(strategy=FedAvg(), wait_for=0.5)),
-        ("strategy=", "FedAdam", lambda: Gossip(strategy=FedAdam())),
-        (
-            "strategy=",
-            "learning_rates",
-            lambda: TeleportationSearch(strategy=FedAvg(), learning_rates=[1]),
-        ),
-        ("strategy=", "fraction_evaluate", lambda: Gossip(strategy=FedAvg(), fraction_evaluate=0)),
-        ("serverless", "average_every", lambda: serverless(FedAvg(), average_every=2)),
-        ("serverless", "momentum", lambda: serverless(FedAdam(), momentum=0.5)),
-        ("serverless", "weighting", lambda: serverless(FedAvg(), wait_for=0.5, weighting="equal")),
-        ("serverless", "overlap", lambda: serverless(FedAvg(0.5), overlap=True)),
-        ("serverless", "robust", lambda: serverless(FedAvg(0.5), robust=1)),
-        ("serverless", "max_staleness", lambda: serverless(FedAvg(0.5), max_staleness=1)),
-        ("for_devices", "topology", lambda: Teleportation.for_devices(topology="ring")),
-    ],
-)
-def test_the_conflicts_that_the_template_adds_are_real(option: str, other: str, make: Any) -> None:
-    assert any(f"`{other}`" in where for where, _, _ in conflicts_of(option))
+@pytest.mark.parametrize(("option", "other", "make"), OUTSIDE_THE_TABLE)
+def test_the_conflicts_outside_the_table_are_real(option: str, other: str, make: Any) -> None:
     with pytest.raises(PlanError, match=other):
         play(make(), quadratic_app(), 4, 2)
 
@@ -116,8 +105,3 @@ def test_each_flag_that_typer_accepts_is_on_a_page() -> None:
         listed |= {(command, flag) for flag in re.findall(r"(?<!\S)-[\w-]+", usages)}
     lines = "\n".join(surface.command_lines(app))
     assert listed == set(re.findall(r"(?m)^command flwr-gossip (\w+) (-[\w-]+)", lines))
-
-
-def test_a_rule_about_algorithms_also_names_those_of_users() -> None:
-    meaning = '"exact-diffusion", "gradient-tracking", "push-sum", and such algorithms of your own'
-    assert f"| with corrections | {meaning} |" in text_of("compatibility.md")

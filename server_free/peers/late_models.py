@@ -19,6 +19,8 @@ in the run saves the mixed model of its slot, until it gets the final one in thi
 The peer asks at once after a restart, otherwise within an hour, and for up to a week. An automatic
 peer does so while it runs, and the site's next run starts it. The site must have trained in the run
 since its last resume. The file lacks private layers and metrics.
+
+Sites without an open port offer the models of up to four such runs, also after a restart.
 """
 
 from __future__ import annotations

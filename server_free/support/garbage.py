@@ -2,6 +2,11 @@
 
 Flower frees them by ending the process after each message, but our clients stay loaded. Python's
 collector counts objects, not bytes, so it lets many models pile up, also on a GPU.
+
+Collections take about 1% of the functions' time, or up to 10% if these take more than 50 ms and
+leave such cycles. Large libraries are best imported at the top of the app's file. If a function
+imports them during the run, each collection has to search them too, so collections are rarer and
+more old models remain.
 """
 
 from __future__ import annotations

@@ -16,6 +16,9 @@ again.
 
 A secure sum of metrics has to be about one model. So in a run with such sums, idle nodes fetch and
 evaluate the latest mean too, and nothing is kept. A sample of the nodes is then a fixed batch.
+
+In Gossip, the nodes evaluate the global model if the project's code reads the evaluations. With
+``overlap`` or ``max_staleness``, an ``on_round`` callback alone does not count as reading them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,14 @@
-"""Decides who computes and passes on the mean model; ``clients/exchange/mean.py`` does it."""
+"""Decides who computes and passes on the mean model; ``clients/exchange/mean.py`` does it.
+
+For an evaluation between two averages, each of up to 16 nodes adds up one part, and sends it to all
+who evaluate. A single node sends the whole mean only if the model is too small to split, if it
+consists largely of integers, if fewer than three nodes train, or if a part is lost.
+
+After an evaluated average, all nodes go on from that mean. A node that has been away fetches it
+from another one. So does a node that has missed other models than most, although
+``result.missing_models`` still lists those. Only if no majority agrees and no node has got all
+models does each go on from its own average.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decides when the ServerApp replaces a standing order; see :mod:`.scheduler`."""
+"""Decides when the ServerApp replaces a standing order; see :mod:`.scheduler`.
+
+Teleportation samples again from the sites that are online once those that have left, or are waiting
+to join, have missed ``num_active`` local updates.
+"""
 
 from __future__ import annotations
 

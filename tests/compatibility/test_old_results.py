@@ -14,7 +14,7 @@ RECORDED = {file.stem: json.loads(file.read_text()) for file in sorted(RESULTS.g
 CHANGED = [  # patterns for the version, the program, and the start of a path in its result
     # These depend on the protocol, and on the last bits of an average.
     ("", "", r"\.traffic\.bytes_|\.digest"),
-    # See "From version 0.1.0" in docs/reference/upgrading.md.
+    # See "From version 0.1" in UPGRADING.md.
     ("3513077", "ring", r"\.evaluate_metrics_clientapp/4"),
     ("3513077", "teleportation", r"\.evaluate_metrics_clientapp/\d"),
     # Only the node that computes an ordered mean misses a model, and drawn nodes are sorted.

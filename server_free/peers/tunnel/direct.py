@@ -8,6 +8,9 @@ first time, a NAT may only have forgotten it, so the new one is direct again. Bu
 connection open, and then drop its data. A second stall within ``REMEMBER_S`` therefore counts as a
 failure. A fetch survives two stalls, so its third transfer comes through the relay. It survives
 only one reset, so that is a failure at once.
+
+An attempt fails after 2.5 s, or 5 s on a slow link. The pause lasts at least a minute, and after
+further failures 4 and then 15. The pair tries again in a later segment.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Chooses the entrants that are worth a trial."""
+"""Chooses the entrants that are worth a trial.
+
+In the entrants that stand for the lines of ``convert``, "sampled" gets a fixed seed, and "auto" the
+period for the app's own rounds. If the winner's rounds would give another period, the printed line
+has the number.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 Unused code does not count. Among several strategies, the default decides: that of the run config,
 the server's arguments or Hydra's config. A note names the others that need a server. Flower's
 median, trimmed mean, Krum and Bulyan are also refused as a base class or inside a wrapper.
+
+If adaptive clipping is optional in a project, ``convert`` only warns, and a run that turns it on
+stops.
 """
 
 from __future__ import annotations

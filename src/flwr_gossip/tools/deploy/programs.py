@@ -1,4 +1,11 @@
-"""Starts the programs of a deployment, and ends them together with all that they have started."""
+"""Starts the programs of a deployment, and ends them together with all that they have started.
+
+A program that exits is restarted after a pause, which doubles from 3 s to 2 min and is reset after
+ten minutes without a fault.
+
+Of the values of ``FLWR_LOG_LEVEL``, only ``DEBUG`` affects ``coordinator``, ``join`` and ``run
+--local``.
+"""
 
 from __future__ import annotations
 

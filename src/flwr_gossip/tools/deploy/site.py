@@ -1,4 +1,12 @@
-"""Runs an invited site: a SuperNode and its peer, which are restarted together."""
+"""Runs an invited site: a SuperNode and its peer, which are restarted together.
+
+A line of Flower's log tells that the site is online, and a later Flower may word it differently. So
+if it has not come after a minute, the SuperNode's output is shown. ``join`` then leaves the
+SuperNode running, while ``run --local`` gives up after two minutes plus 15 s for each site.
+
+With Flower 1.38 and 1.39, ``join`` cannot recognize that its invitation was revoked. It keeps
+trying, and reports that it is refused.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """The coordinator's folder and its sites: inviting, revoking and listing them.
 
 Only the public key of a site stays here, in the SuperLink's database. The record has its name.
+
+In the list, a site's version, route, local update and last error come from the latest runs. The
+last contact of an offline site may have been up to a minute earlier than shown.
 """
 
 from __future__ import annotations

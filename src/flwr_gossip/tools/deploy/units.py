@@ -1,4 +1,9 @@
-"""Writes the systemd unit that runs a command as this user, in this folder."""
+"""Writes the systemd unit that runs a command as this user, in this folder.
+
+NVIDIA's driver loads its modules and creates its device files with the setuid program
+``nvidia-modprobe``, which ``NoNewPrivileges`` blocks. So root runs it first. This follows that
+program's manual and source, and has not been tried with a GPU.
+"""
 
 from __future__ import annotations
 

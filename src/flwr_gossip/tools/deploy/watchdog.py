@@ -2,6 +2,14 @@
 
 A false restart is worse than a late one. So all evidence comes from this machine, an app may take
 any time, and time hardly counts while a process computes or waits for a processor or a disk.
+
+- If Flower's SuperExec, which starts the apps, dies, its SuperLink or SuperNode is ended after 6 s.
+- A frozen process, as after SIGSTOP, is ended after a minute, which counts as a crash.
+- A program is ended after two minutes if it answers its own machine only with errors or not at all,
+  if its SuperExec hangs, or if it waits for a dead ClientApp.
+
+These times are up to ten times as long while the process is busy. A SuperNode whose main loop or
+heartbeat ends is noticed at once; see :mod:`.supernode_main`.
 """
 
 from __future__ import annotations

@@ -18,6 +18,10 @@ late, and has no weight in their sums.
 Weights may be a variance too, if they began without a negative number, and have none in z or after
 the late node's training. Such a number keeps its value of z if the update would take it to zero or
 below, and the ServerApp warns of that.
+
+For d_i, the ServerApp takes the rounds of the node's last training, or the least that its current
+one takes, if that is more. A late node sends its update again in each round, and its model too if c
+is below 1.
 """
 
 from __future__ import annotations
