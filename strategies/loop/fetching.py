@@ -109,7 +109,7 @@ def collect_mean(
     """
     plan, last = run.state.plan, run.state.last
     active = plan.active(last)
-    having = [slot for slot in slots_with_mean(run) if active[slot] != without]
+    having = slots_with_mean(run)
     if mean_model.is_reusable(run.spec, plan, last):
         slots = sorted(set(slots).intersection(having or run.runtime.time.agreeing())) or slots
     wanted = run.planner.serving(run.spec, slots)
@@ -121,6 +121,7 @@ def collect_mean(
     in_parts = run.runtime.deployed and group(
         plan, wanted[0], last, run.spec.bytes_in_parts, cutting
     )
+    having = [slot for slot in having if active[slot] != without]
     if mean_model.is_common(plan, last, bool(in_parts)) and having:
         slot = having[0]  # its model is the mean, so nobody adds anything up
         task = Task(slot=-1 if slot in run.collected.offered else slot, offer=True, average=[slot])

@@ -1,4 +1,9 @@
-"""Decides who computes and passes on the mean model; ``clients/exchange/mean.py`` does it."""
+"""Decides who computes and passes on the mean model; ``clients/exchange/mean.py`` does it.
+
+For an evaluation between two averages, each of up to 16 nodes adds up one part, and sends it to all
+who evaluate. A single node sends the whole mean only if the model is too small to split, if it
+consists largely of integers, if fewer than three nodes train, or if a part is lost.
+"""
 
 from __future__ import annotations
 

@@ -101,7 +101,16 @@ def test_a_model_that_lacks_a_part_is_in_no_part_of_the_average(nodes, lost):
     for node in (0, 1):
         mixed = average(shelf, node)
         assert value(mixed.model) == mean(set(range(nodes)) - set(lost))
-        assert ({one.slot for one in mixed.missing}, mixed.is_common) == (set(lost), False)
+        assert {one.slot for one in mixed.missing} == set(lost)
+
+
+@pytest.mark.parametrize(("lost", "is_common"), [([3], True), ([2, 3], False)])
+def test_only_the_average_of_a_majority_can_be_the_global_model(lost, is_common):
+    shelf = trained(4)
+    for node in lost:
+        for id in shelf.ids(Kind.PART, node):
+            del shelf[id]
+    assert average(shelf, 0).is_common == is_common
 
 
 def test_a_node_repeats_only_the_part_whose_owner_has_missed_a_model():
@@ -347,9 +356,10 @@ def test_an_evaluated_average_is_the_start_of_no_other_round():
         assert means.stored(0, 2) is None
 
 
-def test_the_stored_average_of_another_slot_needs_the_counters_of_this_one():
+def test_the_stored_average_of_another_slot_gets_the_counters_of_this_one_if_they_arrive():
     shelf = offered(in_parts=False)
-    assert shelf.exchange(0).mean.stored(1, 1) is None
+    means = shelf.exchange(0).mean
+    np.testing.assert_equal(means.stored(1, 1).model, dict(means.offered(0, 1)))
     shelf.exchange(1).publish(1, 1, HalfStep(model(9, steps=7)))
     found = shelf.exchange(0).mean.stored(1, 1).model
     assert (value(found), found["steps"]) == (1, 7)

@@ -15,7 +15,7 @@ from flwr_gossip.server_free.topologies import from_matrix
 from flwr_gossip.strategies import search
 from flwr_gossip.strategies.loop import accounting, evaluating, minimum, segments, training_run
 from flwr_gossip.strategies.loop.collected import Collected
-from flwr_gossip.strategies.loop.fetching import can_start_from_stored, collect_mean
+from flwr_gossip.strategies.loop.fetching import collect_mean, with_stored_start
 from flwr_gossip.strategies.loop.hooks import Hooks
 from flwr_gossip.strategies.loop.steering import Steering
 from flwr_gossip.strategies.loop.training_run import TrainingRun
@@ -131,22 +131,24 @@ def test_an_early_end_is_tried_again_ever_more_rarely_and_only_if_all_are_heard(
     "fault",
     [
         {},
-        {"state.failing": {3: None}},
-        {"state.lacks_models": lambda round: True},
+        {"collected.sketches": {1: range(3)}},
+        {"roster.removed": {3}},
         {"roster.live": {0, 1, 2}},
         {"planner.arrivals.leaving": lambda: {3}},
         {"collected.offered": [0]},
     ],
     ids=" ".join,
 )
-def test_a_segment_starts_from_stored_means_only_after_a_round_without_faults(fault):
+def test_a_segment_starts_from_stored_means_only_if_each_slot_has_one(fault):
     spec, plan = planned(Gossip("complete"))
-    run = Mock(runtime=Mock(network=None), roster=Mock(live={0, 1, 2, 3}))
+    run = Mock(runtime=Mock(network=None), roster=Mock(live={0, 1, 2, 3}, removed=()))
     run.spec, run.planner.arrivals.leaving = spec, set
-    run.state = Mock(plan=plan, last=1, failing={}, lacks_models=lambda round: False)
+    run.state = Mock(plan=plan, last=1, result=Mock(missing_models=[]))
     run.collected = Mock(offered=range(4), sketches={1: range(4)})
     run.configure_mock(**fault)
-    assert can_start_from_stored(run) == (not fault)
+    assert with_stored_start(run, SegmentOrder(first=2, last=2, tasks={})).from_stored == (
+        not fault
+    )
 
 
 @pytest.mark.parametrize(("is_stopped", "waited_s"), [(False, 2), (True, 0)])

@@ -112,6 +112,17 @@ def test_after_a_crash_all_go_on_from_the_evaluated_mean(active, size):
     assert_as_reported(case, result)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("active", [0, 3])
+def test_a_node_that_keeps_failing_pauses_as_in_a_simulation(active):
+    failures = tuple((1, round) for round in range(2, 7))
+    case = Case(every=1, nodes=3, active=active, rounds=10, size=IN_PARTS, failures=failures)
+    (real, calls), (simulated, expected) = deployed(case), run(case)
+    assert calls.given.keys() == expected.given.keys()
+    assert len({one.round for one in real.missing_models}) < len(failures)
+    np.testing.assert_allclose(real.arrays["w"].numpy(), simulated.arrays["w"].numpy())
+
+
 def refuse(monkeypatch, pairs):
     """Let each reader of these (reader, holder) miss that holder's model of round 1."""
     accept = Fetcher.accept
