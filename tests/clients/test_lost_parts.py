@@ -358,6 +358,7 @@ def test_an_evaluated_average_is_the_start_of_no_other_round():
 
 def test_the_stored_average_of_another_slot_gets_the_counters_of_this_one_if_they_arrive():
     shelf = offered(in_parts=False)
+    shelf.plan = replace(shelf.plan, average_every=1)
     means = shelf.exchange(0).mean
     np.testing.assert_equal(means.stored(1, 1).model, dict(means.offered(0, 1)))
     shelf.exchange(1).publish(1, 1, HalfStep(model(9, steps=7)))

@@ -113,13 +113,15 @@ def test_after_a_crash_all_go_on_from_the_evaluated_mean(active, size):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("active", [0, 3])
+@pytest.mark.parametrize("active", [0, 4])
 def test_a_node_that_keeps_failing_pauses_as_in_a_simulation(active):
-    failures = tuple((1, round) for round in range(2, 7))
-    case = Case(every=1, nodes=3, active=active, rounds=10, size=IN_PARTS, failures=failures)
+    failures = tuple((1, round) for round in range(1, 10))
+    case = Case(every=2, nodes=4, active=active, rounds=11, size=IN_PARTS, failures=failures)
     (real, calls), (simulated, expected) = deployed(case), run(case)
     assert calls.given.keys() == expected.given.keys()
-    assert len({one.round for one in real.missing_models}) < len(failures)
+    failed = {one.round for one in real.missing_models}
+    assert failed == {one.round for one in simulated.missing_models}
+    assert {5, 7, 9} - failed  # it has paused in a round that follows an average
     np.testing.assert_allclose(real.arrays["w"].numpy(), simulated.arrays["w"].numpy())
 
 
