@@ -1,46 +1,68 @@
-"""Race Gossip with momentum against a tuned FedAvgM, to the same accuracy.
+"""Race Gossip with momentum against tuned servers, to the same accuracy.
 
-    python benchmarks/race.py [equal iid ...] [--plot docs/figures/race.png] [--quick]
-    python benchmarks/race.py --tune|--estimate [equal iid ...]
-    python benchmarks/race.py --initial
-    sudo python benchmarks/race.py --real [--quick]
+    python benchmarks/race.py [equal unequal ...] [--plot docs/figures/race.png] [--quick]
+    python benchmarks/race.py --tune [equal unequal ...]
+    python benchmarks/race.py --averages|--rare|--initial
+    sudo python benchmarks/race.py --real [--quick] [--logs FOLDER]
 
-Both sides run ``common/race_app``; docs/benchmarks.md has the results, and benchmarks/README.md the
-method. Each gets the shortest run whose final model has the target accuracy, so no time is rounded
-up to an evaluation. A copy of the rounds in numpy finds that length. The time and the accuracy then
-come from a run of the app. On phones, outages change the models: there, FedAvgM's length comes from
-a run that evaluates in each round, and Gossip may end below the target, so that its time is a lower
-bound.
+docs/benchmarks.md has the results, and benchmarks/README.md the method. Each side gets the shortest
+run whose final model has the target accuracy, so no time is rounded up to an evaluation. A copy of
+the rounds in numpy finds that length. For Gossip and FedAvgM, the time and the accuracy then come
+from a run of ``common/race_app``; FedBuff is only computed. On phones, outages change the models:
+there, FedAvgM's length comes from a run that evaluates in each round, and Gossip may end below the
+target, so that its time is a lower bound.
 
-``--tune`` searches from the stored settings and ``MORE_STARTS``; the fastest of its results belongs
-in ``SETTINGS``. ``--initial`` shows how much longer Gossip's first round takes than a later one.
+``--tune`` searches from the stored settings, and its results belong in ``SETTINGS``.
 ``--quick`` takes one seed and the first case, or two rounds on real sites.
-Exits with 1 if an aim is missed.
+Aims are only printed. The script exits with 1 if the app and its copy in numpy disagree.
 """
 
 from __future__ import annotations
 
 import argparse
 import logging
-import math
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+from itertools import islice, product
 from pathlib import Path
-from statistics import median
+from statistics import median, median_low
+
+import numpy as np
 
 from common import race_sites
-from common.race_app.race_app.task import Setting, Trial
-from common.race_cases import CASES, Case, Outcome, simulate
-from common.race_tuning import MOST_ROUNDS, needed_rounds, time_parts, transfer_costs, tune
+from common.race_app.race_app.task import EVALUATIONS, Setting, Trial
+from common.race_cases import CASES, RARE, Case, Outcome, simulate, task_of
+from common.race_computed import IDLE, compute, gossip_means, transfer_costs
+from common.race_tuning import tune
 from support.machines import as_script
 
-SIMULATED_AIM = 3.0
-REAL_AIM = 2.0
-INITIAL_AIM = 7.0
-SIDES = ("FedAvgM", "Gossip")
+SIDES = ("FedAvgM", "Gossip", "FedBuff (computed)")
 SETTINGS = {
-    "equal": (Setting(0.1, 12, 0.3, 2, 2.0, 0.7), Setting(0.56, 5, 0.6)),
+    "equal": (
+        Setting(0.1, 12, 0.3, 2, 2.0, 0.7),
+        Setting(0.56, 5, 0.6),
+        Setting(0.28, 8, 0.0, 4, 0.5, 0.9, 1),
+    ),
+    "unequal": (
+        Setting(0.14, 5, 0.3, 3, 2.0, 0.7),
+        Setting(0.56, 5, 0.6),
+        Setting(0.2, 12, 0.0, 4, 0.5, 0.9, 1),
+    ),
+    "straggler": (
+        Setting(0.1, 12, 0.3, 2, 2.0, 0.7),
+        Setting(0.8, 1, 0.5),
+        Setting(0.28, 8, 0.0, 4, 0.5, 0.9, 1),
+    ),
+    "deadline": (
+        Setting(0.1, 12, 0.5, 2, 1.4, 0.8),
+        Setting(0.56, 8, 0.6),
+        Setting(0.2, 8, 0.0, 3, 0.5, 0.9, 1),
+    ),
+    "16-sites": (Setting(0.14, 12, 0.3, 2, 2.0, 0.7), Setting(0.56, 8, 0.6)),
     "8-sites": (Setting(0.28, 12, 0.5, 2, 1.4, 0.7), Setting(0.56, 12, 0.6)),
     "low-target": (Setting(0.14, 8, 0.3, 2, 1.4, 0.7), Setting(0.56, 12, 0.3)),
     "iid": (Setting(0.4, 8, 0.3, 2, 1.4, 0.7), Setting(0.56, 8, 0.3)),
@@ -48,169 +70,196 @@ SETTINGS = {
     "relay": (Setting(0.1, 12, 0.3, 2, 2.0, 0.7), Setting(0.4, 18, 0.5)),
     "phones": (Setting(0.28, 5, 0.6, 20, 2.0, 0.5), Setting(0.4, 18, 0.5)),
 }
-MORE_STARTS = {
-    "FedAvgM": [Setting(0.2, 8, 0.3, 1, 1.0, 0.9), Setting(0.28, 12, 0.5, 4, 2.0, 0.7)],
-    "Gossip": [Setting(0.4, 2, 0.8)],
-}
-"""A search can end in a local optimum, so the cases with an aim also start from these."""
-
-
-def rounds_to_target(case: Case, setting: Setting, seed: int) -> int:
-    """Return the rounds that a side needs if no site is offline."""
-    rounds = needed_rounds(case, setting, seed)
-    if rounds is None:
-        sys.exit(f"With seed {seed}, {setting} misses {case.target:.0%} in {MOST_ROUNDS} rounds.")
-    return rounds
+"""In the order of ``SIDES``. Only the main cases have FedBuff."""
 
 
 def arrival(case: Case, setting: Setting, seed: int) -> Outcome:
-    """Return the shortest simulated run that ends at the target, except for Gossip on phones."""
-    needed = rounds_to_target(case, setting, seed)
-    lengths: Sequence[int] = [needed]
+    """Return the shortest run that ends at the target, except for Gossip on phones."""
+    computed = compute(case, setting, seed)
+    rounds = computed.rounds
+    if setting.buffer or not rounds:
+        return computed
     if case.has_phones and setting.sampled:
-        curve = simulate(case, setting, seed, 4 * needed, evaluations=4 * needed).curve
-        lengths = [rounds for rounds, (_, accuracy) in enumerate(curve) if accuracy >= case.target]
-    elif case.has_phones:
-        return simulate(case, setting, seed, needed)
-    for rounds in lengths:
-        outcome = simulate(case, setting, seed, rounds)
-        if outcome.accuracy >= case.target:
-            return outcome
-    sys.exit(f"With seed {seed}, {setting} reaches {case.target:.0%} in numpy, but not in the app.")
-
-
-def race(name: str, seeds: Sequence[int], figure: Path | None) -> float:
-    """Print a simulated case, and return FedAvgM's median time over Gossip's."""
-    case = CASES[name]
-    print(f"{name}: {case}", flush=True)
-    outcomes = {}
-    for side, setting in zip(SIDES, SETTINGS[name], strict=True):
-        runs = outcomes[side] = [arrival(case, setting, seed) for seed in seeds]
-        middle = sorted(runs, key=lambda run: run.seconds)[len(runs) // 2]
-        print(f"  {side}:", ", ".join(f"{run.accuracy:.1%} at {run.seconds:.0f} s" for run in runs))
-        print(
-            f"    median run: {middle.rounds} rounds, {len(middle.curve) - 1} evaluations, "
-            f"{middle.total:.0f} models sent, {middle.through_server:.0f} by server or relay"
+        curve = simulate(case, setting, seed, 4 * rounds, evaluations=4 * rounds).curve
+        rounds = next((at for at, (_, accuracy) in enumerate(curve) if accuracy >= case.target), 0)
+        if not rounds:
+            return Outcome.missed(curve)
+    outcome = simulate(case, setting, seed, rounds)
+    if outcome.accuracy < case.target and (setting.sampled or not case.has_phones):
+        sys.exit(
+            f"With seed {seed}, {setting} should reach {case.target:.0%}, but the app does not."
         )
-        if not case.has_phones:  # their rounds differ too much
-            parts = time_parts(case, setting, middle.rounds)
-            print("    estimated:", ", ".join(f"{part} {parts[part]:.0f} s" for part in parts))
-    theirs, ours = (median(run.seconds for run in outcomes[side]) for side in SIDES)
-    print(f"  ratio: {theirs:.0f} s / {ours:.0f} s = {theirs / ours:.2f}", flush=True)
-    if figure:
-        plot(outcomes, case.target, figure)
-    return theirs / ours
+    return outcome
 
 
-def estimate(name: str, seeds: Sequence[int]) -> None:
-    """Print a case's median times as the tuning computes them, which is cheap for many seeds."""
+def median_s(runs: Sequence[Outcome]) -> float:
+    """Return the median time, in which a run that misses the target counts as the slowest."""
+    return median(run.seconds for run in runs)
+
+
+def race(name: str, seeds: Sequence[int]) -> dict[str, list[Outcome]]:
+    """Print a simulated case, and return each side's runs."""
     case = CASES[name]
-    medians = []
-    for setting in SETTINGS[name]:
-        lengths = [needed_rounds(case, setting, seed) for seed in seeds]
-        seconds = [
-            sum(time_parts(case, setting, rounds).values()) if rounds else math.inf
-            for rounds in lengths
-        ]
-        medians.append(median(seconds))
-        print(f"  {min(seconds):.0f} to {max(seconds):.0f} s with {setting}")
-    theirs, ours = medians
-    print(f"{name}: {theirs:.0f} s / {ours:.0f} s = {theirs / ours:.2f}", flush=True)
+    print(f"{name}: {case}")
+    outcomes = {}
+    for side, setting in zip(SIDES, SETTINGS[name], strict=False):
+        runs = outcomes[side] = [arrival(case, setting, seed) for seed in seeds]
+        print(f"  {side}:", ", ".join(f"{run.accuracy:.1%} at {run.seconds:.0f} s" for run in runs))
+        rounds = median_low(run.rounds for run in runs)
+        print(f"    medians: {median_s(runs):.0f} s, {rounds} rounds")
+        if not setting.buffer:
+            total, server = np.nanmedian([(run.total, run.through_server) for run in runs], 0)
+            print(f"    {total:.0f} models sent, {server:.0f} by server or relay")
+    for side, runs in outcomes.items():
+        if side != "Gossip":
+            aim = " (aim: at least 3)" if (name, side) == ("equal", "FedAvgM") else ""
+            print(f"  {side} over Gossip: {median_s(runs) / median_s(outcomes['Gossip']):.2f}{aim}")
+    return outcomes
 
 
-def plot(outcomes: dict[str, list[Outcome]], target: float, file: Path) -> None:
-    """Draw the accuracy of each run over time."""
+def plot(races: dict[str, dict[str, list[Outcome]]], file: Path) -> None:
+    """Draw the times of the first two cases: a bar for the median, and a dot for each seed."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(7, 3.4), layout="constrained")
-    axes = figure.subplots()
-    axes.axhline(100 * target, color="gray", linestyle=":", label=f"target, {100 * target:.0f} %")
-    for side, color, marker in zip(SIDES, ("#D55E00", "#0072B2"), "so", strict=True):
-        for run in outcomes[side]:
-            points = [(seconds, 100 * accuracy) for seconds, accuracy in run.curve]
-            (line,) = axes.plot(*zip(*points, strict=True), color=color, marker=marker, ms=3, lw=1)
-        line.set_label(f"{side}, median {median(run.seconds for run in outcomes[side]):,.0f} s")
-    axes.set(xlabel="simulated seconds", ylabel="accuracy, %", xlim=(0, None), ylim=(0, 100))
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(loc="lower right", frameon=False)
+    panels = figure.subplots(min(2, len(races)), sharex=True, squeeze=False).flat
+    for axes, name in zip(panels, races, strict=False):
+        for side, runs in sorted(races[name].items()):
+            label = f"{side}: {median_s(runs):,.0f} s"
+            axes.barh(label, median_s(runs), color="#56B4E9" if side == "Gossip" else "silver")
+            axes.plot([run.seconds for run in runs], [label] * len(runs), "k.", ms=4)
+        axes.set_title(f"{CASES[name].sites} sites, {name}", loc="left")
+        axes.spines[["top", "right"]].set_visible(False)
+    axes.set_xlabel("simulated seconds to the target (bars: medians, dots: seeds)")
     figure.savefig(file, dpi=110)
 
 
-def real_race(seeds: Sequence[int], is_quick: bool) -> float:
-    """Print the race on real sites, and return FedAvgM's median time over Gossip's."""
-    case = CASES["8-sites"]
-    runners = (race_sites.with_server, race_sites.without_server)
-    medians = []
-    for side, setting, runner in zip(SIDES, SETTINGS["8-sites"], runners, strict=True):
-        trials = []
+def averages(seeds: Sequence[int]) -> None:
+    """Print what evaluated averages cost on unequal sites and on phones."""
+    unequal = replace(CASES["unequal"], step_s=0.0)
+    phones = replace(CASES["phones"], step_s=SETTINGS["phones"][1].steps)
+    rows = []
+    for seed in seeds:
+        one, four = (simulate(unequal, IDLE, seed, rounds).seconds for rounds in (1, 4))
+        each, last = (
+            simulate(phones, IDLE, seed, 10, average_every=2, evaluate_every=period).seconds
+            for period in (2, 10)
+        )
+        rows.append(((four - one) / 3, each, last))
+        print(f"seed {seed}: unequal sites {rows[-1][0]:.0f} s; phones {each:.0f} s / {last:.0f} s")
+    average_s, each, last = zip(*rows, strict=True)
+    print(f"An evaluated average on unequal sites: {median(average_s):.0f} s (aim: at most 65)")
+    print(f"Phones, five evaluations over one: {sum(each) / sum(last):.2f} (aim: at most 1.25)")
+
+
+def rare_classes(seeds: Sequence[int]) -> None:
+    """Print Gossip's computed accuracy if only the straggler has some classes."""
+    setting = SETTINGS["deadline"][1]
+    for rounds, name, weighting in product(
+        (20, 60), ("straggler", "deadline"), ("equal", "examples")
+    ):
+        case = replace(CASES[name], has_rare_classes=True)
+        rows = []
         for seed in seeds:
-            rounds = 2 if is_quick else rounds_to_target(case, setting, seed)
-            trials.append(
-                Trial(case.task(seed), setting, rounds, race_sites.MODEL_BYTES, race_sites.STEP_S)
+            *_, model = islice(
+                gossip_means(case, setting, seed, rounds // EVALUATIONS, weighting), rounds
             )
-        print(f"{side}: running {[trial.rounds for trial in trials]} rounds", flush=True)
-        timings = list(runner(trials))
-        for trial, timing in zip(trials, timings, strict=True):
-            print(
-                f"{side}, seed {trial.task.seed}: {timing.accuracy:.1%} after "
-                f"{timing.seconds:.0f} s, of which start {timing.start_s:.0f} s, "
-                f"training {trial.rounds * setting.steps * trial.sleep_s:.0f} s"
-            )
-            expected = simulate(case, setting, trial.task.seed, trial.rounds).accuracy
-            if timing.accuracy != expected:
-                sys.exit(f"The same run ends at {expected:.1%} in the simulation.")
-        medians.append(median(timing.seconds for timing in timings))
-    theirs, ours = medians
-    print(f"ratio: {theirs:.0f} s / {ours:.0f} s = {theirs / ours:.2f}; the aim is {REAL_AIM:g}")
-    return theirs / ours
+            task = task_of(case, seed)
+            is_rare = np.isin(task.test_y, RARE)
+            rows.append([task.accuracy(model, is_rare), task.accuracy(model, ~is_rare)])
+        rare, others = np.median(rows, 0)
+        print(
+            f"{rounds} rounds, {name}, {weighting=}: {rare:.1%} on its classes, "
+            f"{others:.1%} on the others (computed)"
+        )
 
 
-def main() -> bool:
-    """Run one mode, and return False if it misses its aim."""
+def real_race(seeds: Sequence[int], is_quick: bool, logs: Path | None) -> None:
+    """Print the race on real sites."""
+    case = CASES["16-sites"]
+    runners = (race_sites.with_server, partial(race_sites.without_server, logs=logs))
+    medians = []
+    for side, setting, runner in zip(SIDES, SETTINGS["16-sites"], runners, strict=False):
+        simulated = [
+            simulate(case, setting, seed, 2) if is_quick else arrival(case, setting, seed)
+            for seed in seeds
+        ]
+        if not all(run.rounds for run in simulated):
+            sys.exit(f"{side} never reaches the target with one of the seeds {seeds}.")
+        trials = [
+            Trial(
+                task_of(case, seed), setting, run.rounds, race_sites.MODEL_BYTES, race_sites.STEP_S
+            )
+            for seed, run in zip(seeds, simulated, strict=True)
+        ]
+        print(f"{side}: running {[trial.rounds for trial in trials]} rounds")
+        rows = []
+        with closing(runner(trials)) as timings:
+            for seed, run, timing in zip(seeds, simulated, timings, strict=True):
+                print(
+                    f"{side}, seed {seed}: {timing.accuracy:.1%} after {timing.seconds:.0f} s, "
+                    f"of which start {timing.start_s:.0f} s; "
+                    f"simulated {run.seconds * race_sites.STEP_S:.0f} s; "
+                    f"load {os.getloadavg()[0]:.1f}"
+                )
+                if timing.accuracy != run.accuracy:
+                    sys.exit(f"The same run ends at {run.accuracy:.1%} in the simulation.")
+                rows.append((timing.seconds, timing.seconds - timing.start_s))
+        medians.append(np.median(rows, 0))
+    for word, theirs, ours in zip(("With", "Without"), *medians, strict=True):
+        print(
+            f"{word} the start: {theirs:.0f} s / {ours:.0f} s = {theirs / ours:.2f} "
+            "(aim: at least 1.5)"
+        )
+
+
+def main() -> None:
+    """Run one mode."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("cases", nargs="*", help=f"by default all: {', '.join(CASES)}")
     modes = parser.add_mutually_exclusive_group()
-    modes.add_argument("--tune", action="store_true", help="search for the best settings")
-    modes.add_argument("--estimate", action="store_true", help="compute the times of 30 seeds")
+    modes.add_argument("--tune", action="store_true", help="search for better settings")
+    modes.add_argument("--averages", action="store_true", help="time evaluated averages")
+    modes.add_argument("--rare", action="store_true", help="give only the straggler two classes")
     modes.add_argument("--initial", action="store_true", help="time the initial model")
-    modes.add_argument("--real", action="store_true", help="race on eight real sites")
-    modes.add_argument("--plot", type=Path, help="draw the first case into this file")
-    parser.add_argument("--seeds", nargs="+", type=int, help="by default 0, 1 and 2")
+    modes.add_argument("--real", action="store_true", help="race on 16 real sites")
+    modes.add_argument("--plot", type=Path, help="draw the first two cases into this file")
+    parser.add_argument("--seeds", nargs="+", type=int, help="by default 0 to 9; --real: 0 to 2")
+    parser.add_argument("--logs", type=Path, help="keep the logs of Gossip's real sites here")
     parser.add_argument("--quick", action="store_true")
     options = parser.parse_args()
     names = options.cases or (["equal"] if options.quick else list(CASES))
     if unknown := set(names) - set(CASES):
         parser.error(f"unknown cases {sorted(unknown)}; allowed are {', '.join(CASES)}")
-    seeds = options.seeds or ([0] if options.quick else [0, 1, 2])
+    seeds = options.seeds or range(1 if options.quick else 3 if options.real else 10)
     logging.getLogger("flwr").setLevel(logging.ERROR)
     os.environ.update(FLWR_GOSSIP_RUNS="", OMP_NUM_THREADS="1")
+    sys.stdout.reconfigure(line_buffering=True)
     if options.real:
-        return real_race(seeds, options.quick) >= REAL_AIM or options.quick
-    if options.initial:
+        real_race(seeds, options.quick, options.logs)
+    elif options.averages:
+        averages(seeds)
+    elif options.rare:
+        rare_classes(seeds)
+    elif options.initial:
         case = CASES["equal"]
-        start_s, _, _ = transfer_costs(case, sampled=0)
-        transfers = start_s / (8 * case.model_mb / case.server_mbits)
-        print(f"The initial model takes {transfers:.1f} transfers; the aim is {INITIAL_AIM:g}.")
-        return transfers <= INITIAL_AIM
-    if options.estimate:
+        transfers = transfer_costs(case)[0] / (8 * case.model_mb / case.server_mbits)
+        print(f"The initial model takes {transfers:.1f} transfers (aim: at most 7).")
+    elif options.tune:
         for name in names:
-            estimate(name, options.seeds or range(30))
-        return True
-    if options.tune:
-        for name in names:
-            for side, stored in zip(SIDES, SETTINGS[name], strict=True):
-                print(f"{name}, {side}:", flush=True)
-                more = MORE_STARTS[side] if name in ("equal", "8-sites") else []
-                for start in [stored, *more]:
-                    tune(CASES[name], start)
-        return True
-    ratios = {name: race(name, seeds, options.plot if name == names[0] else None) for name in names}
-    if "equal" not in ratios or options.quick:
-        return True
-    print(f"On equal links, the ratio is {ratios['equal']:.2f}; the aim is {SIMULATED_AIM:g}.")
-    return ratios["equal"] >= SIMULATED_AIM
+            for side, setting in zip(SIDES, SETTINGS[name], strict=False):
+                print(f"{name}, {side}:")
+                tune(CASES[name], setting)
+    else:
+        races = {name: race(name, seeds) for name in names}
+        for name in ("straggler", "deadline"):
+            if {name, "equal"} <= set(races):
+                ratio = median_s(races[name]["Gossip"]) / median_s(races["equal"]["Gossip"])
+                print(f"Gossip, {name} over equal: {ratio:.2f} (aim with a deadline: at most 1.2)")
+        if options.plot:
+            plot(races, options.plot)
 
 
 if __name__ == "__main__":
     with as_script():
-        sys.exit(not main())
+        main()

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import numpy as np
 from flwr.clientapp import ClientApp
@@ -12,19 +14,26 @@ from flwr.clientapp import ClientApp
 from common import device_tasks
 from common.learning_data import equal_dirichlet, evenly, load
 from common.race_app.race_app import apps, cnn
-from common.race_app.race_app.task import EVALUATIONS, Evaluator, Setting, Task, Trial
+from common.race_app.race_app.task import BATCH, EVALUATIONS, Evaluator, Setting, Task, Trial
 from flwr_gossip import gossip_mod
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 
 ALPHA = 0.1
+STRAGGLER = 1
+"""Not site 0, which has further duties such as sending global models to the server."""
+RARE = (8, 9)
 MODEL_BYTES = 1 << 19
 """The padded size in simulations: large enough to be cut into parts like a large model."""
 
 
 @dataclass(frozen=True)
 class Case:
-    """The conditions of a race. A relay has a link like the server's."""
+    """The conditions of a race. A relay has a link like the server's.
+
+    With a deadline, each site takes the steps that fit into the time of a usual site's update.
+    Only the straggler has examples of the rare classes.
+    """
 
     sites: int = 32
     target: float = 0.95
@@ -34,24 +43,41 @@ class Case:
     server_mbits: float = 100.0
     has_relay: bool = False
     has_phones: bool = False
+    is_unequal: bool = False
+    slowdown: float = 1.0
+    has_deadline: bool = False
+    has_rare_classes: bool = False
 
-    def task(self, seed: int) -> Task:
-        """Return the data of a seed."""
-        return _task(self.sites, self.is_iid, seed)
+    def steps(self, setting: Setting, seed: int) -> cnn.Ints:
+        """Return each site's local steps, which are in proportion to its examples."""
+        sizes = task_of(self, seed).sizes
+        steps = setting.steps * sizes / sizes.mean()
+        if self.has_deadline:
+            steps[STRAGGLER] /= self.slowdown
+        return np.rint(steps).clip(1).astype(int)
 
-    def network(self, steps: int, seed: int) -> Network:
+    def network(self, seed: int) -> Network:
         """Return links on which ``MODEL_BYTES`` take as long as the case's model would."""
         mbit = 125_000 * MODEL_BYTES / (self.model_mb * 1e6)
         server = self.server_mbits * mbit
+        up = down = 100.0
+        step_s = np.full(self.sites, self.step_s)
+        step_s[STRAGGLER] *= self.slowdown
+        if self.is_unequal:
+            rng = np.random.default_rng([seed, 7])
+            up = (up * rng.lognormal(0, 0.8, self.sites)).clip(20, 500)
+            down = (up * 4 ** rng.random(self.sites)).clip(max=1000)
+            step_s *= 2 ** rng.uniform(-1, 1, self.sites)
         if self.has_phones:
             links = device_tasks.network(
                 "mobile", MODEL_BYTES, self.model_mb, self.server_mbits, seed
             )
         else:
-            links = Network.sites(upload_bytes_per_s=100 * mbit, download_bytes_per_s=100 * mbit)
+            links = Network.sites(upload_bytes_per_s=up * mbit, download_bytes_per_s=down * mbit)
         return replace(
             links,
-            compute_s=steps * self.step_s,
+            compute_s=step_s / BATCH,
+            compute_per="example",
             server_bytes_per_s=server,
             relay_bytes_per_s=server if self.has_relay else None,
         )
@@ -59,6 +85,10 @@ class Case:
 
 CASES = {
     "equal": Case(),
+    "unequal": Case(is_unequal=True),
+    "straggler": Case(slowdown=10),
+    "deadline": Case(slowdown=10, has_deadline=True),
+    "16-sites": Case(sites=16),
     "8-sites": Case(sites=8),
     "low-target": Case(target=0.9),
     "iid": Case(is_iid=True),
@@ -74,8 +104,13 @@ class Outcome:
 
     rounds: int
     curve: list[tuple[float, float]]
-    through_server: float
-    total: float
+    through_server: float = math.nan
+    total: float = math.nan
+
+    @classmethod
+    def missed(cls, curve: list[tuple[float, float]]) -> Outcome:
+        """Return a run that never reaches the target: it has no rounds, and an infinite time."""
+        return cls(0, [*curve, (math.inf, curve[-1][1])])
 
     @property
     def seconds(self) -> float:
@@ -88,27 +123,65 @@ class Outcome:
         return self.curve[-1][1]
 
 
+def _unequal_parts(y: cnn.Ints, sites: int, seed: int) -> list[cnn.Ints]:
+    """Return each site's rows, with lognormal sizes and Dirichlet shares of the classes."""
+    rng = np.random.default_rng(seed)
+    sizes = rng.lognormal(0, 0.6, (sites, 1))
+    shares = rng.dirichlet([ALPHA] * 10, sites) + 1e-9
+    for _ in range(100):  # until the sites have their sizes, and each class is used up
+        shares *= sizes / shares.sum(axis=1, keepdims=True)
+        shares /= shares.sum(axis=0)
+    owners = np.empty_like(y)
+    for label, ends in enumerate(shares.cumsum(axis=0).T):
+        count = np.sum(y == label)
+        owners[y == label] = ends.searchsorted((rng.permutation(count) + 0.5) / count)
+    return [np.flatnonzero(owners == site) for site in range(sites)]
+
+
 @cache
-def _task(sites: int, is_iid: bool, seed: int) -> Task:
+def task_of(case: Case, seed: int) -> Task:
+    """Return the data of a seed."""
     data = load("digits")
     x, y = data.train
-    parts = evenly(y, sites, seed) if is_iid else equal_dirichlet(y, sites, ALPHA, seed)
-    rows = np.array([part[: len(y) // sites] for part in parts])
-    return Task(seed, cnn.patches(x)[rows], y[rows], cnn.patches(data.test[0]), data.test[1])
+    if case.is_unequal:
+        parts = _unequal_parts(y, case.sites, seed)
+    elif case.is_iid:
+        parts = [part[: len(y) // case.sites] for part in evenly(y, case.sites, seed)]
+    elif case.has_rare_classes:
+        usual = np.flatnonzero(~np.isin(y, RARE))
+        parts = [usual[part] for part in equal_dirichlet(y[usual], case.sites, ALPHA, seed)]
+        rare = np.random.default_rng(seed).permutation(np.flatnonzero(np.isin(y, RARE)))
+        parts[STRAGGLER] = rare[: len(parts[0])]
+    else:
+        parts = equal_dirichlet(y, case.sites, ALPHA, seed)
+    sizes = np.array([len(part) for part in parts])
+    rows = np.array([np.resize(part, sizes.max()) for part in parts])
+    return Task(seed, cnn.patches(x)[rows], y[rows], sizes, cnn.patches(data.test[0]), data.test[1])
 
 
 def simulate(
-    case: Case, setting: Setting, seed: int, rounds: int, evaluations: int = EVALUATIONS
+    case: Case,
+    setting: Setting,
+    seed: int,
+    rounds: int,
+    evaluations: int = EVALUATIONS,
+    **options: Any,
 ) -> Outcome:
-    """Run one side on the simulated clock."""
-    trial = Trial(case.task(seed), setting, rounds, MODEL_BYTES)
+    """Run FedAvgM, or Gossip with further ``options``, on the simulated clock."""
+    trial = Trial(task_of(case, seed), setting, rounds, MODEL_BYTES)
     app = ClientApp(mods=[gossip_mod])
     app.train()(partial(apps.reply, trial))
-    network = case.network(setting.steps, seed)
-    grid = InProcessGrid(app, case.sites, network=network, progress=False)
+    steps = case.steps(setting, seed).tolist()
+    grid = InProcessGrid(
+        app,
+        case.sites,
+        node_config=lambda site: {"steps": steps[site]},
+        network=case.network(seed),
+        progress=False,
+    )
     evaluator = Evaluator(trial, lambda: grid.simulated_seconds, evaluations)
     with grid, TemporaryDirectory() as folder:
-        result = apps.start(trial, grid, evaluator, f"{folder}/run")
+        result = apps.start(trial, grid, evaluator, folder=f"{folder}/run", **options)
         if setting.sampled:
             models = 2 * setting.sampled * rounds
             return Outcome(rounds, evaluator.curve, models, models)

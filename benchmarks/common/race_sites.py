@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -12,14 +11,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from common.race_app.race_app.task import Trial
+from common.real_sites import HUB, Deployment, call
 from harness.local_processes import LocalError, private_folder, tail
-from support.commands import CALL_S, ONLINE, READY, Operator, wait_for
+from many_sites import QUEUE_S, StartQueue, prioritize, repeated
+from support import nats
+from support.commands import CALL_S, Operator, wait_for
 from support.machines import Link, machines
-from support.sites import PEER_PORT
 
 APP = Path(__file__).parent / "race_app"
-MODEL_BYTES = 10_000_000
-LINK = Link("20mbit", tcp="cubic", burst="32kb")
+MODEL_BYTES = 5_000_000
+LINK = Link("10mbit", tcp="cubic", burst="32kb")
 STEP_S = 0.5
 """An eighth of a model's transfer, as in the simulations, so that their settings apply."""
 
@@ -67,31 +68,20 @@ def with_server(trials: Sequence[Trial]) -> Iterator[Timing]:
             yield _timing(file)
 
 
-def without_server(trials: Sequence[Trial]) -> Iterator[Timing]:
-    """Deploy with ``coordinator`` and ``join``, and time ``flwr-gossip run`` for each trial."""
-    names = [f"site{site}" for site in range(len(trials[0].task.y))]
-    with (
-        private_folder() as folder,
-        machines(["hub", *names], LINK) as network,
-        ExitStack() as stack,
-    ):
-        hub, *sites = (Operator(folder / machine.name, machine) for machine in network.all)
-        shutil.copytree(APP, hub.folder / "app")
-        coordinator = hub.start("coordinator", hub.machine.address, "--sites", ",".join(names))
-        wait_for(stack.enter_context(coordinator), READY)
-        joins = []
-        for name, site in zip(names, sites, strict=True):
-            advertise = f"--advertise={site.machine.address}:{PEER_PORT}"
-            joins.append(
-                stack.enter_context(site.start("join", site.receive(name, hub), advertise))
-            )
-        for join in joins:
-            wait_for(join, ONLINE)
+def without_server(trials: Sequence[Trial], logs: Path | None) -> Iterator[Timing]:
+    """Deploy behind NATs with ``join --direct``, and time ``flwr-gossip run`` for each trial."""
+    kinds = {HUB: nats.OPEN} | {
+        f"site{site}": nats.ORDINARY for site in range(len(trials[0].task.y))
+    }
+    with nats.internet(kinds, LINK) as hosts, private_folder() as folder, ExitStack() as stack:
+        deployment = Deployment(stack, folder, {name: hosts[name].machine for name in hosts}, logs)
+        deployment.join({name: ["--direct"] for name in deployment.sites})
+        # Flower gives up on ClientApps that all start at once on few cores; see many_sites.py.
+        prioritize(deployment.hub)
+        stack.enter_context(repeated(StartQueue(folder).step, QUEUE_S))
         for trial in trials:
             file = folder / f"{trial.task.seed}.npz"
             trial.save(file)
             began = time.time()
-            code, _ = hub.call("run", "app", f"--run-config=trial='{file}'")
-            if code:
-                raise LocalError(f"flwr-gossip run ended with code {code}; its log is above.")
+            call(deployment.hub, "run", str(APP), f"--run-config=trial='{file}'")
             yield _timing(file, began)

@@ -17,7 +17,7 @@ from flwr.serverapp.strategy import FedAvg, FedAvgM, Result
 
 from flwr_gossip import Gossip, gossip_mod
 
-from .task import Evaluator, Trial
+from .task import BATCH, Evaluator, Trial
 
 client_app = ClientApp(mods=[gossip_mod])
 server_app = ServerApp()
@@ -46,15 +46,13 @@ class Rival(FedAvgM):
         return super().configure_train(server_round, arrays, config, grid)
 
 
-def start(trial: Trial, grid: Grid, evaluator: Evaluator, folder: str | None = None) -> Result:
-    """Run the side that the trial's setting belongs to."""
+def start(trial: Trial, grid: Grid, evaluator: Evaluator, **options: Any) -> Result:
+    """Run the side that the trial's setting belongs to; ``options`` are for Gossip."""
     if trial.setting.sampled:
         strategy = Rival(trial)
     else:
-        original = FedAvg(fraction_evaluate=0.0)
-        strategy = Gossip(
-            strategy=original, average_every="auto", momentum=trial.setting.momentum, folder=folder
-        )
+        options = {"average_every": "auto", "momentum": trial.setting.momentum, **options}
+        strategy = Gossip(strategy=FedAvg(fraction_evaluate=0.0), **options)
 
     def evaluate(round: int, arrays: ArrayRecord) -> MetricRecord:
         evaluator.see(round, arrays.to_numpy_ndarrays())
@@ -64,13 +62,15 @@ def start(trial: Trial, grid: Grid, evaluator: Evaluator, folder: str | None = N
 
 
 def reply(trial: Trial, message: Message, context: Context) -> Message:
-    """Train the model of a message."""
+    """Train the model of a message, and report the examples that the steps have used."""
+    steps = int(context.node_config.get("steps", trial.setting.steps))
     arrays = trial.train(
         message.content["arrays"].to_numpy_ndarrays(),
         int(context.node_config["partition-id"]),
         int(message.content["config"]["server-round"]),
+        steps,
     )
-    metrics = MetricRecord({"num-examples": trial.task.y.shape[1]})
+    metrics = MetricRecord({"num-examples": steps * BATCH})
     content = RecordDict({"arrays": ArrayRecord(arrays), "metrics": metrics})
     return Message(content, reply_to=message)
 

@@ -36,7 +36,7 @@ class Client(flwr.client.NumPyClient):
         """Train, and note when the first round began."""
         if config["round"] == 1:
             self.began.touch()
-        arrays = self.trial.train(parameters, self.site, config["round"])
+        arrays = self.trial.train(parameters, self.site, config["round"], self.trial.setting.steps)
         return arrays, self.trial.task.y.shape[1], {}
 
 

@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from . import cnn
 from .cnn import Floats, Ints
@@ -21,7 +22,7 @@ EVALUATIONS = 10
 
 @dataclass(frozen=True)
 class Setting:
-    """The hyperparameters of one side. The last three are FedAvgM's; Gossip samples 0 sites."""
+    """The hyperparameters of one side. Gossip samples 0 sites, and only FedBuff has a buffer."""
 
     rate: float
     steps: int
@@ -29,15 +30,17 @@ class Setting:
     sampled: int = 0
     server_rate: float = 1.0
     smoothing: float = 0.0
+    buffer: int = 0
 
 
 @dataclass(frozen=True, eq=False)
 class Task:
-    """The examples of one seed: equally many for each site, and those of the server."""
+    """The examples of one seed: the first ``sizes`` in each site's row, and the server's."""
 
     seed: int
     x: Floats
     y: Ints
+    sizes: Ints
     test_x: Floats
     test_y: Ints
 
@@ -45,19 +48,26 @@ class Task:
         """Return the sites that FedAvgM trains in a round."""
         return random.Random(f"{self.seed} {round}").sample(range(len(self.y)), count)
 
-    def train(self, models: Floats, sites: Sequence[int], round: int, setting: Setting) -> Floats:
-        """Return the trained model of each site, from one model or from one for each."""
+    def train(
+        self, models: Floats, sites: Sequence[int], round: int, rate: float, steps: Ints
+    ) -> Floats:
+        """Return each site's model after its ``steps``, from one model or from one for each."""
         trained = np.broadcast_to(models, (len(sites), cnn.SIZE)).copy()
         order = np.random.default_rng([self.seed, round]).permutation(self.y.shape[1])
+        shape = max(steps), BATCH
+        rows = np.array([np.resize(order[order < self.sizes[site]], shape) for site in sites])
         column = np.array(sites)[:, None]
-        for rows in np.resize(order, (setting.steps, BATCH)):
-            cnn.step(trained, self.x[column, rows], self.y[column, rows], setting.rate)
+        for step in range(max(steps)):
+            busy = steps > step
+            some, batch = trained[busy], (column[busy], rows[busy, step])
+            cnn.step(some, self.x[batch], self.y[batch], rate)
+            trained[busy] = some
         return trained
 
-    def accuracy(self, model: Floats) -> float:
-        """Return the share of the server's examples that a model gets right."""
+    def accuracy(self, model: Floats, among: ArrayLike = True) -> float:
+        """Return the share of the server's examples, or of a mask, that a model gets right."""
         scores, _ = cnn.forward(model[None], self.test_x)
-        return float(np.mean(scores[0].argmax(axis=1) == self.test_y))
+        return float(np.mean(scores[0].argmax(axis=1) == self.test_y, where=among))
 
 
 @dataclass(frozen=True)
@@ -90,11 +100,11 @@ class Trial:
         padding = np.random.default_rng(0).normal(size=self.model_bytes // 8 - cnn.SIZE)
         return [cnn.initial(self.task.seed), padding]
 
-    def train(self, arrays: list[Floats], site: int, round: int) -> list[Floats]:
+    def train(self, arrays: list[Floats], site: int, round: int, steps: int) -> list[Floats]:
         """Train at one site. The padding changes too, since peers do not send frozen arrays."""
         model, padding = arrays
-        time.sleep(self.sleep_s * self.setting.steps)
-        (trained,) = self.task.train(model, [site], round, self.setting)
+        time.sleep(self.sleep_s * steps)
+        (trained,) = self.task.train(model, [site], round, self.setting.rate, np.array([steps]))
         return [trained, padding + 1e-3 * math.sin(site + round)]
 
 
