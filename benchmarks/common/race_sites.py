@@ -13,14 +13,14 @@ from pathlib import Path
 from common.race_app.race_app.task import Trial
 from common.real_sites import HUB, Deployment, call
 from harness.local_processes import LocalError, private_folder, tail
-from many_sites import QUEUE_S, StartQueue, prioritize, repeated
+from many_sites import QUEUE_S, StartQueue, repeated
 from support import nats
 from support.commands import CALL_S, Operator, wait_for
 from support.machines import Link, machines
 
 APP = Path(__file__).parent / "race_app"
-MODEL_BYTES = 5_000_000
-LINK = Link("10mbit", tcp="cubic", burst="32kb")
+MODEL_BYTES = 2_000_000
+LINK = Link("4mbit", tcp="cubic", burst="32kb")
 STEP_S = 0.5
 """An eighth of a model's transfer, as in the simulations, so that their settings apply."""
 
@@ -77,7 +77,6 @@ def without_server(trials: Sequence[Trial], logs: Path | None) -> Iterator[Timin
         deployment = Deployment(stack, folder, {name: hosts[name].machine for name in hosts}, logs)
         deployment.join({name: ["--direct"] for name in deployment.sites})
         # Flower gives up on ClientApps that all start at once on few cores; see many_sites.py.
-        prioritize(deployment.hub)
         stack.enter_context(repeated(StartQueue(folder).step, QUEUE_S))
         for trial in trials:
             file = folder / f"{trial.task.seed}.npz"
