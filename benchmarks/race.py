@@ -3,7 +3,7 @@
     python benchmarks/race.py [equal unequal ...] [--plot docs/figures/race.png] [--quick]
     python benchmarks/race.py --tune [equal unequal ...]
     python benchmarks/race.py --averages|--rare|--initial
-    sudo python benchmarks/race.py --real [--quick] [--logs FOLDER]
+    sudo python benchmarks/race.py --real [--open] [--quick] [--logs FOLDER]
 
 docs/benchmarks.md has the results, and benchmarks/README.md the method. Each side gets the shortest
 run whose final model has the target accuracy, so no time is rounded up to an evaluation. A copy of
@@ -34,6 +34,7 @@ from statistics import median, median_low
 import numpy as np
 
 from common import race_sites
+from common.aims import aim, at_most
 from common.race_app.race_app.task import EVALUATIONS, Setting, Trial
 from common.race_cases import CASES, RARE, Case, Outcome, simulate, task_of
 from common.race_computed import IDLE, compute, gossip_means, transfer_costs
@@ -112,8 +113,9 @@ def race(name: str, seeds: Sequence[int]) -> dict[str, list[Outcome]]:
             print(f"    {total:.0f} models sent, {server:.0f} by server or relay")
     for side, runs in outcomes.items():
         if side != "Gossip":
-            aim = " (aim: at least 3)" if (name, side) == ("equal", "FedAvgM") else ""
-            print(f"  {side} over Gossip: {median_s(runs) / median_s(outcomes['Gossip']):.2f}{aim}")
+            ratio = median_s(runs) / median_s(outcomes["Gossip"])
+            note = aim("at least 3", ratio >= 3) if (name, side) == ("equal", "FedAvgM") else ""
+            print(f"  {side} over Gossip: {ratio:.2f}{note}")
     return outcomes
 
 
@@ -148,8 +150,10 @@ def averages(seeds: Sequence[int]) -> None:
         rows.append(((four - one) / 3, each, last))
         print(f"seed {seed}: unequal sites {rows[-1][0]:.0f} s; phones {each:.0f} s / {last:.0f} s")
     average_s, each, last = zip(*rows, strict=True)
-    print(f"An evaluated average on unequal sites: {median(average_s):.0f} s (aim: at most 65)")
-    print(f"Phones, five evaluations over one: {sum(each) / sum(last):.2f} (aim: at most 1.25)")
+    print(
+        "Seconds of an evaluated average on unequal sites:", at_most(median(average_s), 65, ".1f")
+    )
+    print("Phones, five evaluations over one:", at_most(sum(each) / sum(last), 1.25))
 
 
 def rare_classes(seeds: Sequence[int]) -> None:
@@ -174,10 +178,13 @@ def rare_classes(seeds: Sequence[int]) -> None:
         )
 
 
-def real_race(seeds: Sequence[int], is_quick: bool, logs: Path | None) -> None:
+def real_race(seeds: Sequence[int], is_quick: bool, is_open: bool, logs: Path | None) -> None:
     """Print the race on real sites."""
     case = CASES["16-sites"]
-    runners = (race_sites.with_server, partial(race_sites.without_server, logs=logs))
+    runners = (
+        race_sites.with_server,
+        partial(race_sites.without_server, is_open=is_open, logs=logs),
+    )
     medians = []
     for side, setting, runner in zip(SIDES, SETTINGS["16-sites"], runners, strict=False):
         simulated = [
@@ -208,8 +215,8 @@ def real_race(seeds: Sequence[int], is_quick: bool, logs: Path | None) -> None:
         medians.append(np.median(rows, 0))
     for word, theirs, ours in zip(("With", "Without"), *medians, strict=True):
         print(
-            f"{word} the start: {theirs:.0f} s / {ours:.0f} s = {theirs / ours:.2f} "
-            "(aim: at least 1.5)"
+            f"{word} the start: {theirs:.0f} s / {ours:.0f} s = {theirs / ours:.2f}"
+            + aim("at least 1.5", theirs / ours >= 1.5)
         )
 
 
@@ -225,6 +232,7 @@ def main() -> None:
     modes.add_argument("--real", action="store_true", help="race on 16 real sites")
     modes.add_argument("--plot", type=Path, help="draw the first two cases into this file")
     parser.add_argument("--seeds", nargs="+", type=int, help="by default 0 to 9; --real: 0 to 2")
+    parser.add_argument("--open", action="store_true", help="real sites have open ports, no NAT")
     parser.add_argument("--logs", type=Path, help="keep the logs of Gossip's real sites here")
     parser.add_argument("--quick", action="store_true")
     options = parser.parse_args()
@@ -236,7 +244,7 @@ def main() -> None:
     os.environ.update(FLWR_GOSSIP_RUNS="", OMP_NUM_THREADS="1")
     sys.stdout.reconfigure(line_buffering=True)
     if options.real:
-        real_race(seeds, options.quick, options.logs)
+        real_race(seeds, options.quick, options.open, options.logs)
     elif options.averages:
         averages(seeds)
     elif options.rare:
@@ -244,7 +252,7 @@ def main() -> None:
     elif options.initial:
         case = CASES["equal"]
         transfers = transfer_costs(case)[0] / (8 * case.model_mb / case.server_mbits)
-        print(f"The initial model takes {transfers:.1f} transfers (aim: at most 7).")
+        print("Transfers that the initial model takes:", at_most(transfers, 7, ".1f"))
     elif options.tune:
         for name in names:
             for side, setting in zip(SIDES, SETTINGS[name], strict=False):
@@ -255,7 +263,8 @@ def main() -> None:
         for name in ("straggler", "deadline"):
             if {name, "equal"} <= set(races):
                 ratio = median_s(races[name]["Gossip"]) / median_s(races["equal"]["Gossip"])
-                print(f"Gossip, {name} over equal: {ratio:.2f} (aim with a deadline: at most 1.2)")
+                figure = at_most(ratio, 1.2) if name == "deadline" else f"{ratio:.2f}"
+                print(f"Gossip, {name} over equal: {figure}")
         if options.plot:
             plot(races, options.plot)
 

@@ -10,8 +10,9 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
+from behind_nat import join_options, kinds_of
 from common.race_app.race_app.task import Trial
-from common.real_sites import HUB, Deployment, call
+from common.real_sites import Deployment, call
 from harness.local_processes import LocalError, private_folder, tail
 from many_sites import QUEUE_S, StartQueue, repeated
 from support import nats
@@ -68,14 +69,13 @@ def with_server(trials: Sequence[Trial]) -> Iterator[Timing]:
             yield _timing(file)
 
 
-def without_server(trials: Sequence[Trial], logs: Path | None) -> Iterator[Timing]:
-    """Deploy behind NATs with ``join --direct``, and time ``flwr-gossip run`` for each trial."""
-    kinds = {HUB: nats.OPEN} | {
-        f"site{site}": nats.ORDINARY for site in range(len(trials[0].task.y))
-    }
+def without_server(trials: Sequence[Trial], is_open: bool, logs: Path | None) -> Iterator[Timing]:
+    """Deploy with open ports or behind NATs, and time ``flwr-gossip run`` for each trial."""
+    variant = "open" if is_open else "direct"
+    kinds = kinds_of(variant, len(trials[0].task.y))
     with nats.internet(kinds, LINK) as hosts, private_folder() as folder, ExitStack() as stack:
         deployment = Deployment(stack, folder, {name: hosts[name].machine for name in hosts}, logs)
-        deployment.join({name: ["--direct"] for name in deployment.sites})
+        deployment.join({name: join_options(variant, hosts[name]) for name in deployment.sites})
         # Flower gives up on ClientApps that all start at once on few cores; see many_sites.py.
         stack.enter_context(repeated(StartQueue(folder).step, QUEUE_S))
         for trial in trials:
