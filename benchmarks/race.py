@@ -1,7 +1,7 @@
 """Race Gossip with momentum against tuned servers, to the same accuracy.
 
     python benchmarks/race.py [equal unequal ...] [--plot docs/figures/race.png] [--quick]
-    python benchmarks/race.py --tune [equal unequal ...]
+    python benchmarks/race.py --tune|--estimate [equal unequal ...]
     python benchmarks/race.py --averages|--rare|--initial
     sudo python benchmarks/race.py --real [--open] [--quick] [--logs FOLDER]
 
@@ -13,6 +13,7 @@ there, FedAvgM's length comes from a run that evaluates in each round, and Gossi
 target, so that its time is a lower bound.
 
 ``--tune`` searches from the stored settings, and its results belong in ``SETTINGS``.
+``--estimate`` is much cheaper, but its times for Gossip are rough unless all links are equal.
 ``--quick`` takes one seed and the first case, or two rounds on real sites.
 Aims are only printed. The script exits with 1 if the app and its copy in numpy disagree.
 """
@@ -98,17 +99,18 @@ def median_s(runs: Sequence[Outcome]) -> float:
     return median(run.seconds for run in runs)
 
 
-def race(name: str, seeds: Sequence[int]) -> dict[str, list[Outcome]]:
+def race(name: str, seeds: Sequence[int], is_computed: bool) -> dict[str, list[Outcome]]:
     """Print a simulated case, and return each side's runs."""
     case = CASES[name]
-    print(f"{name}: {case}")
+    print(f"{name}{' (all computed)' if is_computed else ''}: {case}")
+    finish = compute if is_computed else arrival
     outcomes = {}
     for side, setting in zip(SIDES, SETTINGS[name], strict=False):
-        runs = outcomes[side] = [arrival(case, setting, seed) for seed in seeds]
+        runs = outcomes[side] = [finish(case, setting, seed) for seed in seeds]
         print(f"  {side}:", ", ".join(f"{run.accuracy:.1%} at {run.seconds:.0f} s" for run in runs))
         rounds = median_low(run.rounds for run in runs)
         print(f"    medians: {median_s(runs):.0f} s, {rounds} rounds")
-        if not setting.buffer:
+        if not (is_computed or setting.buffer):
             total, server = np.nanmedian([(run.total, run.through_server) for run in runs], 0)
             print(f"    {total:.0f} models sent, {server:.0f} by server or relay")
     for side, runs in outcomes.items():
@@ -158,10 +160,8 @@ def averages(seeds: Sequence[int]) -> None:
 
 def rare_classes(seeds: Sequence[int]) -> None:
     """Print Gossip's computed accuracy if only the straggler has some classes."""
-    setting = SETTINGS["deadline"][1]
-    for rounds, name, weighting in product(
-        (20, 60), ("straggler", "deadline"), ("equal", "examples")
-    ):
+    setting, rounds = SETTINGS["deadline"][1], 30
+    for name, weighting in product(("straggler", "deadline"), ("equal", "examples")):
         case = replace(CASES[name], has_rare_classes=True)
         rows = []
         for seed in seeds:
@@ -169,6 +169,8 @@ def rare_classes(seeds: Sequence[int]) -> None:
                 gossip_means(case, setting, seed, rounds // EVALUATIONS, weighting), rounds
             )
             task = task_of(case, seed)
+            if not np.isfinite(model).all():
+                print(f"Seed {seed} diverges in the next row.")
             is_rare = np.isin(task.test_y, RARE)
             rows.append([task.accuracy(model, is_rare), task.accuracy(model, ~is_rare)])
         rare, others = np.median(rows, 0)
@@ -226,6 +228,7 @@ def main() -> None:
     parser.add_argument("cases", nargs="*", help=f"by default all: {', '.join(CASES)}")
     modes = parser.add_mutually_exclusive_group()
     modes.add_argument("--tune", action="store_true", help="search for better settings")
+    modes.add_argument("--estimate", action="store_true", help="only compute the times")
     modes.add_argument("--averages", action="store_true", help="time evaluated averages")
     modes.add_argument("--rare", action="store_true", help="give only the straggler two classes")
     modes.add_argument("--initial", action="store_true", help="time the initial model")
@@ -259,7 +262,7 @@ def main() -> None:
                 print(f"{name}, {side}:")
                 tune(CASES[name], setting)
     else:
-        races = {name: race(name, seeds) for name in names}
+        races = {name: race(name, seeds, options.estimate) for name in names}
         for name in ("straggler", "deadline"):
             if {name, "equal"} <= set(races):
                 ratio = median_s(races[name]["Gossip"]) / median_s(races["equal"]["Gossip"])
