@@ -17,8 +17,7 @@ from ..topologies import Topology
 Vector = Any
 """A model, or something of its shape, that supports ``a + b``, ``a - b`` and ``number * a``.
 
-It is a :class:`Tensors` in a client, and a torch tensor with a row for each slot in the vectorized
-simulation.
+Its type depends on the runtime; see :class:`Algorithm`.
 """
 
 
@@ -68,6 +67,13 @@ class Algorithm(ABC):
     The two functions are separate so that a runtime holds no model during the training except those
     that the algorithm keeps. A subclass with parameters is a frozen dataclass; they travel to the
     clients as JSON. Define it in a module of your Flower app, since the clients import it.
+
+    Models support ``a + b``, ``a - b`` and ``number * a`` everywhere, but their type differs. In a
+    Flower app, also on an ``InProcessGrid``, a model is a :class:`Tensors`: one node's dict of
+    numpy arrays. In the vectorized simulation, it is a torch matrix with a row for each slot. A row
+    has all trained parameters, each flattened and padded with zeros. There, rank and reduce with
+    ``dim=1``. On Linux, the simulation raises ``PlanError`` if a trial shows that one row affects
+    another; it cannot tell if the results are random.
 
     A :class:`State` can have further arrays, which are averaged like the model (``mixed``), or
     belong to the slot (``own``) or the node (``local``). The class names them, as in

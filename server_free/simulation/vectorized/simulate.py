@@ -48,6 +48,7 @@ from .jsonl import Record
 from .mixer import Compression
 from .node_data import NodeData, Pair
 from .planners import PEER_TIMEOUT, Planner, applied_options, changed_settings, plan_of
+from .row_check import check_rows
 from .sgd import SGD, LearningRate
 from .trainer import Trainer
 
@@ -225,6 +226,8 @@ def simulate(
         evaluator = Evaluator(batched, "test_data", test_data, metrics)
     refuse({"algorithm": plan.algorithm}, Place.SIMULATE)  # also that of a plan without options
     check_algorithm(plan.algorithm, batched.start[None].clone())
+    if plan.num_slots > 1:
+        check_rows(plan.algorithm, batched.start)
     # On a network, nodes that average exactly share the work, as in a deployment.
     in_parts = network is not None and not options.max_staleness
     whole_bytes = batched.layout.num_bytes if in_parts else 0

@@ -1,0 +1,67 @@
+"""Refuses a user's algorithm in which one node's result depends on another node's row.
+
+The algorithm is tried in a forked process, because a further call in this one would advance its
+generators and counters, wherever it keeps them, and so change the run. Only on Linux is it safe to
+fork with torch loaded. An algorithm passes if the trial cannot tell: if it fails or takes too long,
+or if the same input gives different results.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from contextlib import suppress
+
+import torch
+
+from ...algorithms import Algorithm
+from ...errors import PlanError
+
+_MIXES = 42  # an exit code
+
+
+def check_rows(algorithm: Algorithm, model: torch.Tensor) -> None:
+    """Raise ``PlanError`` if the algorithm mixes up the nodes; ``model`` has the shape (width,)."""
+    if sys.platform != "linux" or algorithm.__module__.startswith("flwr_gossip."):
+        return
+    import resource
+
+    with suppress(OSError):  # a run must not depend on room for another process
+        if not (child := os.fork()):
+            try:
+                # The trial must reach none of the program's files, connections and output.
+                sys.stdout = None
+                os.closerange(0, 65536)
+                resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
+                signal.signal(signal.SIGALRM, signal.SIG_DFL)
+                signal.alarm(30)
+                torch.set_num_threads(1)  # a fork has lost the others
+                os._exit(_MIXES * _mixes(algorithm, model))
+            finally:
+                os._exit(0)
+        if os.WEXITSTATUS(os.waitpid(child, 0)[1]) == _MIXES:
+            raise PlanError(
+                f"algorithm {type(algorithm).__name__} mixes up the nodes: what one publishes "
+                "depends on another's update. In the vectorized simulation, it gets one torch "
+                "matrix with a row for each active node. Rank and reduce within each row, as in "
+                "x.topk(k, dim=1) or x.norm(dim=1, keepdim=True), and do not flatten it."
+            )
+
+
+def _mixes(algorithm: Algorithm, model: torch.Tensor) -> bool:
+    """Return whether the first row's result follows the size of the second row's update."""
+    noise = torch.randn(2, len(model), dtype=model.dtype)
+    results: dict[str, torch.Tensor] = {}
+    # The sizes come in so long and irregular an order that no coin or counter follows it.
+    for size in "19911191999119111199919199111919":
+        updates = noise.clone()
+        updates[1] *= int(size) ** 2 / 9
+        start, kept = algorithm.before_training(algorithm.init(noise.clone()))
+        state = algorithm.after_training(start + updates, kept)
+        start, _ = algorithm.before_training(state)
+        result = torch.hstack([start, state.model, *state.mixed.values()])[0]
+        results.setdefault(size, result)
+        if [key for key in results if result.allclose(results[key], atol=1e-4)] != [size]:
+            return False
+    return True
