@@ -175,13 +175,18 @@ class RunLog:
             return
         text = finished_text(self.seconds(), result.simulated_seconds)
         text += " since the resume" if self._resumed else ""
-        evaluations = result.evaluate_metrics_clientapp or result.evaluate_metrics_serverapp
+        tests = result.evaluate_metrics_serverapp
+        round = max(tests, default=0)
+        lead = ", with"
+        for name, value in list(metric_cells(storable(tests.get(round))).items())[:1]:
+            text += f", with {name} {value} in the central test of round {round}"
+            lead = ". The nodes measured"
+        evaluations = result.evaluate_metrics_clientapp
         last = storable(evaluations[max(evaluations)]) if evaluations else {}
         if self._last_row and not (result.alone or isinstance(result, SearchResult)):
             last = self._last_row  # with strategy=, the result has that strategy's means instead
-        metrics = metric_cells(last)
-        for name, value in list(metrics.items())[:1]:
-            text += f", with {name} {value}"
+        for name, value in list(metric_cells(last).items())[:1]:
+            text += f"{lead} {name} {value}"
             weighted = {k.removesuffix("-weighted"): v for k, v in last.items() if "-weighted" in k}
             if (by_examples := metric_cells(weighted).get(name, value)) != value:
                 text += f" ({by_examples} weighted by examples, as FedAvg reports it)"

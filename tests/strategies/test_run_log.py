@@ -96,6 +96,13 @@ def test_log_and_report_say_that_idle_nodes_count(
     assert page_of(tmp_path / "run").words().count("their older models") == (num_active < 4)
 
 
+def test_the_last_line_begins_with_the_central_test(log: pytest.LogCaptureFixture) -> None:
+    strategy = Gossip(evaluate_metrics_aggr_fn=returning(METRICS))
+    play(strategy, quadratic_app(), 2, 2, evaluate_fn=lambda *_: MetricRecord({"acc": 0.25}))
+    said = "with accuracy 25.0% in the central test of round 2. The nodes measured accuracy 87.6%."
+    assert said in log.text
+
+
 def test_the_last_line_has_the_figure_that_fedavg_would_report(
     log: pytest.LogCaptureFixture,
 ) -> None:
