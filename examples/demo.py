@@ -49,7 +49,7 @@ The fetches were counted by the nodes' gRPC servers. With Gossip and
 Teleportation, the server only sends the first model and gets those that it
 evaluates. Each FedAvg evaluates as often as the method above it: at most ten
 times. A converted project evaluates in every round, and sends more. FedAvg runs
-without a network here, so the times say nothing about which is faster.
+without a network here, so the demo does not tell which is faster.
 Fewer active nodes get more rounds out of the same updates. That helps FedAvg
 too: what Teleportation saves is traffic at the server."""
 

@@ -23,7 +23,7 @@ from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.tools.report import Reading, page, read_all
 from flwr_gossip.tools.report.verdicts import nodes_below, odd_nodes, problems, remarks, verdict
-from support.report_pages import write_fedavg
+from support.report_pages import parsed, rows_of, write_fedavg
 from support.run_samples import sample_config, write_sample
 
 GOOD = (0.95, 0.96, 0.95, 0.94)
@@ -95,9 +95,11 @@ def test_a_run_is_judged_by_its_result(
 @pytest.mark.usefixtures("no_charts")
 def test_the_distance_is_that_before_the_nodes_get_the_mean_model(tmp_path: Path) -> None:
     alike = (0.95,) * 4
-    html = page([read(write_run(tmp_path / "mean", alike, final_average=True, distance=40.0))])
+    uneven = read(write_run(tmp_path / "uneven"))  # so that the page shows the nodes' range
+    mean = write_run(tmp_path / "mean", alike, final_average=True, distance=40.0)
+    html = page([read(mean), uneven])
     assert "one model for all" in html and "% apart before averaging" in html
-    html = page([read(write_run(tmp_path / "own", alike, distance=40.0))])
+    html = page([read(write_run(tmp_path / "own", alike, distance=40.0)), uneven])
     assert "all the same" in html and "before averaging" not in html
 
 
@@ -224,7 +226,30 @@ def test_a_cheaper_run_is_named_if_it_was_better_at_its_cost(tmp_path: Path) -> 
     readings = read_all([run, longer])
     assert verdict(readings, "accuracy").startswith("The best accuracy is 100.0 % with FedAvg")
     said = remarks(readings, "accuracy")
-    assert "After 24 local updates, Gossip had 80.0 %, while FedAvg had 25.0 %." in said
+    assert said[0].startswith("After 24 local updates, Gossip had 80.0 %, while FedAvg had 25.0 %")
+
+
+def test_a_rival_is_not_judged_by_an_earlier_evaluation(tmp_path: Path) -> None:
+    run = write_run(tmp_path / "run", (0.9,) * 5)  # 30 updates
+    rival = write_fedavg(tmp_path / "fedavg", 1.0, rounds=9)  # 67 % after 24, and 100 % after 36
+    assert remarks(read_all([run, rival]), "accuracy") == []
+
+
+@pytest.mark.usefixtures("no_charts")
+def test_a_comparison_leads_with_the_servers_traffic_and_has_no_idle_column(tmp_path: Path) -> None:
+    run = write_run(tmp_path / "run", (0.95,) * 4, distance=0.0)
+    shown = parsed(page(read_all([run, write_fedavg(tmp_path / "fedavg", 0.96)])))
+    assert " ".join(shown.all("h1")[0].words().split()) == (
+        "Gossip got to 95.0 % accuracy with 100 kB through the server, and FedAvg to 96.0 % with "
+        "384 kB, 3.8 times as much."
+    )
+    assert "Gossip made 24 local updates, and FedAvg made 48." in shown.words()
+    headers = [one.words() for one in shown.all("table")[0].all("th")]
+    assert headers == ["run", "accuracy", "between clients", "through server"]
+    assert "time" not in [one.words() for one in shown.all("th")]
+    for table in shown.all("table"):
+        assert {len(row) for row in rows_of(table)} == {len(table.all("th"))}
+    assert "The server's traffic was 100\N{NO-BREAK SPACE}kB." in page([read(run)])
 
 
 def test_training_alone_is_not_praised_for_sending_less(tmp_path: Path) -> None:

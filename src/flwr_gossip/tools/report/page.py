@@ -273,7 +273,7 @@ def _settings(readings: Sequence[Reading]) -> list[list[str]]:
 
 def _unbroken(text: str) -> str:
     """Keep numbers on the line of their units."""
-    return re.sub(r"(?<=\d) (?=%|(?:s|min|h|d)\b)", "\N{NO-BREAK SPACE}", text)
+    return re.sub(r"(?<=\d) (?=%|(?:s|min|h|d|[kMGT]?B)\b)", "\N{NO-BREAK SPACE}", text)
 
 
 def _size(size: float) -> str:

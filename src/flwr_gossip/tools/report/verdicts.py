@@ -1,7 +1,8 @@
 """Judgements about runs: the best one, nodes with problems, and failures.
 
 There is no clear winner if the best accuracies differ only by chance. The page also says if a
-cheaper run was better at the same cost.
+cheaper run was better at the same cost. That is judged by the rival's first evaluation at or above
+this cost, since an earlier one would understate the rival.
 
 The nodes *agree* if their models were at most 10 % apart after the last round: their root mean
 square distance from the mean model, divided by its norm. With fewer than two models that is not
@@ -36,7 +37,7 @@ from ...server_free.support.logs import (
 )
 from ...server_free.support.names import naming
 from .faults import failure_texts, failures
-from .reading import Evaluation, Reading, is_finite, logs_weighted_means, plain, sign
+from .reading import SERVED, Evaluation, Reading, is_finite, logs_weighted_means, plain, sign
 from .sites import BETTER_ALONE, GAINED, NOTHING, SiteComparison, baseline, overall, sites, summary
 from .story import story_of
 
@@ -56,7 +57,8 @@ def axes_of(readings: Sequence[Reading]) -> dict[str, str]:
     if count := sum(reading.is_simulated for reading in readings):
         clock = {"seconds": "simulated time"}
         return clock | others if 2 * count > len(readings) else others | clock
-    return AXES if all(reading.is_timed for reading in readings) else others
+    runtimes = {reading.run.config.runtime for reading in readings} - {"unknown"}
+    return AXES if len(runtimes) < 2 and all(reading.is_timed for reading in readings) else others
 
 
 def problems(readings: Sequence[Reading]) -> list[str]:
@@ -308,7 +310,8 @@ def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
     """Return what else to know about the result, and what to do if nodes do not agree."""
     found = []
     best, *others = ranked(readings, metric)
-    if best.is_weighted and not all(logs_weighted_means(one.run) for one in readings):
+    differ = best.is_weighted and not all(logs_weighted_means(one.run) for one in readings)
+    if differ and not metric.endswith(SERVED):
         found.append(
             "Means over the nodes are weighted by examples here, as in at least one of the runs. "
             "So they can differ from those in the logs."
@@ -336,14 +339,17 @@ def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
         if other.is_alone and axis != "updates":
             continue  # its traffic and time are those of a baseline, not of another method
         end = other.last(metric)
-        # Simulated times are compared by the race.
-        is_timed = all(one.is_timed and not one.is_simulated for one in (best, other))
+        if axis == "seconds" and axes_of([best, other]) != AXES:
+            continue  # simulated times are compared by the race
         cost = getattr(end, axis, math.nan)
-        earlier = [e for e in best.curve(metric) if getattr(e, axis) <= cost]
-        if end and earlier and (is_timed or axis != "seconds") and _beats(end, earlier[-1], metric):
+        later = next((e for e in best.curve(metric) if getattr(e, axis) >= cost), None)
+        if end and later and _beats(end, later, metric):
             amount = counted(number(cost), "local update")
             if axis != "updates":
                 amount = size_text(cost) if axis == "bytes" else time_text(cost)
-            its, mine = (as_text(metric, e.metrics[metric].mean) for e in (end, earlier[-1]))
-            found.append(f"After {amount}, {other.name} had {its}, while {best.name} had {mine}.")
+            its, mine = (as_text(metric, e.metrics[metric].mean) for e in (end, later))
+            found.append(
+                f"After {amount}, {other.name} had {its}, while {best.name} had {mine} "
+                "at the same or a higher cost."
+            )
     return found[:5]
