@@ -13,6 +13,7 @@ import signal
 import sys
 from contextlib import suppress
 
+import numpy as np
 import torch
 
 from ...algorithms import Algorithm
@@ -51,7 +52,7 @@ def check_rows(algorithm: Algorithm, model: torch.Tensor) -> None:
 
 def _mixes(algorithm: Algorithm, model: torch.Tensor) -> bool:
     """Return whether the first row's result follows the size of the second row's update."""
-    noise = torch.randn(2, len(model), dtype=model.dtype)
+    noise = torch.tensor(np.random.default_rng(0).normal(size=(2, len(model))), dtype=model.dtype)
     results: dict[str, torch.Tensor] = {}
     # The sizes come in so long and irregular an order that no coin or counter follows it.
     for size in "19911191999119111199919199111919":
