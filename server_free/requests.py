@@ -15,7 +15,8 @@ from .backoff import Backoff
 from .files import to_json
 from .membership import Membership
 from .messages import SERVER, Arrived, ExchangeOptions, MeanParts, MeanTeam, Payload, encoded, read
-from .plans import Plan, PlanContent
+from .plan_content import PlanContent
+from .plans import Plan
 from .reachability import RelayAccess, Relayed
 from .sections.ordered_models import ModelOrder
 
@@ -332,7 +333,7 @@ def _read_plan(run_key: bytes, content: bytes) -> Plan:
 
     Each run gets its own, since a name in it may stand for other code of the user by then.
     """
-    return msgspec.json.decode(content, type=PlanContent).to_plan()
+    return msgspec.json.decode(content, type=PlanContent).to_plan(Plan)
 
 
 @lru_cache(maxsize=4)

@@ -30,6 +30,15 @@ def any_holder_serves(plan: Plan, round: int) -> bool:
     return is_plain or plan._averages(round)
 
 
+def stored_slots(plan: Plan, round: int) -> dict[int, int]:
+    """Return node -> the slot whose stored average of a complete round it has, or needs next.
+
+    With ``average_every``, all slots have the same bits, so a node takes its own copy.
+    """
+    own, following = holders(plan, round), holders(plan, round + 1)
+    return following | own if plan._averages(round) else own | following
+
+
 @dataclass(frozen=True, slots=True)
 class StoredAverages:
     """The rules for the averages of one complete ``round``.

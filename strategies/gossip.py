@@ -2,6 +2,35 @@
 
 X. Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms?", NeurIPS
 2017, arXiv:1705.09056; A. Koloskova et al., ICML 2020, arXiv:2003.10422.
+
+Each of the n nodes has a model z, and all begin with the same one. In each round, node i trains its
+model, and then replaces it with a weighted average of its own result and those of its neighbours::
+
+    h[i] = train(z[i])
+    z'[i] = sum_j W[i, j] h[j]
+
+A prime marks the next round. W is the topology's n by n matrix of weights for this round: each row
+sums to 1, and is zero except for the node and its neighbours. The result of the run is the mean of
+all models. Options such as ``momentum`` and ``average_every`` vary this rule.
+
+The steps run in these places:
+
+1. The ServerApp calls :meth:`Gossip.plan`, which joins W with the schedule ``AllActive``, and sends
+   that plan to the nodes. It takes no part in either line of the rule.
+2. Each node's ClientApp mixes. ``Plan.row`` tells it the neighbours j and their weights, and it
+   fetches their h of the previous round from them.
+3. The same ClientApp calls your train function with z, and publishes h for its neighbours.
+
+``run_round`` takes the last two steps. A *slot* is the index of a model, which here is the node's
+own number i. From ``clients/one_round.py``::
+
+    mixed = _mix(session, slot, round)  # z[i]
+    ...
+    h, step = train_mixed(node, told, slot, round, mixed, before)
+    ...
+    published = _publish(session, slot, h, mixed, after)
+
+docs/architecture.md follows a model from the plan to the gRPC call.
 """
 
 from __future__ import annotations
@@ -29,16 +58,6 @@ from .settings import (
     topology_for,
 )
 from .strategy import Decentralized
-
-_MOST_COMPLETE = 32
-"""With more nodes than this, weighted models are averaged in small groups by default."""
-
-_WEIGHTED = DefaultSpec("complete")
-
-_STAYS_COMPLETE = (
-    'The topology is "complete", since your code may select nodes, whose updates a sparse graph '
-    'could lose. Confirm that with topology="complete", or write "base-graph:3" if all nodes train.'
-)
 
 
 class Gossip(Decentralized):
@@ -99,9 +118,6 @@ class Gossip(Decentralized):
         :class:`flwr_gossip.strategies.Settings` and docs/reference/options.md describe all options.
     """
 
-    _is_auto = _is_ordered = False  # pickles of earlier versions lack them
-    _gossip_project_selects = False
-
     def __init__(
         self,
         topology: str | Topology = "auto",
@@ -137,11 +153,46 @@ class Gossip(Decentralized):
         spec = self.topology if isinstance(self.topology, str) else self.topology.spec
         refuse({**self.settings.changed(), "topology": spec})
 
-    @property
-    def _chooses_nodes(self) -> bool:
-        return self._is_ordered
+    def plan(self, num_nodes: int, num_rounds: int) -> Plan:
+        """Return a plan in which all nodes are active in every round."""
+        topology = self._gossip_topology(num_nodes)  # W
+        # Node i trains model i. With wait_for, the run chooses the nodes that are on time.
+        schedule = Chosen(num_nodes, num_nodes) if self._is_ordered else AllActive(num_nodes)
+        plan = Plan(
+            topology,
+            schedule,
+            num_rounds,
+            algorithm=self.settings.method,
+            robust=self.settings.robust,
+            mixer=self.settings._mixer_spec,
+        )
+        return self._gossip_with_averages(plan)
+
+    def describe(self) -> str:
+        """Return one line about the active nodes and the topology."""
+        depends = _is_weighted(self.topology) and not self._gossip_may_rest
+        more = f" (base-graph:3 above {_MOST_COMPLETE} nodes)" if depends else ""
+        return f"all nodes active, topology: {self.topology}{more}"
+
+    # The choice of the topology.
+
+    def _gossip_topology(self, num_nodes: int) -> Topology:
+        """Return W for ``num_nodes`` nodes; raise ``PlanError`` if an option rules it out."""
+        given = self.topology
+        robust = self.settings.robust
+        if robust and given == _robust_spec(robust) and num_nodes <= 2 * robust + 2:
+            given = "complete"
+        if _is_weighted(given):
+            is_sparse = num_nodes > _MOST_COMPLETE and not self._gossip_may_rest
+            given = "base-graph:3" if is_sparse else "complete"
+        topology = self.settings.method.fit(topology_for(given, num_nodes))
+        refuse({**self.settings.changed(), "topology": topology})
+        if robust:
+            _check_degrees(topology, robust)
+        return topology
 
     def _default(self) -> str:
+        """Return the spec that "auto" stands for, before the number of nodes is known."""
         if self.settings.wait_for < 1 or self.settings.secure:
             return "complete"
         if self.settings.robust:
@@ -151,6 +202,8 @@ class Gossip(Decentralized):
         if self.codec.sends_updates:
             return "complete"
         return _WEIGHTED if self.settings.weighting == EXAMPLES else "one-peer-exponential"
+
+    _gossip_project_selects = False
 
     def _gossip_expect_resting(self) -> None:
         self._gossip_project_selects = True
@@ -165,6 +218,12 @@ class Gossip(Decentralized):
         if _is_weighted(self.topology) and plan.num_nodes > _MOST_COMPLETE and plan.is_complete:
             log(WARNING, _STAYS_COMPLETE)
 
+    # Late nodes, resumed runs and old pickles.
+
+    @property
+    def _chooses_nodes(self) -> bool:
+        return self._is_ordered
+
     def _follow(self, earlier: Plan) -> None:
         self._is_ordered = isinstance(earlier.schedule, Chosen)
         if self.settings.wait_for < 1 and not self._is_ordered:
@@ -177,28 +236,18 @@ class Gossip(Decentralized):
             topology = earlier.topology
             self.topology = topology if topology.payload else topology.spec
 
-    def plan(self, num_nodes: int, num_rounds: int) -> Plan:
-        """Return a plan in which all nodes are active in every round."""
-        algorithm, robust, given = self.settings.method, self.settings.robust, self.topology
-        if robust and given == _robust_spec(robust) and num_nodes <= 2 * robust + 2:
-            given = "complete"
-        if _is_weighted(given):
-            is_sparse = num_nodes > _MOST_COMPLETE and not self._gossip_may_rest
-            given = "base-graph:3" if is_sparse else "complete"
-        topology = algorithm.fit(topology_for(given, num_nodes))
-        refuse({**self.settings.changed(), "topology": topology})
-        if robust:
-            _check_degrees(topology, robust)
-        schedule = Chosen(num_nodes, num_nodes) if self._is_ordered else AllActive(num_nodes)
-        mixer = self.settings._mixer_spec
-        plan = Plan(topology, schedule, num_rounds, algorithm=algorithm, robust=robust, mixer=mixer)
-        return self._gossip_with_averages(plan)
+    _is_auto = _is_ordered = False  # pickles of earlier versions lack them
 
-    def describe(self) -> str:
-        """Return one line about the active nodes and the topology."""
-        depends = _is_weighted(self.topology) and not self._gossip_may_rest
-        more = f" (base-graph:3 above {_MOST_COMPLETE} nodes)" if depends else ""
-        return f"all nodes active, topology: {self.topology}{more}"
+
+_MOST_COMPLETE = 32
+"""With more nodes than this, weighted models are averaged in small groups by default."""
+
+_WEIGHTED = DefaultSpec("complete")
+
+_STAYS_COMPLETE = (
+    'The topology is "complete", since your code may select nodes, whose updates a sparse graph '
+    'could lose. Confirm that with topology="complete", or write "base-graph:3" if all nodes train.'
+)
 
 
 def _is_weighted(topology: str | Topology) -> bool:

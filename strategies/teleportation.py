@@ -2,6 +2,33 @@
 
 Y. Takezawa, S. U. Stich, "Scalable Decentralized Learning with Teleportation", ICLR 2025,
 arXiv:2501.15259, Algorithm 1.
+
+There are only k models z, called *slots*, and all begin equal. Each round draws k of the n nodes at
+random, one for each slot, while the others rest. If node a[s] is drawn for slot s::
+
+    h[s] = train(z[s])                at node a[s], on its data
+    z'[s] = sum_r W[s, r] h[r]        at node a'[s], which fetches each h[r] from node a[r]
+
+A prime marks the next round. W is the topology's k by k matrix of weights for this round: it
+connects slots, not nodes. The result of the run is the mean of the k models. Options such as
+``momentum`` and ``average_every`` vary this rule.
+
+The steps run in these places:
+
+1. The ServerApp calls :meth:`Teleportation.plan`, which joins W with the schedule ``Teleport``, and
+   sends that plan to the nodes. Each of them can compute any round's draw from the plan's seed.
+2. The ClientApp of a drawn node mixes. ``Plan.row`` tells it the weights, and the nodes that
+   trained those slots in the previous round.
+3. The same ClientApp calls your train function with z, and publishes h for the next round's nodes.
+
+``run_round`` takes the last two steps, exactly as in Gossip. A node mixes for the slot that it has
+now, but from the models that the previous round's nodes have. From ``clients/one_round.py``::
+
+    mixed = session.exchange.mix(slot, round - 1, trains=True)  # the model teleports here
+
+The paper mixes first, and then hands the result over. Mixing at the next node gives the same
+numbers with one transfer's latency instead of two. docs/architecture.md follows that line to the
+gRPC call.
 """
 
 from __future__ import annotations
@@ -13,7 +40,7 @@ from logging import INFO, WARNING
 from pathlib import Path
 from typing import Any, Literal, Self, Unpack
 
-from ..server_free.algorithms.for_devices import MOST_SLOTS, PEER_TIMEOUT_S, ForDevices, num_slots
+from ..server_free.algorithms.for_devices import PEER_TIMEOUT_S, ForDevices, num_slots
 from ..server_free.errors import PlanError
 from ..server_free.plans import Plan
 from ..server_free.schedules import SMALLEST_GROUP, Batches, Teleport, batches_text
@@ -28,7 +55,10 @@ from .results import GossipResult
 from .search import TeleportationSearch
 from .settings import (
     DEFAULT,
+    EIGHT,
+    MOST_DEVICES,
     ONE_PEER,
+    DefaultCount,
     Options,
     OtherOptions,
     check_spec,
@@ -38,14 +68,6 @@ from .settings import (
     topology_of_slots,
 )
 from .strategy import Decentralized
-
-
-class _DefaultCount(int):
-    """The number of active nodes, if the user has left it open."""
-
-
-_EIGHT = _DefaultCount(8)
-_MOST_DEVICES = _DefaultCount(MOST_SLOTS)
 
 
 class Teleportation(Decentralized):
@@ -119,11 +141,9 @@ class Teleportation(Decentralized):
         :class:`flwr_gossip.strategies.Settings` and docs/reference/options.md describe all options.
     """
 
-    _is_left_open = False  # pickles of earlier versions lack it
-
     def __init__(
         self,
-        num_active: int | Literal["auto", "sampled"] = _EIGHT,
+        num_active: int | Literal["auto", "sampled"] = EIGHT,
         topology: str | Topology = ONE_PEER,
         *,
         strategy: Any = None,
@@ -172,12 +192,39 @@ class Teleportation(Decentralized):
                 "hide an update among them: raise num_active."
             )
         self.num_active = num_active if count is None else int(count)
-        self._is_left_open = isinstance(num_active, _DefaultCount)
+        self._is_left_open = isinstance(num_active, DefaultCount)
         self.topology = topology
+
+    def plan(self, num_nodes: int, num_rounds: int) -> Plan:
+        """Return a plan with ``num_active`` random nodes in each round."""
+        count = self._gossip_num_active(num_nodes)  # k
+        # The models teleport because this schedule draws new nodes for the slots in every round.
+        kind = Batches if self.settings.secure else Teleport
+        schedule = kind(num_nodes, count, seed=self.settings.seed)
+        topology = topology_for(self.topology, count)  # W, over the k slots
+        if schedule.num_slots > count:  # batches need the complete graph
+            topology = from_spec(topology.spec, schedule.num_slots)
+        algorithm = self.settings.method
+        plan = Plan(
+            algorithm.fit(topology),
+            schedule,
+            num_rounds,
+            algorithm=algorithm,
+            mixer=self.settings._mixer_spec,
+        )
+        return self._gossip_with_averages(plan)
+
+    def describe(self) -> str:
+        """Return one line about the active nodes and the topology."""
+        if self._search:
+            return self._search.describe()
+        most = "up to " if self._is_default else ""
+        rules = ", for devices" if self._is_for_devices else ""
+        return f"{most}{self.num_active} active nodes per round, topology: {self.topology}{rules}"
 
     @classmethod
     def for_devices(
-        cls, num_active: int = _MOST_DEVICES, *, strategy: Any = None, **options: Unpack[Options]
+        cls, num_active: int = MOST_DEVICES, *, strategy: Any = None, **options: Unpack[Options]
     ) -> Self:
         """Return a Teleportation for devices with slow and uneven uplinks, which go offline.
 
@@ -207,17 +254,21 @@ class Teleportation(Decentralized):
         given: Options = {"peer_timeout": PEER_TIMEOUT_S, **options, "algorithm": rules}
         return cls(num_active, strategy=strategy, **given)
 
-    def search(self, num_nodes: int) -> Search | None:
-        """Return the search over ``num_nodes`` nodes if ``num_active`` is "auto", else None."""
-        return self._search.search(num_nodes) if self._search else None
+    def rehearsal_plan(self, num_nodes: int, num_rounds: int) -> Plan:
+        """Return a plan in which all nodes swap their slots in every round.
 
-    def _evaluate_every(self, num_rounds: int) -> int:
-        if self._search:
-            return self._search._evaluate_every(num_rounds)
-        return super()._evaluate_every(num_rounds)
+        A topology that exists only for ``num_active`` slots is replaced by the default one.
+        """
+        plan = self.plan(num_nodes, num_rounds)
+        default = topology_of_slots(ONE_PEER, self.settings)
+        topology = resized(plan.topology, num_nodes) or from_spec(default, num_nodes)
+        schedule = Teleport(num_nodes, num_nodes, seed=self.settings.seed)
+        return replace(plan, topology=plan.algorithm.fit(topology), schedule=schedule)
 
-    def plan(self, num_nodes: int, num_rounds: int) -> Plan:
-        """Return a plan with ``num_active`` random nodes in each round."""
+    # The choice of the number of active nodes.
+
+    def _gossip_num_active(self, num_nodes: int) -> int:
+        """Return k for ``num_nodes`` nodes; raise ``PlanError`` if it is unknown or too large."""
         if self._search or self.num_active == "auto":
             raise PlanError(
                 "num_active is 'auto', which has one plan per pass; see search(num_nodes)."
@@ -244,39 +295,17 @@ class Teleportation(Decentralized):
                 "--nodes, run --local, or "
                 f"flwr run ... --federation-config num-supernodes={self.num_active}."
             )
-        kind = Batches if self.settings.secure else Teleport
-        schedule = kind(num_nodes, count, seed=self.settings.seed)
-        algorithm = self.settings.method
-        topology = topology_for(self.topology, count)
-        if schedule.num_slots > count:  # batches need the complete graph
-            topology = from_spec(topology.spec, schedule.num_slots)
-        mixer = self.settings._mixer_spec
-        plan = Plan(algorithm.fit(topology), schedule, num_rounds, algorithm=algorithm, mixer=mixer)
-        return self._gossip_with_averages(plan)
-
-    def rehearsal_plan(self, num_nodes: int, num_rounds: int) -> Plan:
-        """Return a plan in which all nodes swap their slots in every round.
-
-        A topology that exists only for ``num_active`` slots is replaced by the default one.
-        """
-        plan = self.plan(num_nodes, num_rounds)
-        default = topology_of_slots(ONE_PEER, self.settings)
-        topology = resized(plan.topology, num_nodes) or from_spec(default, num_nodes)
-        schedule = Teleport(num_nodes, num_nodes, seed=self.settings.seed)
-        return replace(plan, topology=plan.algorithm.fit(topology), schedule=schedule)
+        return count
 
     @property
     def _is_default(self) -> bool:
         # A topology object has a size of its own.
-        defaults = (_EIGHT, _MOST_DEVICES) if self._is_for_devices else (_EIGHT,)
+        defaults = (EIGHT, MOST_DEVICES) if self._is_for_devices else (EIGHT,)
         return self._is_left_open and self.num_active in defaults and isinstance(self.topology, str)
 
     @property
     def _is_for_devices(self) -> bool:
         return isinstance(self.settings.algorithm, ForDevices)
-
-    def _own_search(self) -> TeleportationSearch | None:
-        return self._search
 
     def _sampling(self, count: int) -> Decentralized:
         if not (self._is_default or self._gossip_is_sampled):
@@ -292,6 +321,20 @@ class Teleportation(Decentralized):
         elif self._is_default and self._is_for_devices:
             log(INFO, "%d of %d nodes are active in each round.", plan.num_slots, plan.num_nodes)
 
+    # With num_active="auto", a search runs in place of the plan.
+
+    def search(self, num_nodes: int) -> Search | None:
+        """Return the search over ``num_nodes`` nodes if ``num_active`` is "auto", else None."""
+        return self._search.search(num_nodes) if self._search else None
+
+    def _evaluate_every(self, num_rounds: int) -> int:
+        if self._search:
+            return self._search._evaluate_every(num_rounds)
+        return super()._evaluate_every(num_rounds)
+
+    def _own_search(self) -> TeleportationSearch | None:
+        return self._search
+
     def _why_not_resumable(self) -> str:
         return self._search._why_not_resumable() if self._search else ""
 
@@ -305,10 +348,4 @@ class Teleportation(Decentralized):
             return self._search._execute(roster, arguments)
         return super()._execute(roster, arguments)
 
-    def describe(self) -> str:
-        """Return one line about the active nodes and the topology."""
-        if self._search:
-            return self._search.describe()
-        most = "up to " if self._is_default else ""
-        rules = ", for devices" if self._is_for_devices else ""
-        return f"{most}{self.num_active} active nodes per round, topology: {self.topology}{rules}"
+    _is_left_open = False  # pickles of earlier versions lack it

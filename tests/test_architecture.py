@@ -17,6 +17,12 @@ def statements(code):
     return [line for line in lines if line]
 
 
+def is_excerpt(code, path):
+    source = "\n".join(statements((ROOT / path).read_text()))
+    pieces = "\n".join(statements(code)).split("\n...\n")
+    return re.search(".*".join(map(re.escape, pieces)), source, re.DOTALL)
+
+
 def test_both_loops_and_the_grpc_call_are_shown():
     files = {block.why_not.split()[-1] for block in EXCERPTS}
     assert {"strategies/loop/segments.py", "clients/one_round.py"} <= files
@@ -25,9 +31,14 @@ def test_both_loops_and_the_grpc_call_are_shown():
 
 @pytest.mark.parametrize("block", EXCERPTS, ids=lambda block: block.why_not.split()[-1])
 def test_an_excerpt_is_in_its_file(block):
-    source = "\n".join(statements((ROOT / block.why_not.split()[-1]).read_text()))
-    pieces = "\n".join(statements(block.code)).split("\n...\n")
-    assert re.search(".*".join(map(re.escape, pieces)), source, re.DOTALL)
+    assert is_excerpt(block.code, block.why_not.split()[-1])
+
+
+@pytest.mark.parametrize("name", ["gossip.py", "teleportation.py"])
+def test_the_code_that_a_strategy_quotes_is_in_its_file(name):
+    text = (ROOT / "strategies" / name).read_text()
+    [(path, code)] = re.findall(r"From\s``(\S+)``::\n\n((?: {4}.*\n)+)", text)
+    assert is_excerpt(code, path)
 
 
 @pytest.mark.parametrize("page", [PAGE, ROOT / "CONTRIBUTING.md"], ids=lambda p: p.name)

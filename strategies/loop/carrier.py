@@ -30,7 +30,8 @@ from ...server_free.messages import (
     ExchangeOptions,
 )
 from ...server_free.peers.late_models import signed_text
-from ...server_free.plans import VACANT, Plan, PlanContent, with_turn
+from ...server_free.plan_content import PlanContent
+from ...server_free.plans import VACANT, Plan, with_turn
 from ...server_free.requests import (
     EvaluationRequest,
     Mix,

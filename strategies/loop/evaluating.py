@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from ...server_free.flower_internals import metrics_of
 from ...server_free.messages import RECORD
-from ...server_free.plans import stored_slots
 from ...server_free.runs.rows import Metrics
+from ...server_free.stored_averages import stored_slots
 from ...server_free.support.logs import log, node_list
 from ..nodes.replies import ByRound
 from ..planning.mean_model import is_reusable, is_shared

@@ -67,7 +67,7 @@ from flwr_gossip.server_free.peers.types import (
     SegmentEnded,
     final_id,
 )
-from flwr_gossip.server_free.plans import PlanContent
+from flwr_gossip.server_free.plan_content import PlanContent
 from flwr_gossip.server_free.quorum import PauseState
 from flwr_gossip.server_free.reports import Report
 from flwr_gossip.server_free.requests import (

@@ -38,3 +38,9 @@ def test_a_pickle_of_version_0_11_still_samples_as_its_strategy_does():
         random.seed(5)
         schedules.append(run(strategy).plan.schedule)
     assert schedules[0] == schedules[1]
+
+
+@pytest.mark.parametrize("name", ["Plan", "Source", "BoundedCache", "_Members", "_PlanCache"])
+def test_the_classes_in_a_pickled_plan_keep_their_import_path(name):
+    reference = f"cflwr_gossip.server_free.plans\n{name}\n.".encode()
+    assert pickle.loads(reference).__name__ == name  # noqa: S301

@@ -1,6 +1,6 @@
 """The size-bounded cache of a plan."""
 
-from flwr_gossip.server_free.plans import MAX_ELEMENTS, BoundedCache
+from flwr_gossip.server_free.plan_cache import MAX_ELEMENTS, BoundedCache
 
 
 def test_the_cache_is_bounded_and_keeps_the_latest_result() -> None:

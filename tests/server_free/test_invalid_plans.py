@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from flwr_gossip.server_free import options, own_plans, plans, reachability, schedules
+from flwr_gossip.server_free import options, own_plans, plan_rounds, reachability, schedules
 from flwr_gossip.server_free.algorithms.for_devices import ForDevices
 from flwr_gossip.server_free.decisions import checked_row
 from flwr_gossip.server_free.errors import PlanError
@@ -112,7 +112,7 @@ def test_nobody_joins_a_graph_that_has_no_place_for_it() -> None:
 def test_a_long_run_does_not_keep_the_weights_of_all_rounds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(plans, "_MOST_BY_SPEED", 2)
+    monkeypatch.setattr(plan_rounds, "_MOST_BY_SPEED", 2)
     plan = Plan(ring(4), Teleport(8, 4), 5, algorithm=ForDevices())
     for round in range(1, 6):
         plan._by_speed(plan.topology, round)

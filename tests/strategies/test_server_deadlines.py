@@ -19,7 +19,8 @@ from flwr_gossip.server_free.messages import (
     read,
 )
 from flwr_gossip.server_free.outages import OUTAGE_S
-from flwr_gossip.server_free.plans import Plan, PlanContent
+from flwr_gossip.server_free.plan_content import PlanContent
+from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.quorum import PauseState
 from flwr_gossip.server_free.reports import MixFacts, PauseReport, Report
 from flwr_gossip.server_free.requests import RunAttempt, RunNodes, RunSetup, SegmentRequest

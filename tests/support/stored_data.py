@@ -368,7 +368,7 @@ def declared_fields():
     from flwr_gossip.addons.resume.server import journal
     from flwr_gossip.addons.resume.supervised import notes
     from flwr_gossip.addons.secure.client import ledger
-    from flwr_gossip.server_free import invited, plans
+    from flwr_gossip.server_free import invited, plan_content
     from flwr_gossip.server_free.arrays import model_files
     from flwr_gossip.server_free.peers import late_models, site_folders
     from flwr_gossip.server_free.peers.server import store
@@ -392,7 +392,7 @@ def declared_fields():
         "saved state": [shelf.Index],
         "coordinator": [invited.CoordinatorRecord],
         "invitation": [invitations.Invitation],
-        "plan": [plans.PlanContent],
+        "plan": [plan_content.PlanContent],
     }
     return {
         name: " ".join(sorted(set(_fields_in(msgspec.inspect.multi_type_info(classes)))))
@@ -406,7 +406,7 @@ def numbers():
     from flwr_gossip.server_free import (
         lease_messages,
         messages,
-        plans,
+        plan_content,
         reachability,
         reports,
         requests,
@@ -432,7 +432,7 @@ def numbers():
             if isinstance(line, ast.AnnAssign)
         ]
 
-    fields = [*declared(messages), *declared(reachability), *declared(plans.PlanContent)]
+    fields = [*declared(messages), *declared(reachability), *declared(plan_content.PlanContent)]
     further = (roles.Roles, requests, reports, lease_messages, ordered_models, secure_sums, section)
     fields += [field for one in further for field in declared(one)]
     known = all_formats()

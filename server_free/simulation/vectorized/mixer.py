@@ -21,7 +21,8 @@ from ...arrays import parts
 from ...arrays.mixing import kept_parts
 from ...arrays.parts import Part
 from ...compression import Quantizer, as_decoded, coding_words
-from ...plans import VACANT, Plan, weights_read
+from ...plan_rounds import weights_read
+from ...plans import VACANT, Plan
 from ...topologies import Topology
 from ..network.distributions import Floats, Ints
 from ..network.networks import Network, cutting_on
