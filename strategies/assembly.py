@@ -155,6 +155,7 @@ def open_run(
             spec,
             plan,
             earlier,
+            state.result._gossip_recorded,
             shows_progress=getattr(grid, "progress", False),
             metrics_at_end=strategy.metrics_at_end,
         )

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import astuple, dataclass, field
+from dataclasses import astuple, dataclass, field, replace
 from numbers import Integral, Real
 from operator import add
-from typing import Any
+from typing import TYPE_CHECKING, Any, Self
 
 from flwr.app import MetricRecord
 from flwr.serverapp.strategy import Result
@@ -20,6 +20,7 @@ from ..server_free.plans import Plan
 from ..server_free.reachability import Unreachable, relayed_text
 from ..server_free.run_forecast import Forecast
 from ..server_free.runs.display import epsilon_text, outlier_text
+from ..server_free.runs.frames import RunTable
 from ..server_free.runs.lateness import Lateness, by_node
 from ..server_free.runs.rows import Metrics
 from ..server_free.runs.verdict import Verdict
@@ -32,6 +33,9 @@ from ..server_free.support.names import (
     short_name,
     with_names,
 )
+
+if TYPE_CHECKING:
+    import pandas as pd  # type: ignore[import-untyped]
 
 METRICS = (
     "train_metrics_clientapp",
@@ -221,6 +225,34 @@ class GossipResult(Result, OldResult):
     secure_evaluations: dict[int, SecureSum] = field(default_factory=dict, kw_only=True)
     mixer_metrics: dict[int, dict[int, Metrics]] = field(default_factory=dict, kw_only=True)
 
+    def __post_init__(self) -> None:
+        # Not a field, since apps compare and serialize those, and this has real times.
+        self._gossip_recorded = RunTable()
+
+    def to_pandas(self, *, by_node: bool = False) -> pd.DataFrame:
+        """Return a table with a row for each round, or with ``by_node`` for each node's evaluation.
+
+        The columns are those of :meth:`.Run.to_pandas`, but the run needs no folder. Of the rounds
+        before a resume, it has the aggregated metrics and the consensus distance. After a search,
+        the costs are those of the pass that this result comes from, with all its candidates.
+        """
+        return self._gossip_table().to_pandas(by_node)
+
+    def _gossip_replace(self, **changes: Any) -> Self:
+        """Return a copy with other values; ``dataclasses.replace`` would drop what was recorded."""
+        other = replace(self, **changes)
+        other._gossip_recorded = self._gossip_recorded
+        return other
+
+    def _gossip_table(self) -> RunTable:
+        # The fields also have the rounds before a resume, and are all that an old pickle has.
+        table = replace(self._gossip_recorded, rounds=dict(self._gossip_recorded.rounds))
+        for prefix, name in zip(("train", "test", "served"), METRICS, strict=True):
+            table.put_metrics(prefix, {t: storable(one) for t, one in getattr(self, name).items()})
+        for round, distance in self.consensus_distance.items():
+            table.put(round, consensus_distance=distance)
+        return table
+
     @property
     def epsilon(self) -> dict[str, dict[int, float]]:
         """Mechanism -> node -> its epsilon over all its rounds; see :class:`.PrivacySpent`."""
@@ -237,6 +269,7 @@ class GossipResult(Result, OldResult):
         return vars(self) | {"plan": plan}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
+        self._gossip_recorded = RunTable()
         later = ("secure_sums", "secure_evaluations", "mixer_metrics")
         vars(self).update({"late_updates": [], **{name: {} for name in later}} | state)
         # What cloudpickle stored with an earlier release has the plan itself.

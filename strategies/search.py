@@ -169,8 +169,7 @@ class TeleportationSearch(Decentralized):
         if best.epsilon:
             log(WARNING, "A search reports no epsilon, since its nodes train in several runs.")
         times = [one.simulated_seconds for one in results if one.simulated_seconds is not None]
-        return replace(
-            best,
+        return best._gossip_replace(
             simulated_seconds=sum(times) if times else None,
             trials=tuple(trial for result in results for trial in result.trials),
             missing_models=[missing for result in results for missing in result.missing_models],
@@ -206,7 +205,7 @@ class TeleportationSearch(Decentralized):
         evaluated = [metrics for trial in trials for metrics in trial.evaluate_metrics.values()]
         metric = self._metric_name(evaluated[-1]) if evaluated else ""
         best, _ = self._best()
-        return replace(result, num_active=best.num_active, metric=metric, trials=trials)
+        return result._gossip_replace(num_active=best.num_active, metric=metric, trials=trials)
 
     def _best(self) -> tuple[SearchCandidate, Trial]:
         """Return the candidate of the current pass that was best in its latest evaluation."""

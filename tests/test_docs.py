@@ -93,6 +93,12 @@ def test_a_page_gets_no_name_that_it_does_not_define(tmp_path: Path) -> None:
         follow(blocks_of(page), tmp_path)
 
 
+def test_the_comparison_of_four_methods_has_at_most_30_lines() -> None:
+    blocks = blocks_of(ROOT / "docs/experiments.md")
+    (code,) = (block.code for block in blocks if "plot_histories(" in block.code)
+    assert len(code.splitlines()) <= 30
+
+
 def test_the_targets_of_make_exist() -> None:
     commands = [one for page in PAGES for block in blocks_of(page) for one in block.commands]
     shown = {command.split()[1] for command in commands if command.startswith("make ")}

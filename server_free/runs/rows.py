@@ -106,12 +106,27 @@ class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", t
     mixer_metrics: dict[int, dict[str, Number]] = {}
     # The sites with far slower local updates than the others; None if that was not recorded.
     _slow: tuple[int, ...] | None = msgspec.field(default=None, name="slow")
+    # Round -> both totals of bytes until then, as far as they were counted.
+    _traffic: dict[int, tuple[int, int | None]] = msgspec.field(
+        default_factory=dict, name="traffic"
+    )
 
 
 class EvaluationRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="evaluation"):
     """The evaluation on the nodes after a round: aggregated metrics, and those of each node.
 
-    ``idle`` is node -> the round of its model, for the nodes whose models are older.
+    Attributes
+    ----------
+    round : int
+        The round after which the nodes evaluated.
+    seconds, simulated_seconds : float
+        Wall time since the start (NaN if unknown), and simulated time (None without a network).
+    metrics : dict
+        Metric -> its value, aggregated over the nodes.
+    nodes : dict of int to dict
+        Node -> its own metrics. Empty if the option ``secure`` hides them.
+    idle : dict of int to int
+        Node -> the round of its model, for the nodes whose models are older.
     """
 
     round: int

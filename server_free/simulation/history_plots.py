@@ -9,14 +9,16 @@ import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, TypeAlias, cast, get_args
+from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias, cast, get_args
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ..errors import PlanError
+from ..runs.frames import TRAFFIC, RunTable, with_totals
+from ..runs.reader import CONFIG, METRICS, read_run
 from ..support.pictures import (
     check_picture,
     color_of,
@@ -39,8 +41,14 @@ _CUMULATIVE = ("bytes", "missing", "transfers")
 """Columns that count a single round. On the x axis they are summed over all rounds so far."""
 
 
-Run: TypeAlias = "SimulationResult | Sequence[Record] | str | os.PathLike[str]"
-"""A result, its history, or the path of a file written by ``to_jsonl``."""
+class Recorded(Protocol):
+    """A ``GossipResult``, or the content of a run folder."""
+
+    def _gossip_table(self) -> RunTable: ...
+
+
+Run: TypeAlias = "SimulationResult | Recorded | Sequence[Record] | str | os.PathLike[str]"
+"""A result, its history, or the path of a run folder or of a file written by ``to_jsonl``."""
 
 Runs: TypeAlias = "Run | Sequence[Run]"
 """A run, or several runs of the same method with different seeds."""
@@ -60,7 +68,7 @@ class LearningCurve:
     seeds : pair of (m,) float64, or None
         The 95 % confidence interval of the mean over the runs (Student's t); None for one run.
     num_short : int
-        How many runs end before the longest one, because they diverged.
+        How many runs end before the longest one, as when they diverged.
     """
 
     x: Floats
@@ -76,17 +84,26 @@ def histories_of(label: str, runs: Runs) -> list[list[Record]]:
     is_history = several and bool(runs) and isinstance(cast(Sequence[object], runs)[0], Mapping)
     found = []
     for run in cast("Sequence[Run]", runs) if several and not is_history else [cast("Run", runs)]:
-        history = read_jsonl(run) if isinstance(run, str | os.PathLike) else run
+        history = _read(Path(run).expanduser()) if isinstance(run, str | os.PathLike) else run
+        if hasattr(history, "_gossip_table"):
+            history = history._gossip_table().history()
         history = getattr(history, "history", history)
         if not isinstance(history, Sequence) or not all(isinstance(r, Mapping) for r in history):
             raise PlanError(
                 f"{label!r} is {type(run).__name__}, allowed are results, histories (lists of "
-                "records), paths of JSONL files, and lists of these."
+                "records), paths of run folders or JSONL files, and lists of these. For a result "
+                "of Flower's own strategies, give the folder that save_result returns."
             )
-        found.append(list(history))
+        found.append(with_totals(history))
     if not found or not all(found):
         raise PlanError(f"{label!r} has a history without rounds; give runs of 1 round or more.")
     return found
+
+
+def _read(path: Path) -> Recorded | Sequence[Record]:
+    if path.name == METRICS and path.with_name(CONFIG).is_file():
+        path = path.parent
+    return read_run(path) if path.is_dir() else read_jsonl(path)
 
 
 def curve_of(
@@ -131,14 +148,21 @@ def _series(
 ) -> dict[int, tuple[float, float, float, float]]:
     """Return round -> (x, y, y_min, y_max) for the rounds that have y; missing extremes are NaN."""
     columns = {name for record in history for name in record}
+    # Only the vectorized simulation counts the bytes of each round; other runs have totals.
+    parts = TRAFFIC if x == "bytes" else (x,)
+    is_traffic = columns.intersection(TRAFFIC).issuperset(parts)
+    if is_traffic:
+        columns.add(x)
     for name, value in (("x", x), ("y", y)):
         if value not in columns:
             raise PlanError(
                 f"{name} is {value!r}, which {label!r} does not have; it has "
                 f"{', '.join(sorted(columns))}."
             )
-    places = [record.get(x, math.nan) for record in history]
-    if x in _CUMULATIVE:
+    places = [record.get(x, math.nan if record["round"] else 0) for record in history]
+    if is_traffic:
+        places = np.sum([_traffic(history, part) for part in parts], axis=0).tolist()
+    elif x in _CUMULATIVE:
         places = list(accumulate(places))
     return {
         int(record["round"]): (
@@ -152,6 +176,22 @@ def _series(
     }
 
 
+def _traffic(history: Sequence[Record], name: str) -> Floats:
+    """Return a total of bytes for each round, interpolated where the run has not counted it."""
+    known = {0.0: 0.0} | {record["round"]: record[name] for record in history if name in record}
+    rounds = [record["round"] for record in history]
+    return np.interp(rounds, list(known), list(known.values()), right=math.nan)
+
+
+def _lower_limit(distances: Floats) -> float:
+    """Return the end of an axis that leaves out the rounding errors of exact averages, or 0.
+
+    These are tiny, and far below all other values. A distance that decays gradually stays in view.
+    """
+    pairs = pairwise(np.sort(distances).tolist())
+    return max((high / 2 for low, high in pairs if low < min(1e-9, high / 1e4)), default=0.0)
+
+
 Band = Literal["auto", "nodes", "seeds", "none"]
 Histories = dict[str, list[list[Record]]]
 
@@ -161,6 +201,8 @@ _LABELS = {
     "consensus_distance": "consensus distance",
     "epoch": "epochs (of all nodes' data)",
     "seconds": "simulated seconds",
+    "served_accuracy": "accuracy of the global model",
+    "updates": "local updates of all nodes",
 }
 
 
@@ -179,12 +221,14 @@ def plot_histories(
     Parameters
     ----------
     runs : mapping of str to run, or to a sequence of runs
-        Label -> run. A run is a :class:`SimulationResult`, its history, or the path of a JSONL file
-        written by :meth:`SimulationResult.to_jsonl`. For a sequence of runs with different seeds,
-        their mean is drawn.
+        Label -> run. A run is a ``GossipResult``, a run folder (its path, or what ``read_run``
+        returns), a :class:`SimulationResult`, its history, or the path of a file written by
+        :meth:`SimulationResult.to_jsonl`. For a sequence of runs with different seeds, their mean
+        is drawn.
     x : str (default: "round")
-        "round", "epoch", "bytes" (sent so far by all nodes), "seconds" (with a network), or another
-        column.
+        "round", "updates", "bytes" (sent so far by all nodes and the server), "seconds" (with a
+        network), or another column of ``to_pandas()``. Traffic is interpolated between the rounds
+        in which it was counted.
     y : str (default: "test_accuracy")
         Any column. Only the rounds that have it are drawn.
     band : {"auto", "nodes", "seeds", "none"} (default: "auto")
@@ -193,7 +237,7 @@ def plot_histories(
         (Student's t). "auto" is "seeds" for several runs and "nodes" for one.
     log : bool, optional
         Whether the y axis is logarithmic and means are geometric; by default only for the consensus
-        distance.
+        distance. Its axis then leaves out the rounding errors of exact averages.
     title : str (default: "")
     path : path, optional
         File to write the plot to, atomically: .png, .pdf or .svg.
@@ -208,6 +252,8 @@ def plot_histories(
     PlanError
         If a history does not have the column (the message lists those that it has), if a value is
         not a run, or if a file cannot be read or written.
+    RunError
+        If a folder is not a run folder, or is damaged.
 
     Examples
     --------
@@ -231,8 +277,8 @@ def plot_overview(
     """Plot y over rounds, epochs, bytes and simulated seconds, in four panels.
 
     The last panel shows only runs with simulated time. If there are none, it shows the consensus
-    distance over the rounds instead. Parameters, result and errors are those of
-    :func:`plot_histories`.
+    distance over the rounds instead. Local updates replace the epochs if a run has none.
+    Parameters, result and errors are those of :func:`plot_histories`.
     """
     histories = _open_histories(runs, band, path)
     timed = {
@@ -240,7 +286,8 @@ def plot_overview(
         for label, several in histories.items()
         if all(any("seconds" in record for record in history) for history in several)
     }
-    panels = [(x, y, histories) for x in ("round", "epoch", "bytes")]
+    has_epochs = all("epoch" in one[-1] for several in histories.values() for one in several)
+    panels = [(x, y, histories) for x in ("round", "epoch" if has_epochs else "updates", "bytes")]
     panels += [("seconds", y, timed) if timed else ("round", "consensus_distance", histories)]
     return _plot(histories, panels, band, None, title, path)
 
@@ -282,18 +329,25 @@ def _plot(
         logarithmic = y == "consensus_distance" if log is None else log
         if logarithmic:
             axes.set_yscale("log", nonpositive="mask")
+        curves = {label: curve_of(label, runs, x, y, logarithmic) for label, runs in drawn.items()}
+        hides_zeros = logarithmic and y == "consensus_distance"
+        bottom = hides_zeros and _lower_limit(np.concatenate([one.y for one in curves.values()]))
         for label, runs in drawn.items():
-            curve = curve_of(label, runs, x, y, logarithmic)
+            curve = curves[label]
             short = f" ({curve.num_short} of {len(runs)} runs end early)" if curve.num_short else ""
+            if hides_zeros and not several and not (curve.y > bottom).any():
+                short += " (below the axis)"
             kind = ("nodes" if curve.seeds is None else "seeds") if band == "auto" else band
             edges = {"nodes": curve.nodes, "seeds": curve.seeds}.get(kind)
             plot_curve(axes, label + short, colors[label], curve.x, curve.y, edges)
             if edges is not None:
                 shaded.add(_SHADED[kind])
+        if bottom:
+            axes.set_ylim(bottom, 2 * axes.dataLim.ymax)
         names = [_LABELS.get(name, name.replace("_", " ")) for name in (x, y)]
         axes.set(xlabel=names[0], ylabel=names[1])
         style_chart(axes)
-        if x == "bytes":
+        if x.startswith("bytes"):
             axes.xaxis.set_major_formatter(EngFormatter("B"))
             axes.locator_params("x", nbins=5)  # these labels are long
     about = f"shaded: {'; '.join(sorted(shaded))}" if shaded else None

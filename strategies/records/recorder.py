@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace as with_fields
 from functools import partial
+from operator import attrgetter
 
 import numpy as np
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from ...server_free.arrays.models import Signature, signature_bytes
 from ...server_free.flower_internals import from_record
 from ...server_free.plans import VACANT, Plan
 from ...server_free.runs.display import Show
+from ...server_free.runs.frames import TRAFFIC
 from ...server_free.runs.life_cycle import Ending, FinalModel, end_row
 from ...server_free.runs.pending import PendingSegment, write_pending
 from ...server_free.runs.rows import (
@@ -64,6 +66,8 @@ _EVERY_S = 0.5
 
 _LONG_S = 10.0
 """A segment that is expected to take this long is announced in the run folder."""
+
+_both_totals = attrgetter(*TRAFFIC)
 
 
 def num_parameters(shapes: Signature) -> int:
@@ -118,6 +122,7 @@ class RunRecorder:
         self._is_announced = False
         self._resumed = self._totals.last
         self._num_trained: Counter[int] = Counter()  # round -> nodes that have reported a training
+        self._traffic: dict[int, tuple[int, int | None]] = {}  # for the next segment's row
         self._order_first = self._first  # of the latest order
         self._simulated = _SimulatedTimes()
         self._simulated.add(merged(ClockChange, earlier).rounds)
@@ -138,6 +143,7 @@ class RunRecorder:
             case ClockChange():
                 self._simulated.add(change.rounds)
             case CostChange():
+                self._traffic |= {t: (size, None) for t, size in change.exchanged.items()}
                 for _, report in change.reports:
                     self._num_trained.update(report.rounds)
             case NodeChange() if change.members:
@@ -198,8 +204,10 @@ class RunRecorder:
             self._withdraw_announcement()
         if change.is_trained:
             self._write_rounds()
-        if change.end and (self._is_due or self._totals.is_over):
-            self._write_segment(change.end)
+        if change.end:
+            self._traffic[self._totals.last] = _both_totals(self._totals.result.traffic)
+            if self._is_due or self._totals.is_over:
+                self._write_segment(change.end)
 
     def _begin_segment(self, order: SegmentOrder) -> None:
         """Announce a long segment, unless the nodes have reported the rounds of the last one."""
@@ -256,7 +264,9 @@ class RunRecorder:
         rows += _late_rows(outcome)
         self._num_missing += len(missing)
         segment = _segment_row(self._first, self._seconds(), end, outcome, self._totals)
-        self._emit([*rows, replace(segment, active=self._num_active(segment.last))])
+        active = self._num_active(segment.last)
+        self._emit([*rows, replace(segment, active=active, _traffic=self._traffic)])
+        self._traffic = {}
         self._first = self._totals.last + 1
         self._written_s = self._seconds()
 
@@ -398,7 +408,8 @@ class _SimulatedTimes:
     def _timed_segment(self, row: SegmentRow) -> SegmentRow:
         received: Counter[int] = Counter()
         sent: Counter[int] = Counter()
-        for round in range(self._counted + 1, row.last + 1):
+        rounds = range(self._counted + 1, row.last + 1)
+        for round in rounds:
             received.update(self._rounds[round].received)
             sent.update(self._rounds[round].sent)
             self._rounds[round] = with_fields(self._rounds[round], received={}, sent={})
@@ -409,5 +420,6 @@ class _SimulatedTimes:
             simulated_seconds=totals.seconds,
             bytes_between_clients=totals.bytes_between_clients,
             bytes_through_server=totals.bytes_through_server,
+            _traffic={t: _both_totals(self._rounds[t]) for t in rounds},
             node_bytes={node: (received[node], sent[node]) for node in sorted(sent | received)},
         )

@@ -20,6 +20,7 @@ from torch.nn.utils import vector_to_parameters
 from ...errors import PlanError
 from ...plans import VACANT, Plan
 from ...runs.display import Show, run_display
+from ...runs.frames import with_totals
 from ...runs.life_cycle import Ending, FinalModel, end_row, recorded_run
 from ...runs.reader import RunConfig
 from ...runs.rows import SimulatedRow
@@ -236,10 +237,13 @@ class SimulationResult:
         return run.writer.folder if run.writer else Path(folder)
 
     def to_pandas(self) -> pd.DataFrame:
-        """Return the history as a table with one row for each round; NaN if not evaluated."""
+        """Return the history as a table with one row for each round; NaN if not evaluated.
+
+        As in the tables of other runs, ``updates`` and ``bytes_between_clients`` are totals so far.
+        """
         import pandas
 
-        return pandas.DataFrame(self.history)
+        return pandas.DataFrame(with_totals(self.history))
 
     def nodes_to_pandas(self) -> pd.DataFrame:
         """Return the usage of all n nodes as a table; zeros for nodes that never took part.

@@ -91,6 +91,8 @@ def test_the_file_gives_the_history_back(result: Any, tmp_path: Path) -> None:
 def test_the_table_has_a_row_a_round(result: Any) -> None:
     table = result.to_pandas()
     assert table["round"].tolist() == [1, 2, 3, 4]
+    assert table["updates"].tolist() == table["active"].cumsum().tolist()
+    assert table["bytes_between_clients"].tolist() == table["bytes"].cumsum().tolist()
     assert table["consensus_distance"].isna().tolist() == [True, False, True, False]
 
 
