@@ -27,7 +27,7 @@ All runtimes then know it, and users choose it by its name.
 
 from __future__ import annotations
 
-from .algorithm import Algorithm, State, Tensors
+from .algorithm import Algorithm, State, Tensors, Vector
 from .dsgd import DSGD
 from .exact_diffusion import ExactDiffusion
 from .gradient_tracking import GradientTracking
@@ -45,6 +45,7 @@ __all__ = [
     "PushSum",
     "State",
     "Tensors",
+    "Vector",
     "check_algorithm",
     "get_algorithm",
     "name_of",

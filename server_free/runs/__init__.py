@@ -14,12 +14,14 @@ from .reader import (
     read_run,
     sorted_rows,
 )
+from .rows import EvaluationRow
 
 __all__ = [
     "CONFIG",
     "FORMAT",
     "METRICS",
     "MODEL",
+    "EvaluationRow",
     "Run",
     "RunConfig",
     "Tail",

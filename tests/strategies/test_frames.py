@@ -161,11 +161,11 @@ def test_a_saved_fedavg_leaves_empty_what_it_has_not_measured(tmp_path):
 
 def test_a_simulated_fedavg_has_its_weighted_means_and_its_traffic(tmp_path, monkeypatch):
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path / "runs"))
-    app = str(tmp_path / "framed")
-    assert CliRunner().invoke(cli, ["new", app]).exit_code == 0
+    monkeypatch.chdir(tmp_path)
+    assert CliRunner().invoke(cli, ["new", "framed"]).exit_code == 0
     server = tmp_path / "framed/framed/server_app.py"
     server.write_text(server.read_text().replace("serverless(strategy)", "strategy"))
-    command = ["simulate", app, "--nodes", "3", "--run-config", "num-server-rounds=2"]
+    command = ["simulate", "framed", "--nodes", "3", "--run-config", "num-server-rounds=2"]
     subprocess.run([sys.executable, "-m", "flwr_gossip.tools.cli", *command], check=True)
     run = read_run(*tmp_path.glob("runs/*"))
     last, nodes = run.to_pandas().iloc[-1], run.to_pandas(by_node=True).tail(3)
