@@ -35,7 +35,7 @@ PUBLIC = {
     ".strategies.decentralized": "Decentralized",
     ".strategies.results": "TrafficTotal",
     ".strategies.strategy": "Decentralized",
-    ".server_free.algorithms": "Algorithm State Tensors",
+    ".server_free.algorithms": "Algorithm State Tensors Vector",
     ".server_free.errors": "*",
     ".server_free.files": "TemporaryFolder delete_folder",
     ".server_free.forecast": "Forecast SiteForecast",
