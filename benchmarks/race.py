@@ -161,13 +161,12 @@ def averages(seeds: Sequence[int]) -> None:
 def rare_classes(seeds: Sequence[int]) -> None:
     """Print Gossip's computed accuracy if only the straggler has some classes."""
     setting, rounds = SETTINGS["deadline"][1], 30
-    for name, weighting in product(("straggler", "deadline"), ("equal", "examples")):
+    mixings = (("equal", rounds // EVALUATIONS), ("equal", 1), ("examples", 1))
+    for name, (weighting, period) in product(("straggler", "deadline"), mixings):
         case = replace(CASES[name], has_rare_classes=True)
         rows = []
         for seed in seeds:
-            *_, model = islice(
-                gossip_means(case, setting, seed, rounds // EVALUATIONS, weighting), rounds
-            )
+            *_, model = islice(gossip_means(case, setting, seed, period, weighting), rounds)
             task = task_of(case, seed)
             if not np.isfinite(model).all():
                 print(f"Seed {seed} diverges in the next row.")
@@ -175,7 +174,8 @@ def rare_classes(seeds: Sequence[int]) -> None:
             rows.append([task.accuracy(model, is_rare), task.accuracy(model, ~is_rare)])
         rare, others = np.median(rows, 0)
         print(
-            f"{rounds} rounds, {name}, {weighting=}: {rare:.1%} on its classes, "
+            f"{rounds} rounds, {name}, {weighting=}, average_every={period}: "
+            f"{rare:.1%} on its classes ({min(rows)[0]:.0%} to {max(rows)[0]:.0%}), "
             f"{others:.1%} on the others (computed)"
         )
 

@@ -155,7 +155,7 @@ def open_run(
             spec,
             plan,
             earlier,
-            state.result._gossip_recorded,
+            state.result,
             shows_progress=getattr(grid, "progress", False),
             metrics_at_end=strategy.metrics_at_end,
         )

@@ -10,8 +10,8 @@ random, one for each slot, while the others rest. If node a[s] is drawn for slot
     z'[s] = sum_r W[s, r] h[r]        at node a'[s], which fetches each h[r] from node a[r]
 
 A prime marks the next round. W is the topology's k by k matrix of weights for this round: it
-connects slots, not nodes. The result of the run is the mean of the k models. Options such as
-``momentum`` and ``average_every`` vary this rule.
+connects slots, not nodes. After the last round, its own nodes mix, and the result is the mean of
+their k models. Options such as ``momentum`` and ``average_every`` vary this rule.
 
 The steps run in these places:
 
@@ -198,7 +198,7 @@ class Teleportation(Decentralized):
     def plan(self, num_nodes: int, num_rounds: int) -> Plan:
         """Return a plan with ``num_active`` random nodes in each round."""
         count = self._gossip_num_active(num_nodes)  # k
-        # The models teleport because this schedule draws new nodes for the slots in every round.
+        # The draws a: new nodes for the slots in every round, so that the models have to move.
         kind = Batches if self.settings.secure else Teleport
         schedule = kind(num_nodes, count, seed=self.settings.seed)
         topology = topology_for(self.topology, count)  # W, over the k slots

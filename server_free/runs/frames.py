@@ -48,7 +48,10 @@ class RunTable:
         """Set the metrics of some rounds."""
         for round, metrics in by_round.items():
             cells = _cells(prefix, metrics)
-            plain = {n.removesuffix("_weighted"): v for n, v in cells.items() if "_weighted" in n}
+            plain = _cells(
+                prefix,
+                {n.removesuffix("-weighted"): v for n, v in metrics.items() if "-weighted" in n},
+            )
             # What Flower's strategies call "accuracy" is "accuracy-weighted" in a folder.
             if prefix != "served":
                 cells = cells | plain if self.has_server else plain | cells
@@ -84,6 +87,18 @@ class RunTable:
                     self.put(row.last, active=row.active)
                 case EndRow(round) if round:  # the last round includes the final average
                     self.put(round, seconds=row.simulated_seconds)
+                    for t, cells in row._cells.items():
+                        self.put(t, **cells)
+
+    def beyond(self, other: RunTable) -> dict[int, Cells]:
+        """Return round -> the cells that another table lacks, or has with other values."""
+        found = {
+            t: {
+                name: one for name, one in cells.items() if other.rounds.get(t, {}).get(name) != one
+            }
+            for t, cells in self.rounds.items()
+        }
+        return {t: cells for t, cells in found.items() if cells}
 
     def history(self) -> list[Cells]:
         """Return the cells of each round, with round 0 if the initial model was evaluated."""

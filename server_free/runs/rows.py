@@ -245,6 +245,9 @@ class EndRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="end"):
     simulated_seconds: float | None = None
     planned_rounds: int | None = None
     collection_s: float | None = None
+    # Round -> the cells of the result's frame that the other rows lack or contradict: the metrics
+    # as a project's strategy has aggregated them, and the rounds before a resume.
+    _cells: dict[int, Metrics] = msgspec.field(default_factory=dict, name="cells")
 
 
 Row = (

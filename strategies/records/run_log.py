@@ -190,8 +190,8 @@ class RunLog:
             weighted = {k.removesuffix("-weighted"): v for k, v in last.items() if "-weighted" in k}
             if (by_examples := metric_cells(weighted).get(name, value)) != value:
                 text += f" ({by_examples} weighted by examples, as FedAvg reports it)"
-            if result.alone:  # the table above is that of the nodes alone
-                text += " after training together"
+        if result.alone and (tests or last):  # the table above is that of the nodes alone
+            text += " after training together"
         log(INFO, "%s.", text)
         if self._advice:
             log(INFO, "%s", self._advice)

@@ -52,7 +52,7 @@ FREE = {"settings", "hyperparameters", "metrics", "train", "nodes", "record", "p
 """Fields whose content is up to the app, the options or the installed packages."""
 
 IGNORABLE = {
-    "run folder": {"verdict.absent_sites", "traffic"},  # they are only shown
+    "run folder": {"verdict.absent_sites", "traffic", "cells"},  # they are only shown
     "store": {"tickets"},  # without them, a restarted peer does not offer its final model at relays
 }
 """New fields without which the last release still reads a format rightly."""

@@ -115,6 +115,21 @@ def test_a_projects_strategy_of_either_api_gives_the_frame(wrap, active, is_old,
     assert not is_old or list(nodes["node"]) == list(nodes["test_node"])
 
 
+@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize(("wrap", "active"), [(RING, 4), (TELEPORTATION, 2), (serverless, 4)])
+def test_the_folder_has_the_projects_own_aggregates(wrap, active, is_old, tmp_path):
+    app = ClientApp(lambda context: Client(context).to_client(), mods=[gossip_mod])
+    own = {"node": -1.0, "f1_weighted": 0.5}
+    project = FedAvg(evaluate_metrics_aggr_fn=lambda *_: MetricRecord(own | {"loss": -2.0}))
+    if is_old:
+        project = OldFedAvg(evaluate_metrics_aggregation_fn=lambda _: own)
+    strategy = wrap(strategy=project, folder=tmp_path / "run")
+    result = start(strategy, app=app, evaluate_fn=None) if is_old else start(strategy)
+    check_both(result, tmp_path / "run", active)
+    assert set(column(result.to_pandas(), "test_node").values()) == {-1.0}
+    assert "test_f1" not in result.to_pandas()
+
+
 def test_a_result_needs_no_folder_and_keeps_its_frame_in_a_pickle():
     result = pickle.loads(pickle.dumps(start(RING(folder=""))))  # noqa: S301
     check(result.to_pandas(), result)
@@ -129,9 +144,7 @@ def test_a_resumed_run_has_the_earlier_rounds(tmp_path):
     result = start(RING(folder=tmp_path / "run", resume=tmp_path / "saved"))
     own, stored = result.to_pandas(), read_run(tmp_path / "run").to_pandas()
     check(own, result)
-    check_metrics(
-        stored, test=result.evaluate_metrics_clientapp, served=result.evaluate_metrics_serverapp
-    )
+    check(stored, result)
     assert stored.tail(2).equals(own.tail(2))
     assert not column(own, "updates")  # a count from the resume on would be too low
 
