@@ -188,7 +188,10 @@ def real_race(seeds: Sequence[int], is_quick: bool, is_open: bool, logs: Path | 
         partial(race_sites.without_server, is_open=is_open, logs=logs),
     )
     medians = []
-    for side, setting, runner in zip(SIDES, SETTINGS["16-sites"], runners, strict=False):
+    # Gossip comes first, since a small machine is more likely to fail at its deployment.
+    for side, setting, runner in reversed(
+        [*zip(SIDES, SETTINGS["16-sites"], runners, strict=False)]
+    ):
         simulated = [
             simulate(case, setting, seed, 2) if is_quick else arrival(case, setting, seed)
             for seed in seeds
@@ -215,7 +218,7 @@ def real_race(seeds: Sequence[int], is_quick: bool, is_open: bool, logs: Path | 
                     sys.exit(f"The same run ends at {run.accuracy:.1%} in the simulation.")
                 rows.append((timing.seconds, timing.seconds - timing.start_s))
         medians.append(np.median(rows, 0))
-    for word, theirs, ours in zip(("With", "Without"), *medians, strict=True):
+    for word, ours, theirs in zip(("With", "Without"), *medians, strict=True):
         print(
             f"{word} the start: {theirs:.0f} s / {ours:.0f} s = {theirs / ours:.2f}"
             + aim("at least 1.5", theirs / ours >= 1.5)

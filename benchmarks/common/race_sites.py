@@ -14,14 +14,14 @@ from behind_nat import join_options, kinds_of
 from common.race_app.race_app.task import Trial
 from common.real_sites import Deployment, call
 from harness.local_processes import LocalError, private_folder, tail
-from many_sites import QUEUE_S, StartQueue, repeated
+from many_sites import QUEUE_S, StartQueue, prioritize, repeated
 from support import nats
 from support.commands import CALL_S, Operator, wait_for
 from support.machines import Link, machines
 
 APP = Path(__file__).parent / "race_app"
-MODEL_BYTES = 2_000_000
-LINK = Link("4mbit", tcp="cubic", burst="32kb")
+MODEL_BYTES = 5_000_000
+LINK = Link("10mbit", tcp="cubic", burst="32kb")
 STEP_S = 0.5
 """An eighth of a model's transfer, as in the simulations, so that their settings apply."""
 
@@ -75,6 +75,7 @@ def without_server(trials: Sequence[Trial], is_open: bool, logs: Path | None) ->
     kinds = kinds_of(variant, len(trials[0].task.y))
     with nats.internet(kinds, LINK) as hosts, private_folder() as folder, ExitStack() as stack:
         deployment = Deployment(stack, folder, {name: hosts[name].machine for name in hosts}, logs)
+        prioritize(deployment.hub)
         deployment.join({name: join_options(variant, hosts[name]) for name in deployment.sites})
         # Flower gives up on ClientApps that all start at once on few cores; see many_sites.py.
         stack.enter_context(repeated(StartQueue(folder).step, QUEUE_S))
