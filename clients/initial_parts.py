@@ -14,6 +14,8 @@ from ..server_free.reports import Measured, Report, TrafficFacts
 from ..server_free.requests import InitialRequest
 from .session import context_of, own_peer
 
+_TUNNELS_AT_ONCE = 2
+
 
 def take_parts(request: InitialRequest, content: RecordDict, ctxt: Context) -> Report:
     """Give the own peer the parts of a request, or the initial model if they are all its parts."""
@@ -41,6 +43,7 @@ def _take(request: InitialRequest, content: RecordDict, link: PeerClient) -> str
         for place, source in sources.items()
         if source != broadcast.FROM_SERVER
     ]
+    _open_tunnels(link, {id.node for id in wants})
     timeouts = FetchTimeouts(wait_s, wait_s, wait_s, run.options.ceiling_s)
     places = {id: all_parts[id.slot].of(model) for id in wants}
     fetched = link.fetch_each(wants, timeouts, into=places)
@@ -67,6 +70,20 @@ def _take(request: InitialRequest, content: RecordDict, link: PeerClient) -> str
             id = ModelId(0, place, request.node, Kind.INITIAL_PART)
             link.publish(id, all_parts[place].of(model), ())
     return ""
+
+
+def _open_tunnels(link: PeerClient, sources: set[int]) -> None:
+    """Connect to the sources that have no port, a few at a time, while the lines are still idle.
+
+    These are a run's first connections. If all pairs dialled at once, the relay would answer so
+    late that they dial again, until none gets through.
+    """
+    node, relays = link.context.node, link.context.relays
+    closed = sources.intersection(relays.closed if relays else ()) - {node}
+    in_turn = sorted(closed, key=lambda source: (source < node, source))
+    for start in range(0, len(in_turn), _TUNNELS_AT_ONCE):
+        if link.probe(in_turn[start : start + _TUNNELS_AT_ONCE]):
+            return  # the server sends the model then, so more timeouts would only delay it
 
 
 def _write_checked(arrays: Model, part: parts.Part, digest: str, model: Model) -> bool:
