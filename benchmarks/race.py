@@ -37,7 +37,7 @@ import numpy as np
 from common import race_sites
 from common.aims import aim, at_most
 from common.race_app.race_app.task import EVALUATIONS, Setting, Trial
-from common.race_cases import CASES, RARE, Case, Outcome, simulate, task_of
+from common.race_cases import CASES, MODEL_BYTES, RARE, Case, Outcome, simulate, task_of
 from common.race_computed import IDLE, compute, gossip_means, transfer_costs
 from common.race_tuning import tune
 from support.machines import as_script
@@ -154,6 +154,11 @@ def averages(seeds: Sequence[int]) -> None:
     average_s, each, last = zip(*rows, strict=True)
     print(
         "Seconds of an evaluated average on unequal sites:", at_most(median(average_s), 65, ".1f")
+    )
+    slowest = [np.min(unequal.network(seed).rates(np.arange(unequal.sites)), 1) for seed in seeds]
+    up_s, down_s = np.median(MODEL_BYTES / np.array(slowest), 0)
+    print(
+        f"  The slowest links need {up_s:.1f} s up and {down_s:.1f} s down for a model (computed)."
     )
     print("Phones, five evaluations over one:", at_most(sum(each) / sum(last), 1.25))
 

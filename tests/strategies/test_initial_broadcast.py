@@ -6,6 +6,7 @@ import re
 import threading
 from collections import Counter
 from contextlib import ExitStack
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -13,6 +14,7 @@ from flwr.app import Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.clients.initial_parts import _open_tunnels
 from flwr_gossip.server_free.arrays import broadcast
 from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.errors import PeerUnreachable
@@ -210,3 +212,11 @@ def test_32_sites_have_it_after_two_transfers_unless_there_is_a_relay() -> None:
     assert relayed.simulated_seconds - direct.simulated_seconds == pytest.approx(32 - 2, abs=0.4)
     passed = direct.traffic.bytes_between_clients - relayed.traffic.bytes_between_clients
     assert passed / SIZE == pytest.approx(31, abs=0.2)
+
+
+@pytest.mark.parametrize(("failed", "probed"), [([], [[4, 5], [0, 2]]), (["no-relay"], [[4, 5]])])
+def test_a_node_opens_its_tunnels_a_few_at_a_time_until_one_fails(failed, probed) -> None:
+    link = Mock(context=Mock(node=3, relays=Mock(closed=[0, 2, 3, 4, 5, 9])))
+    link.probe.return_value = failed
+    _open_tunnels(link, set(range(6)))
+    assert [call.args[0] for call in link.probe.call_args_list] == probed
