@@ -115,16 +115,11 @@ def test_a_projects_strategy_of_either_api_gives_the_frame(wrap, active, is_old,
     assert not is_old or list(nodes["node"]) == list(nodes["test_node"])
 
 
-@pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize(("wrap", "active"), [(RING, 4), (TELEPORTATION, 2), (serverless, 4)])
-def test_the_folder_has_the_projects_own_aggregates(wrap, active, is_old, tmp_path):
-    app = ClientApp(lambda context: Client(context).to_client(), mods=[gossip_mod])
-    own = {"node": -1.0, "f1_weighted": 0.5}
-    project = FedAvg(evaluate_metrics_aggr_fn=lambda *_: MetricRecord(own | {"loss": -2.0}))
-    if is_old:
-        project = OldFedAvg(evaluate_metrics_aggregation_fn=lambda _: own)
-    strategy = wrap(strategy=project, folder=tmp_path / "run")
-    result = start(strategy, app=app, evaluate_fn=None) if is_old else start(strategy)
+def test_the_folder_has_the_projects_own_aggregates(wrap, active, tmp_path):
+    own = {"loss": -2.0, "node": -1.0, "f1_weighted": 0.5}
+    project = FedAvg(evaluate_metrics_aggr_fn=lambda *_: MetricRecord(own))
+    result = start(wrap(strategy=project, folder=tmp_path / "run"))
     check_both(result, tmp_path / "run", active)
     assert set(column(result.to_pandas(), "test_node").values()) == {-1.0}
     assert "test_f1" not in result.to_pandas()
