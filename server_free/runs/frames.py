@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from math import isnan
 from typing import TYPE_CHECKING, Any
 
 from .rows import (
@@ -70,7 +71,7 @@ class RunTable:
                     self.put(
                         round,
                         active=row.active,
-                        wall_seconds=row.seconds,
+                        wall_seconds=None if isnan(row.seconds) else row.seconds,
                         seconds=row.simulated_seconds,
                     )
                 case EvaluationRow(round):

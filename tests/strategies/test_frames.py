@@ -165,6 +165,8 @@ def test_a_saved_fedavg_leaves_empty_what_it_has_not_measured(tmp_path):
     assert frame[[*TRAFFIC, "consensus_distance", "updates", "wall_seconds"]].isna().all(axis=None)
     with pytest.raises(PlanError, match="save_result"):
         plot_histories({"FedAvg": result})
+    with pytest.raises(PlanError, match="wall_seconds"):
+        plot_histories({"FedAvg": tmp_path / "run"}, "wall_seconds", "test_loss")
 
 
 def test_a_simulated_fedavg_has_its_weighted_means_and_its_traffic(tmp_path, monkeypatch):
