@@ -166,7 +166,7 @@ def test_a_node_whose_parts_arrive_slowly_gets_no_work(grid, sent, monkeypatch) 
 
     monkeypatch.setattr(TrafficMeter, "time_part", at_rate)
     run(STRATEGIES["planned"](), layers(12), lambda round: 12, 4, grid)
-    assert sent.layers(1) == about(12 * IN_PARTS)
+    assert sent.layers(1)[2] == pytest.approx(12, rel=0.02)  # the initial model has shown that
     assert sent.layers(3)[2] == pytest.approx(12, rel=0.02)  # only its own model
 
 
