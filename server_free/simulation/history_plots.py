@@ -94,7 +94,7 @@ def histories_of(label: str, runs: Runs) -> list[list[Record]]:
                 "records), paths of run folders or JSONL files, and lists of these. For a result "
                 "of Flower's own strategies, give the folder that save_result returns."
             )
-        found.append(with_totals(history))
+        found.append(list(history))
     if not found or not all(found):
         raise PlanError(f"{label!r} has a history without rounds; give runs of 1 round or more.")
     return found
@@ -147,6 +147,7 @@ def _series(
     label: str, history: Sequence[Record], x: str, y: str
 ) -> dict[int, tuple[float, float, float, float]]:
     """Return round -> (x, y, y_min, y_max) for the rounds that have y; missing extremes are NaN."""
+    history = with_totals(history)
     columns = {name for record in history for name in record}
     # Only the vectorized simulation counts the bytes of each round; other runs have totals.
     parts = TRAFFIC if x == "bytes" else (x,)

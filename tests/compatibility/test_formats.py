@@ -124,6 +124,7 @@ def test_this_version_has_its_own_numbers():
 
 @pytest.mark.usefixtures("patient_probes")
 @pytest.mark.slow
+@pytest.mark.timeout(900)  # it makes about thirty runs
 def test_files_have_the_fields_of_this_versions_samples(tmp_path_factory, monkeypatch):
     old, new = tmp_path_factory.mktemp("old"), tmp_path_factory.mktemp("new")
     unpack(VERSION, old)
