@@ -369,10 +369,11 @@ def test_other_cells_keep_their_parts_for_a_node_that_does_the_work_of_the_top(h
 
 
 @pytest.mark.slow
-def test_a_model_that_lacks_a_trained_one_is_not_taken_for_that_of_all(hosts, cells):
+def test_only_the_node_that_lacks_a_trained_model_reports_it(hosts, cells):
+    """The ServerApp then takes the others' average; see strategies/test_stored_averages.py."""
     cells(16)
     mixed, _ = play(hosts, cut=[(0, 3)], closes=True)
-    assert [slot for slot, one in sorted(mixed.items()) if not one.is_common] == [0]
+    assert [slot for slot, one in sorted(mixed.items()) if one.missing] == [0]
 
 
 def test_a_peer_waits_only_for_the_nodes_that_will_ask_it():

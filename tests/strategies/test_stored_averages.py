@@ -127,13 +127,19 @@ def test_a_node_that_keeps_failing_pauses_as_in_a_simulation(active):
 
 def refuse(monkeypatch, pairs):
     """Let each reader of these (reader, holder) miss that holder's model of round 1."""
-    accept = Fetcher.accept
+    accept, fetch_parts = Fetcher.accept, Fetcher.fetch_parts
 
     def refusing(fetcher, id, *others):
         if id.round == 1 and id.kind.name == "HALF_STEP" and (fetcher.node, id.node) in pairs:
             return Missing(id, "refused", "it was damaged")
         return accept(fetcher, id, *others)
 
+    def refusing_parts(fetcher, asked, round):
+        for one in fetch_parts(fetcher, asked, round):
+            is_lost = round == 1 and (fetcher.node, one.id.node) in pairs
+            yield Missing(one.id, "refused", "it was damaged") if is_lost else one
+
+    monkeypatch.setattr(Fetcher, "fetch_parts", refusing_parts)
     monkeypatch.setattr(Fetcher, "accept", refusing)
 
 
@@ -146,9 +152,12 @@ BY_EXAMPLES = Case(every=None, options=(*COMPLETE, ("weighting", "examples")))
         (Case(every=1, options=MOMENTUM), {(0, 3)}),
         pytest.param(Case(every=1, options=MOMENTUM), {(2, 3)}, marks=pytest.mark.slow),
         pytest.param(Case(every=1), {(0, 2), (0, 3)}, marks=pytest.mark.slow),
+        pytest.param(Case(every=1, size=IN_PARTS), {(0, 3)}, marks=pytest.mark.slow),
+        pytest.param(replace(BY_EXAMPLES, size=IN_PARTS), {(0, 3)}, marks=pytest.mark.slow),
         pytest.param(BY_EXAMPLES, {(2, 3)}, marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.usefixtures("equal_lines")
 def test_a_node_that_alone_has_missed_models_takes_the_mean_of_the_others(case, pairs, monkeypatch):
     case = replace(case, nodes=4, rounds=2)
     shares = run(case)[0].verdict.shares

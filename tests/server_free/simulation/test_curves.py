@@ -71,7 +71,8 @@ def test_runs_must_have_rounds_in_common() -> None:
 
 def test_an_unknown_column_lists_what_there_is() -> None:
     runs = [history([0.3])]
-    says = "which 'A' does not have; it has acc, acc_max, acc_min, bytes, round, seconds"
+    says = "which 'A' does not have; it has acc, acc_max, acc_min, bytes, "
+    says += "bytes_between_clients, round, seconds"
     with pytest.raises(PlanError, match=f"y is 'accuracy', {says}"):
         curve_of("A", runs, "round", "accuracy")
     with pytest.raises(PlanError, match=f"x is 'time', {says}"):
