@@ -128,10 +128,11 @@ class FlowerStop(Channel):
         try:
             return list(call())
         except BaseException as error:  # Flower has one that is no Exception
+            # A refusal takes seconds, in which the run may have heard of the stop and ended.
             can_end = self._can_end
-            if can_end is None or not is_refusal(error):
+            if not (is_refusal(error) and (can_end or self.is_requested)):
                 raise
-        if not self.is_requested:
+        if can_end and not self.is_requested:
             self.is_requested = True
             log(WARNING, "Flower has stopped the run. It ends after the rounds in progress.")
             self.give_way_after(_LONGEST_S if can_end() else _SHORTEN_S)

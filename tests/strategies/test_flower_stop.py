@@ -6,6 +6,7 @@ import os
 import signal
 import threading
 from collections.abc import Iterator
+from contextlib import ExitStack
 from typing import Any
 from unittest.mock import MagicMock, Mock
 
@@ -77,6 +78,20 @@ def test_a_refusal_is_a_request_to_stop(exited: threading.Event, has_leases: boo
                 assert not exited.is_set()
             else:
                 assert has_happened(exited)
+
+
+def test_a_call_that_is_refused_only_after_the_stopped_run_is_no_error(exited, monkeypatch) -> None:
+    def refused_slowly() -> list[int]:
+        grid.pull_messages(["a"])  # meanwhile, another thread hears of the stop
+        run.close()
+        return Link.get_node_ids(grid)
+
+    grid: Any = Link()
+    grid.status, grid.get_node_ids = 401, refused_slowly
+    monkeypatch.setattr(flower_stop.FlowerStop, "give_way_after", Mock())
+    with open_channel(grid), ExitStack() as run:
+        run.enter_context(signal.getsignal(signal.SIGINT).armed(lambda: True))
+        assert grid.get_node_ids() == []
 
 
 @pytest.mark.parametrize("cause", ["no run is open", "the parent has died", "a plain signal"])
