@@ -139,7 +139,13 @@ def test_the_pair_on_its_own_gives_the_same(tmp_path):
 
 @pytest.mark.slow  # needs Ray
 def test_the_simulation_on_its_own_gives_the_same(tmp_path):
-    write(tmp_path, {"main.py": SIMULATION})
+    # One client at a time: Flower's pool of actors can lose a result if several threads wait on it.
+    server = """
+    server = fl.server.Server(client_manager=fl.server.SimpleClientManager(), strategy=strategy)
+    server.set_max_workers(1)
+    history ="""
+    script = SIMULATION.replace("strategy=strategy", "server=server")
+    write(tmp_path, {"main.py": script.replace("\n    history =", server)})
     env = os.environ | {"FLWR_TELEMETRY_ENABLED": "0", "RAY_USAGE_STATS_ENABLED": "0"}
     subprocess.run([sys.executable, "main.py"], cwd=tmp_path, env=env, check=True, timeout=200)
     np.testing.assert_allclose(np.loadtxt(tmp_path / "result.txt"), SIMULATED, atol=1e-9)
