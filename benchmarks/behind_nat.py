@@ -39,16 +39,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from common.aims import aim
+from common.nat_variants import VARIANTS, join_options, kinds_of
 from common.real_sites import HUB, STRATEGIES, Deployment, Project, Result, Timing, call, convert
 from harness.local_processes import LocalError, private_folder
 from support import nats
 from support.machines import Link, as_script
-from support.sites import PEER_PORT, RELAY_PORT
+from support.sites import RELAY_PORT
 
-VARIANTS = ("open", "direct", "random", "relayed")
 LINK = Link("16mbit", tcp="cubic", burst="32kb")
 AVERAGE_EVERY = 4
-NUM_RANDOM = 2
 MOST_SLOWDOWN = 1.15
 MOST_RELAYED = 0.05
 COUNTERS = f"""table ip relay {{
@@ -108,24 +107,6 @@ class Measurement:
     timing: Timing
     counters: Counters
     sites: str
-
-
-def kinds_of(variant: str, num_sites: int) -> dict[str, str]:
-    """Return the kind of each host of a variant."""
-    kinds = {HUB: nats.OPEN}
-    for number in range(num_sites):
-        kind = nats.OPEN if variant == "open" else nats.ORDINARY
-        if variant == "random" and number >= num_sites - NUM_RANDOM:
-            kind = nats.RANDOM
-        kinds[f"site{number}"] = kind
-    return kinds
-
-
-def join_options(variant: str, host: nats.Host) -> list[str]:
-    """Return a site's options of ``join``."""
-    if variant == "open":
-        return [f"--advertise={host.public_address}:{PEER_PORT}"]
-    return [] if variant == "relayed" else ["--direct"]
 
 
 def measure(

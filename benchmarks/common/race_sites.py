@@ -10,11 +10,11 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from behind_nat import join_options, kinds_of
+from common.nat_variants import join_options, kinds_of
 from common.race_app.race_app.task import Trial
 from common.real_sites import Deployment, call
+from common.shared_cores import QUEUE_S, StartQueue, prioritize, repeated
 from harness.local_processes import LocalError, private_folder, tail
-from many_sites import QUEUE_S, StartQueue, prioritize, repeated
 from support import nats
 from support.commands import CALL_S, Operator, wait_for
 from support.machines import Link, machines
@@ -77,7 +77,7 @@ def without_server(trials: Sequence[Trial], is_open: bool, logs: Path | None) ->
         deployment = Deployment(stack, folder, {name: hosts[name].machine for name in hosts}, logs)
         prioritize(deployment.hub)
         deployment.join({name: join_options(variant, hosts[name]) for name in deployment.sites})
-        # Flower gives up on ClientApps that all start at once on few cores; see many_sites.py.
+        # Flower gives up on ClientApps that all start at once on few cores.
         stack.enter_context(repeated(StartQueue(folder).step, QUEUE_S))
         for trial in trials:
             file = folder / f"{trial.task.seed}.npz"
