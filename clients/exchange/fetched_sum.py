@@ -21,18 +21,20 @@ AnyMixture = Mixture | RobustMixture | WeightedMixture
 
 
 def new_mixture(
-    options: ExchangeOptions, own: int, is_exact: bool, in_parts: bool, by_number: bool
+    options: ExchangeOptions, own: int, is_exact: bool, in_parts: bool, is_global: bool
 ) -> Mixture | WeightedMixture:
-    """Return an empty mixture with the run's weighting; ``is_exact`` if a group averages so."""
+    """Return an empty mixture with the run's weighting; ``is_exact`` if a group averages so.
+
+    An average that ``is_global`` must be the same for all slots, also if models are missing.
+    """
     if options.weighted_by:
-        return WeightedMixture(own, is_exact, options.roles, in_parts, by_number)
-    # Only global averages are computed by number, and they are the same for all slots.
+        return WeightedMixture(own, is_exact, options.roles, in_parts, by_number=is_global)
     return Mixture(
         own,
-        own_gets_rest=not by_number,
+        own_gets_rest=not is_global,
         roles=options.roles,
         in_parts=in_parts,
-        by_number=by_number,
+        by_number=is_global,
     )
 
 
