@@ -113,6 +113,19 @@ def test_after_a_crash_all_go_on_from_the_evaluated_mean(active, size):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("equal_lines")
+def test_an_outage_costs_the_same_transfers_on_the_clock_as_on_real_peers():
+    case = Case(every=1, rounds=3, size=30_000)
+    real, _ = deployed(replace(case, failures=((2, 2),), error=Crash))
+    spans = {node: [(0, 150 if node == 2 else np.inf)] for node in range(5)}
+    timed, _ = run(case, grid={"network": Network(compute_s=100, availability=OnlineTrace(spans))})
+    assert real.digest == timed.digest
+    for result in (real, timed):
+        sent = result.to_pandas().set_index("round").bytes_between_clients
+        assert (sent[2] - sent[1]) / (8 * case.size) == pytest.approx(8 - 4 / 5, rel=0.02)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("active", [0, 4])
 def test_a_node_that_keeps_failing_pauses_as_in_a_simulation(active):
     failures = tuple((1, round) for round in range(1, 10))
