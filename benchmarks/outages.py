@@ -47,6 +47,7 @@ from rich.table import Table
 from common.aims import at_most
 from harness.local_processes import LocalError
 from outage_lab import usage
+from outage_lab.checks import BACK_WITHIN
 from outage_lab.deployment import deployed
 from outage_lab.events import EVENTS, Event
 from outage_lab.ledger import SITES
@@ -54,7 +55,6 @@ from outage_lab.trials import CALM_ROUNDS, Report, Step, Trial, carry_out
 from support.machines import as_script
 
 STRATEGIES = ("serverless", "gossip")
-BACK_WITHIN = 2
 UNBROKEN = "unbroken"
 NAMES = (UNBROKEN, *(event.name for event in EVENTS))
 CALM_S, QUICK_CALM_S = (60.0, 180.0), (10.0, 30.0)

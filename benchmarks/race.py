@@ -202,7 +202,8 @@ def real_race(seeds: Sequence[int], is_quick: bool, is_open: bool, logs: Path | 
             for seed in seeds
         ]
         if not all(run.rounds for run in simulated):
-            sys.exit(f"{side} never reaches the target with one of the seeds {seeds}.")
+            print(f"No race: {side} misses the target with one of the seeds {list(seeds)}.")
+            return
         trials = [
             Trial(
                 task_of(case, seed), setting, run.rounds, race_sites.MODEL_BYTES, race_sites.STEP_S

@@ -15,6 +15,8 @@ from .oracle import Mixing, Reference, as_reported, recompute
 
 TOLERANCE = 1e-9
 """For rounding. One wrong or missing training moves the weights by 1e-4 or more."""
+BACK_WITHIN = 2
+"""The rounds that a site may need to return. A later return misses an aim, and none is a fault."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,6 +160,9 @@ class _Run:
         ]
         meanwhile = self._num_ended(began, incident.ended)
         misses = self.misses(began, end, incident)
+        for (site, rounds), num_late in zip(left_out.items(), late, strict=True):
+            if num_late > BACK_WITHIN and not self._counted[max(rounds) :, site].any():
+                misses.append(f"site {site} never returned")
         if incident.trains_on and meanwhile * self.round_s < (incident.ended - began) / 2:
             misses.append(f"only {meanwhile} rounds were trained meanwhile")
         after = [one for one in self._trainings if one.ended > incident.ended]

@@ -107,6 +107,7 @@ def test_each_kind_of_wrong_run_is_a_miss():
         made_up([1]), replace(CUT, began=6.0)
     )
     assert "site 3 trained apart in 3 rounds" in misses(made_up(away, alone=True))
+    assert misses(made_up(range(4, ROUNDS + 1))) == "cut: site 3 never returned"
     forgetful = misses(made_up(away, forgets=True))
     assert "site 3 had the wrong state in round 7" in forgetful
     assert "from the reference" in forgetful
