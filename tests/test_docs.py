@@ -186,6 +186,14 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.slow
+def test_the_site_has_the_old_upgrade_steps(site: Path) -> None:
+    (link,) = re.findall(
+        r'href="([./]*UPGRADING[^"]*)', (site / "reference/upgrading.html").read_text()
+    )
+    assert (site / "reference" / link).read_text() == (ROOT / "UPGRADING.md").read_text()
+
+
+@pytest.mark.slow
 def test_the_reference_has_all_public_names(site: Path) -> None:
     reference = "".join(page.read_text() for page in (site / "reference").iterdir())
     assert "fraction_evaluate" in reference

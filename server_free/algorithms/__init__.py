@@ -11,10 +11,11 @@ When something fails:
   tracking, the round counts as one in which the node's training changed nothing. No model is
   missing, so no error stays. The same holds for your own algorithm if it has ``mixed`` arrays or
   ``needs_same_node``. With the others, the node's model is missing.
-- A neighbour's model is missing. Its weight goes to the node's own model. With exact diffusion and
-  gradient tracking, this shifts the model that the nodes agree on, as does a node that leaves. Such
-  a run warns once. Exact diffusion recovers in a few hundred rounds. With gradient tracking the
-  errors add up. ``GradientTracking(keep=0.99)`` lets them fade, but is not a public name.
+- A neighbour's model is missing. Its weight goes to the node's own model, or in a global average to
+  all others. With exact diffusion and gradient tracking, this shifts the model that the nodes agree
+  on, as does a node that leaves. Such a run warns once. Exact diffusion recovers in a few hundred
+  rounds. With gradient tracking the errors add up. ``GradientTracking(keep=0.99)`` lets them fade,
+  but is not a public name.
 - A slot's own model is missing, because its node was away or a hand-over in Teleportation failed.
   The slot continues from the models of its neighbours. Its momentum, the correction of exact
   diffusion and the previous update of gradient tracking start again at 0.

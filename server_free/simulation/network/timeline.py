@@ -70,7 +70,7 @@ class Step(OldStep):
     missing : mapping of (receiving slot, t - 1, sending slot) to str
         The models that slots had to mix without, and the reason: "lost" (the transfer failed),
         "sender offline", "receiver offline" or "untrained" (nobody trained the sending slot in
-        round t - 1). Their weight goes to the own slot.
+        round t - 1). Their weight goes to the own slot, or in a global average to all others.
     sent, received : mapping of node to int
         Bytes of the models of round t - 1. ``sent`` includes transfers that failed or were
         cancelled. Nodes without traffic are left out.

@@ -14,5 +14,4 @@ is used. These rules hold too:
 - ``result.late_updates`` is enough to recompute a run without failures. The report shows how old
   the updates were.
 - A node may keep an optimizer in ``context.state``.
-- A rehearsal waits for all nodes, and so does a simulation without a network.
 """
