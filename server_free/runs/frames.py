@@ -113,7 +113,7 @@ class RunTable:
         nodes = [
             {"round": t, "node": node, "model_round": row.idle.get(node, t)} | _cells("test", own)
             for t, row in sorted(self.evaluations.items())
-            for node, own in row.nodes.items()
+            for node, own in sorted(row.nodes.items())
         ]
         return _frame(nodes, ("round", "node", "model_round"))
 

@@ -15,7 +15,8 @@ from typer.testing import CliRunner
 
 from flwr_gossip import Gossip, InProcessGrid, Network, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.server_free.runs import EvaluationRow, read_run
+from flwr_gossip.server_free.runs.frames import RunTable
 from flwr_gossip.server_free.simulation import plot_histories, plot_overview
 from flwr_gossip.strategies import GossipResult, TeleportationSearch, save_result
 from flwr_gossip.tools.cli.app import app as cli
@@ -123,6 +124,15 @@ def test_the_folder_has_the_projects_own_aggregates(wrap, active, tmp_path):
     check_both(result, tmp_path / "run", active)
     assert set(column(result.to_pandas(), "test_node").values()) == {-1.0}
     assert "test_f1" not in result.to_pandas()
+
+
+def test_nodes_come_by_number_whichever_has_replied_first():
+    table = RunTable()
+    table.take([EvaluationRow(1, 0.0, {}, {2: {"loss": 0.2}, 0: {"loss": 0.5}})])
+    assert table.to_pandas(by_node=True)[["node", "test_loss"]].to_numpy().tolist() == [
+        [0, 0.5],
+        [2, 0.2],
+    ]
 
 
 def test_a_result_needs_no_folder_and_keeps_its_frame_in_a_pickle():
