@@ -71,6 +71,7 @@ class Collector:
 
     def __init__(self) -> None:
         self._credit_s = -0.01  # a few short calls need no collection, whose cost is unknown yet
+        self._cost_s = 0.0  # of the latest collection
         self._in_vain = 0
         self._counted_until = 0.0
 
@@ -84,19 +85,21 @@ class Collector:
             self._collect(began, perf_counter())
 
     def _collect(self, began: float, ended: float) -> None:
-        share = _SHARE
-        if ended - began >= _LONG_CALL_S:
+        share, is_long = _SHARE, ended - began >= _LONG_CALL_S
+        if is_long:
             gc.collect(1)  # this is cheap, and young garbage is no reason for full collections
             if self._in_vain < _EAGER_TRIES:
                 share = _EAGER_SHARE
         # A collection stops all threads, so calls that overlap count once.
         self._credit_s += share * (ended - max(began, self._counted_until))
         self._counted_until = ended
-        if self._credit_s > 0:
+        # Short calls pay first, or each evaluation would repeat the collection of its training.
+        if self._credit_s > (0 if is_long else self._cost_s):
             cpu_s = thread_time()
             self._in_vain = 0 if gc.collect() else self._in_vain + 1
+            self._cost_s = thread_time() - cpu_s
             # Nothing is saved up, or short calls would spend what a long one has earned.
-            self._credit_s = min(0.0, self._credit_s - (thread_time() - cpu_s))
+            self._credit_s = min(0.0, self._credit_s - self._cost_s)
 
 
 collector = Collector()

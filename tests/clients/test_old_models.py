@@ -40,3 +40,14 @@ def test_only_long_calls_with_garbage_pay_for_many_collections(
     for number in range(100):
         collector._collect(number, number + call_s)
     assert collect.call_args_list.count(()) == expected
+
+
+def test_a_short_evaluation_does_not_repeat_the_collection_of_its_training(monkeypatch):
+    collect = Mock(return_value=9)
+    monkeypatch.setattr(garbage, "gc", Mock(collect=collect))
+    monkeypatch.setattr(garbage, "thread_time", count(step=0.004).__next__)
+    collector = garbage.Collector()
+    for round in range(10):
+        collector._collect(round, round + 0.2)
+        collector._collect(round + 0.5, round + 0.501)
+    assert collect.call_args_list.count(()) == 10
