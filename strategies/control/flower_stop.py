@@ -130,9 +130,9 @@ class FlowerStop(Channel):
         except BaseException as error:  # Flower has one that is no Exception
             # A refusal takes seconds, in which the run may have heard of the stop and ended.
             can_end = self._can_end
-            if not (is_refusal(error) and (can_end or self.is_requested)):
+            if not (is_refusal(error) and (can_end is not None or self.is_requested)):
                 raise
-        if can_end and not self.is_requested:
+        if can_end is not None and not self.is_requested:
             self.is_requested = True
             log(WARNING, "Flower has stopped the run. It ends after the rounds in progress.")
             self.give_way_after(_LONGEST_S if can_end() else _SHORTEN_S)
