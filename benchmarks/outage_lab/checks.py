@@ -16,7 +16,7 @@ from .oracle import Mixing, Reference, as_reported, recompute
 TOLERANCE = 1e-9
 """For rounding. One wrong or missing training moves the weights by 1e-4 or more."""
 BACK_WITHIN = 2
-"""The rounds that a site may need to return. A later return misses an aim, and none is a fault."""
+"""The aim for the rounds until a site is back. Only a site that never returns fails a trial."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,20 +21,21 @@ AnyMixture = Mixture | RobustMixture | WeightedMixture
 
 
 def new_mixture(
-    options: ExchangeOptions, own: int, is_exact: bool, in_parts: bool, is_global: bool
+    options: ExchangeOptions, own: int, is_exact: bool, in_parts: bool, is_periodic: bool
 ) -> Mixture | WeightedMixture:
     """Return an empty mixture with the run's weighting; ``is_exact`` if a group averages so.
 
-    An average that ``is_global`` must be the same for all slots, also if models are missing.
+    ``is_periodic`` marks an average of ``average_every``, which must be the same for all slots even
+    if models are missing.
     """
     if options.weighted_by:
-        return WeightedMixture(own, is_exact, options.roles, in_parts, by_number=is_global)
+        return WeightedMixture(own, is_exact, options.roles, in_parts, by_number=is_periodic)
     return Mixture(
         own,
-        own_gets_rest=not is_global,
+        own_gets_rest=not is_periodic,
         roles=options.roles,
         in_parts=in_parts,
-        by_number=is_global,
+        by_number=is_periodic,
     )
 
 

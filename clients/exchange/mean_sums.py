@@ -178,9 +178,9 @@ class MeanSums:
 
     def _new_terms(self) -> _Terms:
         in_parts = bool(self.offers.num_parts)
-        is_global = self.offers.plan._averages(self.offers.round)
+        is_periodic = self.offers.plan._averages(self.offers.round)
         mixture = new_mixture(
-            self.options, VACANT, is_exact=True, in_parts=in_parts, is_global=is_global
+            self.options, VACANT, is_exact=True, in_parts=in_parts, is_periodic=is_periodic
         )
         id = ModelId(self.offers.round, 0, self._node, Kind.MEAN)
         return _Terms(Sum(mixture), id, self.offers.validator.signature, len(self.team.slots))

@@ -182,9 +182,11 @@ class SharedMean:
         """Fetch and add all models; also return what this node reports on behalf of all readers."""
         sources, before = self.plan.row(slot, round), self.link.traffic
         in_parts = self.compressor.needs_same_sums
-        is_global = self.plan._averages(round)
+        is_periodic = self.plan._averages(round)
         terms = Sum(
-            new_mixture(self.options, VACANT, is_exact=True, in_parts=in_parts, is_global=is_global)
+            new_mixture(
+                self.options, VACANT, is_exact=True, in_parts=in_parts, is_periodic=is_periodic
+            )
         )
         sizes = {}
         names = set()  # of the arrays of each model

@@ -206,10 +206,10 @@ class PartSums:
         return terms.finish(team.sum_id(self.link.context.node, place, cell, attempt.number))
 
     def _new_terms(self) -> _Terms:
-        is_global = self.parts.plan._averages(self.team.round)
+        is_periodic = self.parts.plan._averages(self.team.round)
         # Without an own slot, the others share the weight of the missing models.
         mixture = new_mixture(
-            self.options, VACANT, is_exact=True, in_parts=True, is_global=is_global
+            self.options, VACANT, is_exact=True, in_parts=True, is_periodic=is_periodic
         )
         return _Terms(Sum(mixture), self.parts.signature, len(self.team.slots))
 
