@@ -1,6 +1,6 @@
 """``flwr-gossip stop`` finds the active run, and says why a run cannot be stopped.
 
-``test_simulate_command.py`` and ``tests/strategies/test_should_stop.py`` stop real runs.
+``test_simulate_command.py`` and ``tests/strategies/loop/test_should_stop.py`` stop real runs.
 """
 
 from __future__ import annotations

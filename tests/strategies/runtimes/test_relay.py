@@ -58,7 +58,7 @@ from support.reference import dense
 from support.superlink import hurry, superlink, wait_until
 from support.tapped_relay import TappedRelay, running
 
-from ..addons.late_sites.test_wait_for import LARGE, Sites, Slow, every_third, uses
+from ...addons.late_sites.test_wait_for import LARGE, Sites, Slow, every_third, uses
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "idle_clock")
 Start = Callable[..., PeerHost]

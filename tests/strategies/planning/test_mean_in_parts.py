@@ -23,7 +23,7 @@ from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverle
 from support import apps, reference
 from support.apps import Calls, deployed, local_update, peers, play, quadratic_app, to_vector
 
-from .test_stop_in_segment import StoppedRun
+from ..loop.test_stop_in_segment import StoppedRun
 
 pytestmark = pytest.mark.usefixtures("equal_lines", "patient_probes", "running_clock")
 
