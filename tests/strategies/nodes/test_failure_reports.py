@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Iterator
+from concurrent.futures import wait
 from dataclasses import replace
 from threading import Event
 
@@ -111,6 +112,8 @@ def test_one_node_cannot_report_all_others_dead(monkeypatch: pytest.MonkeyPatch)
         def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
             if has_reported.is_set() and next(polls) == 3:
                 others_may_reply.set()
+                # All in one poll: after one reply, the other two are no majority any more.
+                wait(list(self._pending.values()))
             replies = list(super().pull_messages(message_ids))
             for reply in replies:
                 record = fields_of(reply.content)
