@@ -5,7 +5,8 @@ process with a gRPC server on 127.0.0.1, from which the others fetch its models.
 calls the same clients directly, and its messages are counted. All methods have the same data,
 initial model, learning rate and number of local updates. Gossip and Teleportation have the options
 that ``flwr-gossip convert`` writes, except for ``evaluate_every=1``: all methods, FedAvg too,
-evaluate at most ten times.
+evaluate at most ten times. A converted project evaluates in every round, and sends more. The
+fetches in the table are counted by the peers.
 
 The runs and their report go to a new folder in runs/. ``make deploy-demo`` trains on a real
 SuperLink and SuperNodes instead.
@@ -18,7 +19,6 @@ import logging
 import math
 import os
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Sequence
@@ -35,9 +35,10 @@ from flwr_gossip import Gossip, Teleportation, gossip_mod
 from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.runs import MODEL, Run, read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.tools.report import read_all, write_report
 from harness import demo_app, demo_fedavg
 from harness.demo_peers import Peer, fetches_served, peers
-from harness.local_processes import LocalError, program_path
+from harness.local_processes import LocalError
 
 NUM_NODES = 12
 NUM_ACTIVE = 4
@@ -45,13 +46,9 @@ LOCAL_UPDATES = 192
 SEED = 0
 
 NOTES = """\
-The fetches were counted by the nodes' gRPC servers. With Gossip and
-Teleportation, the server only sends the first model and gets those that it
-evaluates. Each FedAvg evaluates as often as the method above it: at most ten
-times. A converted project evaluates in every round, and sends more. FedAvg runs
-without a network here, so the demo does not tell which is faster.
-Fewer active nodes get more rounds out of the same updates. That helps FedAvg
-too: what Teleportation saves is traffic at the server."""
+Gossip and Teleportation take the traffic off the server. Fewer active nodes get
+more rounds out of the same updates, also with FedAvg. FedAvg runs without a
+network here, so the demo does not tell which method is faster."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,10 +80,7 @@ def main() -> None:
     output.print(table(outcomes))
     say(output, NOTES)
     page = folder / "report.html"
-    command = [program_path("flwr-gossip"), "report", "--out", page]
-    command += [outcome.run.folder for outcome in outcomes]
-    if (done := subprocess.run(command, capture_output=True, text=True)).returncode:
-        raise LocalError(done.stderr)
+    write_report(read_all([outcome.run.folder for outcome in outcomes]), page)
     say(output, f"\nThe report, for your browser: {page.resolve()}")
 
 

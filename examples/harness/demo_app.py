@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import threading
 from functools import cache
+from importlib.metadata import distribution
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
@@ -16,7 +17,6 @@ from flwr.clientapp.typing import Mod
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 from numpy.typing import NDArray
-from sklearn.datasets import load_digits
 
 HIDDEN = 256
 TEST_IMAGES = 400
@@ -123,7 +123,10 @@ def accuracy(weights: Weights) -> float:
 @cache
 def digits() -> Examples:
     """Return all 1,797 images and their labels in a fixed order, the test set first."""
-    images, labels = load_digits(return_X_y=True)
+    # load_digits() reads this file too, but importing scikit-learn takes seconds.
+    file = distribution("scikit-learn").locate_file("sklearn/datasets/data/digits.csv.gz")
+    rows = np.loadtxt(str(file), delimiter=",", dtype=np.int64)
+    images, labels = rows[:, :-1], rows[:, -1]
     order = np.random.default_rng(0).permutation(len(labels))
     return (images[order] / 16).astype(np.float32), labels[order]
 

@@ -5,7 +5,6 @@ It runs under ``flwr-gossip simulate``, which counts its messages and writes its
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -15,7 +14,8 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message
 from flwr.serverapp import Grid, ServerApp, strategy
 
 from harness import demo_app
-from harness.local_processes import LocalError, private_folder, program_path, start, tail
+from harness.demo_commands import started
+from harness.local_processes import LocalError, private_folder, tail
 
 COMPONENTS = f"""\
 [tool.flwr.app.components]
@@ -62,8 +62,9 @@ def in_background(num_nodes: int, config: Mapping[str, int], runs: Path) -> Iter
         settings = "".join(f"{name} = {value}\n" for name, value in config.items())
         (app / "pyproject.toml").write_text(f"{COMPONENTS}[tool.flwr.app.config]\n{settings}")
         (app / "harness").symlink_to(Path(__file__).resolve().parent)
-        command = [program_path("flwr-gossip"), "simulate", str(app), f"--nodes={num_nodes}"]
-        with start("fedavg", command, app, os.environ | {"FLWR_GOSSIP_RUNS": str(runs)}) as program:
+        arguments = ["simulate", str(app), f"--nodes={num_nodes}"]
+        with started(arguments, 1, {"FLWR_GOSSIP_RUNS": str(runs)}) as (simulation,):
             yield
-            if program.process.wait():
-                raise LocalError(tail(program.log))
+            simulation.process.join()
+            if simulation.process.exitcode:
+                raise LocalError(tail(simulation.log))

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from flwr_gossip.server_free.peers.server import host, limits
-from harness import demo_peers, local_processes
+from harness import demo_commands, demo_peers, local_processes
 
 
 @pytest.mark.parametrize(("allowed", "connections"), [(10_240, 4096), (1024, 512), (256, 128)])
@@ -34,6 +34,7 @@ def test_a_peer_opens_as_many_files_as_the_system_really_allows(
 @pytest.mark.slow
 def test_the_peers_of_the_demo_end_without_proc(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_processes, "processes_of", lambda home: [])
+    monkeypatch.setattr(demo_commands, "START_METHOD", "spawn")
     with demo_peers.peers(1) as running:
         assert demo_peers.fetches_served(running) == 0
     with pytest.raises(ConnectionError):
