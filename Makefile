@@ -150,15 +150,32 @@ release: $(STAMP)
 
 install: $(STAMP)
 
-# Installs this package with pip's arguments $(1), and creates the target if that succeeds. pip's
-# hundreds of lines go to a log; the user sees a dot for each package, and the log's end on failure.
-# editable_mode=compat puts src/ on Python's path. The default is an import hook, which editors and
-# type checkers cannot follow.
-define install_package
-@rm -f $@
-@{ $(INSTALL) setuptools && \
-    $(INSTALL) --no-build-isolation --config-settings editable_mode=compat $(1) && touch $@; \
-    } 2>&1 | tee $(INSTALL_LOG) | while read -r line; do case "$$line" in \
+# This puts src/ on Python's path. The default is an import hook, which editors and type checkers
+# cannot follow.
+EDITABLE := --config-settings editable_mode=compat
+
+# uv does not read pip's settings, so it would bypass a company's index or proxy. Local folders of
+# wheels beside PyPI do not count, since constraints.txt fixes the versions.
+OWN_INDEX := '\.(index-url|no-index|proxy)=|\.(extra-index-url|find-links)=.*https?:'
+
+# Installs the packages $(1) with uv, which is several times as fast as pip, and creates the target
+# if that succeeds.
+define install_with_uv
+@rm -f $@ $(INSTALL_LOG)
+@if $(PIP) config list | grep -Eq $(OWN_INDEX); then \
+    echo "pip has an index or a proxy of its own, so pip installs the packages, which is slower"; \
+elif { test -x $(BIN)/uv || $(INSTALL) --retries 0 uv; } >> $(INSTALL_LOG) 2>&1 && \
+    $(BIN)/uv pip install --python $(BIN)/python -c constraints.txt -b constraints.txt \
+    $(EDITABLE) $(1) >> $(INSTALL_LOG) 2>&1; then touch $@; \
+else echo "uv failed (see $(INSTALL_LOG)), so pip installs the packages, which is slower"; fi
+endef
+
+# Does the same with pip, unless the target exists. pip's hundreds of lines go to the log; the user
+# sees a dot for each package, and the log's end on failure.
+define install_with_pip
+@test -e $@ || { $(INSTALL) setuptools && \
+    $(INSTALL) --no-build-isolation $(EDITABLE) $(1) && touch $@; \
+    } 2>&1 | tee -a $(INSTALL_LOG) | while read -r line; do case "$$line" in \
     Collecting*) printf . ;; \
     "Installing collected"*,*) printf ' unpacking' ;; \
     *Retrying*) echo "$$line" ;; \
@@ -166,20 +183,25 @@ define install_package
 @test -e $@ || { tail -n 20 $(INSTALL_LOG); echo "The installation failed; see $(INSTALL_LOG)"; exit 1; } >&2
 endef
 
+# PyTorch comes from pip, whose settings may name a build without CUDA, which saves gigabytes.
 $(STAMP): pyproject.toml constraints.txt | $(BIN)/python
 	@echo "Installing all packages for development into .venv, with PyTorch (minutes the first time)"
-	$(call install_package,-e '.[dev]')
+	@$(INSTALL) -qq --no-compile --no-deps torch
+	$(call install_with_uv,-e '.[dev]')
+	$(call install_with_pip,-e '.[dev]')
 	@touch $(DEMO_STAMP) $(TEST_STAMP)
 
 $(TEST_STAMP): pyproject.toml constraints.txt | $(BIN)/python
-	@echo "Installing flwr-gossip, Flower and pytest into .venv (about a minute the first time)"
-	$(call install_package,--no-compile -e '.[test]')
+	@echo "Installing flwr-gossip, Flower and pytest into .venv"
+	$(call install_with_uv,-e '.[test]')
+	$(call install_with_pip,--no-compile -e '.[test]')
 	@touch $(DEMO_STAMP)
 
 # pip would compile every module of every package. Python compiles and keeps the few that it imports.
 $(DEMO_STAMP): pyproject.toml constraints.txt | $(BIN)/python
-	@echo "Installing flwr-gossip, Flower and scikit-learn into .venv (about a minute the first time)"
-	$(call install_package,--no-compile -e '.[metrics]' scikit-learn)
+	@echo "Installing flwr-gossip, Flower and scikit-learn into .venv"
+	$(call install_with_uv,-e '.[metrics]' scikit-learn)
+	$(call install_with_pip,--no-compile -e '.[metrics]' scikit-learn)
 
 $(BIN)/python:
 	@$(PYTHON) -c $(NEW_ENOUGH) 2>/dev/null || { \

@@ -93,6 +93,15 @@ def test_the_gradients_are_those_of_torch() -> None:
         np.testing.assert_allclose(ours, tensor.grad, atol=1e-6)
 
 
+@pytest.mark.slow
+def test_the_digits_are_those_of_scikit_learn():
+    from sklearn.datasets import load_digits
+
+    images, labels = demo_app.digits()
+    ours = np.column_stack([16 * images, labels])
+    assert sorted(ours.tolist()) == sorted(np.column_stack(load_digits(return_X_y=True)).tolist())
+
+
 def test_each_node_has_a_few_digits_and_no_test_image() -> None:
     parts = demo_app.split(12, 0)
     assert max(len(set(labels)) for _, labels in parts) <= 4
@@ -100,35 +109,59 @@ def test_each_node_has_a_few_digits_and_no_test_image() -> None:
     assert trained == sorted(one.tobytes() for one in demo_app.digits()[0][demo_app.TEST_IMAGES :])
 
 
-def make(folder: Path, target: str, status: int = 0) -> tuple[int, str]:
-    """Return make's exit code, and the calls of a Python whose installs of "." end with status."""
+def make(folder: Path, target: str, uv: int = 0, pip: int = 0, config: str = "") -> tuple[int, str]:
+    """Return make's exit code, and the calls of Python and uv.
+
+    ``uv`` and ``pip`` are their exit codes when they install ".", and ``config`` is pip's.
+    """
     for name in ("Makefile", "pyproject.toml", "constraints.txt"):
         shutil.copy2(ROOT / name, folder)
-    python, calls = folder / ".venv" / "bin" / "python", folder / "calls"
-    python.parent.mkdir(parents=True, exist_ok=True)
-    python.write_text(
-        f'#!/bin/sh\necho "$*" >> calls\ncase "$*" in *"-e ."*) exit {status}; esac\n'
-    )
-    python.chmod(0o755)
+    programs, calls = folder / ".venv" / "bin", folder / "calls"
+    programs.mkdir(parents=True, exist_ok=True)
+    for name, status in (("python", pip), ("uv", uv)):
+        cases = f'*"-e ."*) exit {status};; *"config list") echo "{config}";;'
+        script = f'#!/bin/sh\necho "{name} $*" >> calls\ncase "$*" in {cases} esac\n'
+        (programs / name).write_text(script)
+        (programs / name).chmod(0o755)
     calls.write_text("")
     done = subprocess.run(["make", target], cwd=folder, env={"PATH": os.environ["PATH"]})
     return done.returncode, calls.read_text()
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("setup", "installers"),
+    [
+        ({}, ["uv"]),
+        ({"uv": 1}, ["uv", "python"]),
+        ({"config": "global.index-url='https://example.org/simple'"}, ["python"]),
+        ({"config": ":env:.extra-index-url='file:///wheels https://example.org'"}, ["python"]),
+        ({"config": "install.no-index='true'"}, ["python"]),
+        ({"config": "global.proxy='example.org:3128'"}, ["python"]),
+        ({"config": "global.extra-index-url='file:///wheels'"}, ["uv"]),
+    ],
+)
+def test_pip_installs_if_uv_fails_or_would_use_another_index(setup, installers, tmp_path):
+    for target in ("demo", "test", "install"):
+        status, calls = make(tmp_path, target, **setup)
+        assert status == 0
+        assert [call.split()[0] for call in calls.splitlines() if "-e ." in call] == installers
+
+
+@pytest.mark.slow
 def test_the_demo_installs_little_and_the_tests_add_the_rest(tmp_path: Path) -> None:
     _, calls = make(tmp_path, "demo")
     assert "scikit-learn" in calls and "[dev]" not in calls
-    assert make(tmp_path, "demo") == (0, "examples/demo.py\n")
+    assert make(tmp_path, "demo") == (0, "python examples/demo.py\n")
     _, calls = make(tmp_path, "test")
     assert "[test]" in calls and "[dev]" not in calls
     assert "[dev]" in make(tmp_path, "test-all")[1]
-    assert make(tmp_path, "demo") == (0, "examples/demo.py\n")
+    assert make(tmp_path, "demo") == (0, "python examples/demo.py\n")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("target", ["demo", "install"])
 def test_a_failed_installation_stops_make_and_is_repeated(target: str, tmp_path: Path) -> None:
-    status, calls = make(tmp_path, target, status=1)
+    status, calls = make(tmp_path, target, uv=1, pip=1)
     assert status != 0 and "demo.py" not in calls
     assert "-e ." in make(tmp_path, target)[1]
