@@ -24,6 +24,8 @@ from hypothesis import settings
 from flwr_gossip.server_free.support.offline_ray import offline_ray_variables
 from running_clock import RunningClock
 
+pytest_plugins = ["plugins.cpu_times", "plugins.hangs"]
+
 settings.register_profile("tests", deadline=None, max_examples=50)  # a busy machine may be slow
 settings.load_profile("tests")
 
@@ -77,6 +79,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         # A group runs in one worker, so its fixtures are set up once.
         if not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(item.nodeid.split("::")[0]))
+
+
+@pytest.fixture
+def hosts(request: pytest.FixtureRequest) -> Iterator[list[Any]]:
+    """Run a real peer for each of the file's ``NODES``."""
+    from support.apps import peers
+
+    with peers(request.module.NODES) as started:
+        yield started
 
 
 @pytest.fixture
@@ -143,6 +154,40 @@ def impatient_clients(monkeypatch: pytest.MonkeyPatch) -> None:
 def early_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let few nodes average in parts from about 50 kB on, which keeps the tests' models small."""
     monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_SAVED_BYTES", 1 << 15)
+
+
+@pytest.fixture
+def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let groups average even a tiny model in parts."""
+    monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_PART_BYTES", 1)
+    monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_SAVED_BYTES", 0)
+
+
+@pytest.fixture
+def small_cells(small_parts: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Cut a model into three parts. More than three nodes then average in several levels."""
+    from flwr_gossip.server_free.arrays import trees
+
+    monkeypatch.setattr(trees, "MOST_IN_CELL", 3)
+    trees.tree.cache_clear()
+    yield
+    trees.tree.cache_clear()
+
+
+@pytest.fixture
+def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return the default parent of this test's run folders."""
+    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path / "runs"))
+    return tmp_path / "runs"
+
+
+@pytest.fixture
+def small_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep ``convert`` from packing this package; test_dependency.py does that."""
+    from flwr_gossip.tools.convert.packaging import dependency
+
+    monkeypatch.setattr(dependency, "_public_url", lambda: "")
+    monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")
 
 
 @pytest.fixture

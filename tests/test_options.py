@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, fields
@@ -38,6 +37,7 @@ from flwr_gossip.strategies.runtimes.shared_peer import SharedPeer
 from flwr_gossip.strategies.settings import Options
 from own_rules_kit import Bent
 from support.apps import Calls, over_grpc, peers, play, quadratic_app, to_vector
+from support.logs import warnings_in
 
 NODES, ROUNDS = 4, 3
 NETWORK = Network(upload_bytes_per_s=100, latency_s=0.1, message_s=1.0)
@@ -214,10 +214,6 @@ def usual(run: Run) -> Run:
     return cache(run)
 
 
-def warnings_of(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
-
-
 def test_every_option_has_a_row_and_a_case() -> None:
     assert list(TABLE) == ["num_active", "configure_round", "schedule", *OPTIONS]
     assert set(Options.__annotations__) == set(OPTIONS)
@@ -262,7 +258,7 @@ def test_defaults_cause_no_warning(
     defaults = {name: getattr(Settings(), name) for name in OPTIONS}
     off = {"checkpoint": False, "resume": "", "folder": "", "private": []}
     assert run(runtime, **defaults | off).model
-    assert warnings_of(caplog) == []
+    assert warnings_in(caplog) == []
 
 
 @pytest.mark.slow
@@ -297,7 +293,7 @@ def test_a_runtime_does_what_the_table_says(
     assert without.model or "join_timeout" in beside
     caplog.clear()
     outcome = run(runtime, **beside | {name: value})
-    warned = [line for line in warnings_of(caplog) if line.startswith(f"{name} is ")]
+    warned = [line for line in warnings_in(caplog) if line.startswith(f"{name} is ")]
     if any(isinstance(rule, Ignored) for rule in rules):
         (line,) = warned
         assert "no effect" in line
@@ -385,7 +381,7 @@ def test_a_vectorized_search_warns_once(caplog: pytest.LogCaptureFixture) -> Non
     model, loss, data = problem(torch)
     strategy = TeleportationSearch(fetch_models=1, evaluate_every=2, learning_rates=[0.1])
     found = simulate_search(model, loss, data, strategy, num_rounds=3, validation_data=data[0])
-    (line,) = warnings_of(caplog)
+    (line,) = warnings_in(caplog)
     assert line.startswith("fetch_models is 1, which has no effect: the vectorized simulation ")
     for trial in found.trials:
         assert [row["round"] for row in trial.result.history if "consensus_distance" in row] == [
@@ -404,7 +400,7 @@ def test_simulate_takes_the_codec_of_a_planner_of_the_users_own() -> None:
 
 def test_an_interval_without_any_evaluation_is_warned_of(caplog: pytest.LogCaptureFixture) -> None:
     play(Gossip(evaluate_every=2, fraction_evaluate=0.0), quadratic_app(), 2, 1)
-    (line,) = warnings_of(caplog)
+    (line,) = warnings_in(caplog)
     assert line.startswith("evaluate_every is 2, which has no effect")
 
 
@@ -416,7 +412,7 @@ def test_arguments_of_simulate_take_precedence(
     history = vectorized(strategy, evaluate_every=1, folder=tmp_path / "own", peer_timeout=3.0).seen
     assert all("consensus_distance" in row for row in history)
     assert [path.name for path in tmp_path.iterdir()] == ["own"]
-    without_network, *others = warnings_of(caplog)
+    without_network, *others = warnings_in(caplog)
     assert without_network == "peer_timeout is 3.0, which has no effect without a network."
     assert [line.split()[0] for line in others] == ["evaluate_every", "folder"]
 
@@ -432,9 +428,9 @@ def test_a_pair_of_options_is_warned_of_by_the_run(
     options: dict[str, Any], text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     chosen = Gossip(**options).settings.changed()
-    assert warnings_of(caplog) == []
+    assert warnings_in(caplog) == []
     check_run(chosen, *RUNTIMES["deployment"])
-    (line,) = warnings_of(caplog)
+    (line,) = warnings_in(caplog)
     assert line.startswith(text)
 
 

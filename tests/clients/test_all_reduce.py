@@ -29,6 +29,8 @@ from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Schedule, Teleport
 from flwr_gossip.server_free.topologies import from_spec
 
+pytestmark = pytest.mark.usefixtures("small_parts")
+
 KEY = b"k" * 32
 TIMEOUTS = {"silence_s": 120.0, "start_s": 120.0, "ceiling_s": 240.0}
 """No test waits for these. All nodes share one event loop, in which their heartbeats queue up."""
@@ -50,12 +52,6 @@ def model(seed: int) -> Model:
 
 FOREIGN = {"wide": np.ones(9_000, np.float32)}
 NUM_BYTES = models.num_bytes(model(0))
-
-
-@pytest.fixture(autouse=True)
-def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
-    monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,7 @@ from flwr_gossip.clients.exchange import HalfStep, Notes
 from flwr_gossip.clients.exchange.fallback import report_dead_nodes
 from flwr_gossip.clients.session import context_of
 from flwr_gossip.server_free.algorithms import GradientTracking, Momentum
-from flwr_gossip.server_free.arrays import models, parts, trees
+from flwr_gossip.server_free.arrays import models
 from flwr_gossip.server_free.arrays.layouts import ArrayLayout
 from flwr_gossip.server_free.messages import ExchangeOptions, MeanTeam
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer, InProcessPeerClient
@@ -74,17 +74,6 @@ def ledger(monkeypatch):
     monkeypatch.setattr(TrainingState, "delivered", delivered)
     monkeypatch.setattr(TrainingState, "free", free)
     return found
-
-
-@pytest.fixture
-def small_cells(monkeypatch):
-    """Let tiny models be averaged in parts. Ten nodes then have three levels of uneven cells."""
-    monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
-    monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
-    monkeypatch.setattr(trees, "MOST_IN_CELL", 3)
-    trees.tree.cache_clear()
-    yield
-    trees.tree.cache_clear()
 
 
 def model(slot):

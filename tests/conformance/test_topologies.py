@@ -24,6 +24,7 @@ from scipy.optimize import linear_sum_assignment
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.topologies import Topology, from_spec
+from support.graphs import both_ways, edges
 
 Instance = tuple[str, int]
 """A spec and a number of nodes that fits it."""
@@ -207,16 +208,6 @@ def rounds(topology: Topology, without_period: int = 4) -> range:
 
 def matrices(topology: Topology, without_period: int = 4) -> Iterator[NDArray[np.float64]]:
     return (topology.matrix(round) for round in rounds(topology, without_period))
-
-
-def edges(topology: Topology, round: int = 1) -> set[tuple[int, int]]:
-    """Return (receiver, sender) of all positive weights off the diagonal."""
-    pairs = np.argwhere(topology.matrix(round) > 0)
-    return {(int(s), int(r)) for s, r in pairs if s != r}
-
-
-def both_ways(graph: nx.Graph) -> set[tuple[int, int]]:
-    return {pair for a, b in graph.edges if a != b for pair in ((a, b), (b, a))}
 
 
 def assert_same_values(found: NDArray[np.generic], expected: NDArray[np.generic]) -> None:

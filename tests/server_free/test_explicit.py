@@ -17,21 +17,11 @@ from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
-from flwr_gossip.server_free.topologies import Topology
 from flwr_gossip.server_free.topologies.explicit import connected_parts
+from support.graphs import both_ways, edges
 
 HALVES = [[0.5, 0.5, 0, 0], [0.5, 0.5, 0, 0], [0, 0, 0.5, 0.5], [0, 0, 0.5, 0.5]]
 CROSSED = [[0.5, 0, 0, 0.5], [0, 0.5, 0.5, 0], [0, 0.5, 0.5, 0], [0.5, 0, 0, 0.5]]
-
-
-def edges(topology: Topology, round: int = 1) -> set[tuple[int, int]]:
-    """Return (receiver, sender) of all positive weights off the diagonal."""
-    pairs = np.argwhere(topology.matrix(round) > 0)
-    return {(int(s), int(r)) for s, r in pairs if s != r}
-
-
-def both_ways(graph: nx.Graph[Any]) -> set[tuple[int, int]]:
-    return {pair for a, b in graph.edges if a != b for pair in ((a, b), (b, a))}
 
 
 @st.composite

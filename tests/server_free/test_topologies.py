@@ -15,16 +15,7 @@ from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.topologies import Topology, from_spec
 from flwr_gossip.server_free.topologies.base import circulant
-
-
-def edges(topology: Topology, round: int = 1) -> set[tuple[int, int]]:
-    """Return (receiver, sender) of all positive weights off the diagonal."""
-    pairs = np.argwhere(topology.matrix(round) > 0)
-    return {(int(s), int(r)) for s, r in pairs if s != r}
-
-
-def both_ways(graph: nx.Graph) -> set[tuple[int, int]]:
-    return {pair for a, b in graph.edges if a != b for pair in ((a, b), (b, a))}
+from support.graphs import both_ways, edges
 
 
 def effective_neighbors(topology: Topology, gamma: float) -> float:

@@ -5,8 +5,7 @@ Here in one process and over gRPC; for the vectorized simulation see ``test_agre
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -104,12 +103,6 @@ CASES: dict[str, Case] = {
 each_case = pytest.mark.parametrize(("make", "formula"), CASES.values(), ids=CASES)
 
 
-@pytest.fixture
-def peers() -> Iterator[list[PeerHost]]:
-    with ExitStack() as stack:
-        yield [stack.enter_context(PeerHost()) for _ in range(NODES)]
-
-
 def expected(strategy: Decentralized, formula: Callable[..., Any], nodes: int = NODES) -> Any:
     plan, x0 = strategy.plan(nodes, ROUNDS), to_vector(initial("float64"))
     models = formula(plan, x0, local_update, ROUNDS)
@@ -147,11 +140,11 @@ def test_with_less_precision(name: str, dtype: str, tolerance: float) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["momentum, Teleportation", "push-sum, directed graph"])
-def test_over_grpc_in_segments(name: str, peers: list[PeerHost]) -> None:
+def test_over_grpc_in_segments(name: str, hosts: list[PeerHost]) -> None:
     make, formula = CASES[name]
     grid = {
         "max_workers": NODES,
-        "node_config": lambda node: {"gossip-peer": peers[node].local_address},
+        "node_config": lambda node: {"gossip-peer": hosts[node].local_address},
     }
     strategy = make(rounds_per_message=3, evaluate_every=ROUNDS)
     result = play(strategy, quadratic_app(), NODES, ROUNDS, initial("float64"), grid=grid)

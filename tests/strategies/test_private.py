@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -23,12 +22,6 @@ from support.apps import play
 
 NODES, ROUNDS = 4, 6
 INITIAL = {"body": np.zeros(3), "head.w": np.full(2, 5.0), "tail": np.ones(1), "head.b": np.ones(1)}
-
-
-@pytest.fixture
-def peers() -> Iterator[list[PeerHost]]:
-    with ExitStack() as stack:
-        yield [stack.enter_context(PeerHost()) for _ in range(NODES)]
 
 
 def app(evaluated: dict[int, dict[str, Any]]) -> ClientApp:
@@ -74,13 +67,13 @@ STRATEGIES: list[Callable[..., Decentralized]] = [
 )
 @pytest.mark.slow
 def test_each_node_has_its_own(
-    make: Callable[..., Decentralized], on_peers: bool, peers: list[PeerHost]
+    make: Callable[..., Decentralized], on_peers: bool, hosts: list[PeerHost]
 ) -> None:
     strategy = make(private=["head.*"], rounds_per_message=3, evaluate_every=ROUNDS)
     plain, _ = run(make())
     addresses = {
         "max_workers": NODES,
-        "node_config": lambda node: {"gossip-peer": peers[node].local_address},
+        "node_config": lambda node: {"gossip-peer": hosts[node].local_address},
     }
     for grid in ({}, addresses) if on_peers else ({},):
         result, evaluated = run(strategy, **grid)

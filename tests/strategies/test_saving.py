@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, Context, MetricRecord, RecordDict
+from flwr.app import Context, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result
 from safetensors.numpy import load_file
@@ -19,26 +19,17 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.simulation.baselines.flower_loops import recorded_starts
 from flwr_gossip.strategies import Gossip, save_result
 from flwr_gossip.tools.report import read_all
-from support.apps import initial, play, quadratic_app, to_vector
+from support.apps import first_of, initial, play, quadratic_app
+
+pytestmark = pytest.mark.usefixtures("runs")
 
 NODES = 5
-
-
-@pytest.fixture(autouse=True)
-def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return the default parent of the run folders."""
-    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path / "runs"))
-    return tmp_path / "runs"
 
 
 @pytest.fixture
 def grid() -> Iterator[Grid]:
     with InProcessGrid(quadratic_app(), NODES) as grid:
         yield grid
-
-
-def first_of(round: int, arrays: ArrayRecord) -> MetricRecord:
-    return MetricRecord({"first": float(to_vector(arrays)[0])})
 
 
 def train(strategy: FedAvg, grid: Grid) -> Result:

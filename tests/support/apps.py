@@ -268,3 +268,8 @@ def deployed(
     """Train ``quadratic_app(calls, **app)`` as in a deployment, with threads for SuperNodes."""
     client = quadratic_app(calls, **app)
     return play(strategy, client, len(hosts), rounds, initial("float64"), grid=over_grpc(hosts))
+
+
+def first_of(round: int, arrays: ArrayRecord) -> MetricRecord:
+    """Evaluate a model by its first number, as an ``evaluate_fn``."""
+    return MetricRecord({"first": float(to_vector(arrays)[0])})

@@ -109,7 +109,7 @@ class Operator:
         return [*become, *(self.program or [program_path("flwr-gossip")]), *words]
 
     def _env(self) -> dict[str, str]:
-        names = ("PATH", "OMP_NUM_THREADS", "PYTHONPATH")
+        names = ("PATH", "OMP_NUM_THREADS", "PYTHONPATH", "CPU_TIME_OF")  # see plugins/cpu_times.py
         kept = {name: os.environ[name] for name in names if name in os.environ}
         return {**kept, "HOME": str(self.folder), "FLWR_HOME": str(self.folder), **self.variables}
 

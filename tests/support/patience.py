@@ -1,4 +1,4 @@
-"""Keeps a short ``peer_timeout`` away from the peers that a test has left healthy."""
+"""Waits that are long enough for a busy machine."""
 
 from __future__ import annotations
 
@@ -32,3 +32,11 @@ def patient_with(is_healthy: Callable[[Fetch], bool]) -> Iterator[None]:
 
     with patch.object(Fetch, "_timed_out", ask_again):
         yield
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    """Wait for something that must happen."""
+    deadline = time.monotonic() + 4 * PATIENCE_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -192,13 +191,6 @@ def mortal(dies_at: Callable[[str], bool]) -> Iterator[threading.Event]:
         watched(SegmentMetrics, "add_rounds", lambda _: "interim report"),
     ):
         yield is_dead
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
 
 
 def assert_same(result: GossipResult, unbroken: GossipResult) -> None:

@@ -23,7 +23,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies.control import lease_manager
 from flwr_gossip.strategies.control.machine import control, failure_detector, lease, terms
-from support.apps import TIMEOUT_S, over_grpc
+from support.apps import over_grpc
 from support.bad_lines import Line, Network
 
 OFFLINE_S = 1.6
@@ -45,14 +45,6 @@ def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failure_detector, "LATEST_S", 1.8)
     monkeypatch.setattr(failure_detector, "_MARGIN_S", 0.3)
     monkeypatch.setattr(control, "REPEAT_S", 2.0)
-
-
-def wait_until(condition: Callable[[], Any]) -> None:
-    """Wait for something that must happen."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 @dataclass

@@ -31,6 +31,7 @@ from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, serverless
 from support.apps import play, quadratic_app
+from support.subclasses import TrainingTwice
 
 NOISE = {"dp-noise-multiplier": 4.0, "dp-sample-rate": 1.0, "dp-steps": 1}
 
@@ -98,15 +99,11 @@ class OwnStart(FedAvg):
         return super().start(*args, **kwargs)
 
 
-class Twice(FedAvg):
-    def configure_train(self, server_round, arrays, config, grid):
-        grid.send_and_receive(super().configure_train(server_round, arrays, config, grid))
-        return super().configure_train(server_round, arrays, config, grid)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("max_epsilon", [None, 9.0])
-@pytest.mark.parametrize("how", [{"kind": OwnStart}, {"kind": Twice}, {"in_thread": True}, {}])
+@pytest.mark.parametrize(
+    "how", [{"kind": OwnStart}, {"kind": TrainingTwice}, {"in_thread": True}, {}]
+)
 def test_a_run_that_begins_again_gets_no_new_budget(attempts, how, max_epsilon, caplog):
     attempts.submit(main_of(**how, dies=2, max_epsilon=max_epsilon))
     if not how:
@@ -140,7 +137,7 @@ def as_noted_by_version_0_9():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [OwnStart, Twice])
+@pytest.mark.parametrize("kind", [OwnStart, TrainingTwice])
 def test_an_upgrade_gives_no_new_budget(attempts, kind):
     attempts.submit(main_of(kind, dies=2, max_epsilon=9.0))
     as_noted_by_version_0_9()

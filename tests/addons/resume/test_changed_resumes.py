@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import random
 import shutil
 from collections.abc import Callable
@@ -23,6 +22,7 @@ from flwr_gossip.server_free.errors import CheckpointError
 from flwr_gossip.server_free.simulation import in_process
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from support.apps import initial, play, quadratic_app
+from support.logs import warnings_in
 
 
 class App:
@@ -47,10 +47,6 @@ def run(folder: Path, value: Any, step: Callable[[Any, int], Any], after: int, l
 
 def train(strategy: Any, rounds: int, **start: Any) -> None:
     play(strategy, quadratic_app(), 3, rounds, initial("float64"), **start)
-
-
-def warnings(caplog) -> list[str]:
-    return [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
 
 
 @dataclass
@@ -142,7 +138,7 @@ def test_a_resume_with_the_same_optimizer_does_not_warn(tmp_path: Path, caplog) 
     strategy = FedAdam()
     train(serverless(strategy, checkpoint=tmp_path), 1)
     train(serverless(strategy, resume=tmp_path), 2)
-    assert not warnings(caplog)
+    assert not warnings_in(caplog)
 
 
 def test_a_random_model_and_generator_go_on(tmp_path: Path, caplog) -> None:
@@ -192,7 +188,7 @@ def test_a_new_config_reaches_the_nodes_without_a_warning(tmp_path: Path, caplog
     train(serverless(FedAvg(), resume=tmp_path), 2, train_config=config)
     assert dict(config) == {"rate": 0.5, "server-round": 2}
     assert "other values of train_config['rate']" in caplog.text
-    assert not warnings(caplog)
+    assert not warnings_in(caplog)
 
 
 @pytest.mark.parametrize(("stored", "wanted"), [(1.0, 0.5), (0.25, 0.25)], ids=["kept", "decayed"])
@@ -221,9 +217,9 @@ def test_only_a_resume_with_callbacks_warns(make: Any, tmp_path: Path, caplog) -
     train(make(checkpoint=tmp_path / "plain"), 1)
     train(make(resume=tmp_path / "plain"), 2)
     train(make(checkpoint=tmp_path / "own"), 1, on_round=callback("monday"))
-    assert not warnings(caplog)
+    assert not warnings_in(caplog)
     train(make(resume=tmp_path / "own"), 2, on_round=callback("tuesday"))
-    (warning,) = warnings(caplog)
+    (warning,) = warnings_in(caplog)
     restored, new = warning.split("other values of")
     assert ".rows" in restored
     assert ".output" in new
@@ -313,7 +309,7 @@ def test_edits_give_the_new_text() -> None:
 @pytest.mark.slow
 def test_a_run_warns_when_it_stops_saving_a_variable(tmp_path: Path, caplog) -> None:
     run(tmp_path, list(range(10_000)), lambda *_: None, 0, 1)  # data
-    assert not warnings(caplog)
+    assert not warnings_in(caplog)
     run(tmp_path, [], lambda v, _: v.extend([0] * 60_000), 0, 3)
-    (warning,) = warnings(caplog)
+    (warning,) = warnings_in(caplog)
     assert "From round 2 on, the checkpoint lacks strategy.value (too many items)" in warning

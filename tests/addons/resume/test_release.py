@@ -26,7 +26,7 @@ from flwr_gossip.server_free.peers.types import CLEARED, INITIAL, Kind, ModelId,
 from flwr_gossip.server_free.runs.saved_models import list_models, save_model
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from support.apps import Crash, initial, over_grpc, play, quadratic_app
-from support.superlink import wait_until
+from support.patience import wait_until
 
 pytestmark = [
     pytest.mark.slow,

@@ -35,6 +35,7 @@ from flwr_gossip.strategies import Gossip, TeleportationSearch, serverless
 from flwr_gossip.strategies.nodes import joining
 from flwr_gossip.tools.report import page, read_all
 from support.apps import initial, quadratic_app, to_vector
+from support.subclasses import TrainingTwice
 
 pytestmark = pytest.mark.usefixtures("no_charts")
 
@@ -330,19 +331,13 @@ class FurtherArrays(FedAvg):
         return super().configure_train(server_round, arrays, config, grid)
 
 
-class Twice(FedAvg):
-    def configure_train(self, server_round, arrays, config, grid):
-        grid.send_and_receive(super().configure_train(server_round, arrays, config, grid))
-        return super().configure_train(server_round, arrays, config, grid)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "reason"),
     [
         (lambda: serverless(OwnStart()), "OwnStart has a start of its own"),
         (lambda: serverless(FurtherArrays()), "FurtherArrays sends further arrays"),
-        (lambda: serverless(Twice()), "Twice trains more than once in a round"),
+        (lambda: serverless(TrainingTwice()), "TrainingTwice trains more than once in a round"),
         (lambda: TeleportationSearch(metric="first"), "searches for the number of active nodes"),
     ],
 )
@@ -397,7 +392,7 @@ def test_ctrl_c_keeps_the_model_and_starts_no_further_run(lab: Lab, tmp_path: Pa
     [
         gossip,
         lambda **options: serverless(OwnStart(), **options),
-        lambda **options: serverless(Twice(), **options),
+        lambda **options: serverless(TrainingTwice(), **options),
         lambda **options: TeleportationSearch(metric="first", **options),
     ],
 )

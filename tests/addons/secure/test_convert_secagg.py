@@ -21,12 +21,11 @@ from flwr_gossip.server_free.needs_server import why_unsupported
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import serverless
 from flwr_gossip.tools.cli.app import app
-from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.planning import plan_conversion
 from support.flower_projects import INITIAL, Project, assert_close
 from support.script_projects import write
 
-pytestmark = pytest.mark.usefixtures("offline_convert")
+pytestmark = [pytest.mark.usefixtures("offline_convert"), pytest.mark.usefixtures("small_copy")]
 
 PROJECT = """\
 [project]
@@ -82,13 +81,6 @@ app = ClientApp(client_fn, mods=[secaggplus_mod])
 STEP = "SecAggPlusWorkflow(3, 2, max_weight=10, timeout=5)"
 USUAL = f"workflow = DefaultWorkflow(fit_workflow={STEP})\nworkflow(grid, context)"
 PLAIN = "workflow = DefaultWorkflow()\nworkflow(grid, context)"
-
-
-@pytest.fixture(autouse=True)
-def small_copy(monkeypatch):
-    """Save the time for packing this package."""
-    monkeypatch.setattr(dependency, "_public_url", lambda: "")
-    monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")
 
 
 def make(folder, body=USUAL, client=CLIENT, server=SERVER, **more):

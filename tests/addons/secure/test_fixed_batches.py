@@ -23,7 +23,7 @@ from flwr_gossip.strategies import Teleportation, serverless
 from flwr_gossip.strategies.values.outcome import Participation
 from support.apps import Calls, initial, over_grpc, play, quadratic_app, to_vector
 from support.flower_projects import SIZES, Project
-from support.secure_sites import fedavg, tls_peers
+from support.secure_sites import fedavg
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -121,12 +121,6 @@ def test_a_site_stands_out_also_if_no_two_sums_differ_by_it_alone(caplog):
 
 
 # ----- runs
-
-
-@pytest.fixture(scope="module")
-def hosts(tmp_path_factory):
-    with tls_peers(NODES, tmp_path_factory.mktemp("keys")) as started:
-        yield started
 
 
 MASKED = {"max_workers": NODES}  # simulated clients that run at the same time use masks

@@ -16,6 +16,7 @@ from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.strategies import Gossip, serverless
 from support.apps import play, to_vector
 from support.flower_projects import Project
+from support.logs import warnings_in
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -50,10 +51,6 @@ def secure(strategy=None, **options):
     return serverless(strategy or FedAvg(), secure=True, **options)
 
 
-def warnings(caplog):
-    return [one.getMessage() for one in caplog.records if one.levelname == "WARNING"]
-
-
 def named(caplog):
     return set(re.findall(r"of the metric '(.*?)'.*site_metrics=True", caplog.text))
 
@@ -73,7 +70,7 @@ def test_small_numbers_survive_beside_large_ones_and_after_them(size, roles, mas
     found = run(secure(roles=roles), unscaled, first, masks=masks)
     expected = run(FedAvg(), unscaled, first)
     np.testing.assert_allclose(to_vector(found.arrays), to_vector(expected.arrays), rtol=1e-13)
-    assert not warnings(caplog)
+    assert not warnings_in(caplog)
 
 
 def one_outlier(z, node):
@@ -84,13 +81,13 @@ def one_outlier(z, node):
 @pytest.mark.parametrize(("update", "masks"), [(unscaled, False), (one_outlier, True)])
 def test_a_large_array_that_loses_numbers_is_named(update, masks, caplog):
     run(secure(), update, np.zeros(9000), masks=masks)
-    (line,) = warnings(caplog)
+    (line,) = warnings_in(caplog)
     assert "has rounded away small numbers of the array 'w'" in line
 
 
 def test_weights_that_decay_to_zero_cause_no_warning(caplog):
     run(secure(), lambda z, node: z / (2 + node), np.geomspace(1e-30, 3, 9000))
-    assert not warnings(caplog)
+    assert not warnings_in(caplog)
 
 
 # ----- cover
@@ -184,7 +181,7 @@ def test_a_function_gets_flowers_metrics_or_a_warning(kind, step, use, caplog):
         found = run(secure(FedAvg(**own)))
     assert named(caplog) == {name} - {None}
     if name is None:
-        assert not warnings(caplog)
+        assert not warnings_in(caplog)
         field = f"{step}_metrics_clientapp"
         for key, value in getattr(run(FedAvg(**own)), field)[1].items():
             assert getattr(found, field)[1][key] == pytest.approx(value, rel=1e-13)
@@ -211,7 +208,7 @@ def test_a_total_without_an_empty_site_says_so(caplog):
 
     result = run(secure(FedAvg(evaluate_metrics_aggr_fn=totals)))
     assert result.evaluate_metrics_clientapp[1]["epochs"] == 2 * np.count_nonzero(SIZES)
-    (line,) = warnings(caplog)
+    (line,) = warnings_in(caplog)
     assert "'epochs'" in line
     assert "sum over the nodes with examples is right" in line
 
@@ -328,7 +325,7 @@ def test_metrics_that_a_strategy_keeps_survive_a_resume(tmp_path):
 @pytest.mark.parametrize("make", [Gossip, lambda **options: serverless(FedAvg(), **options)])
 def test_equal_weights_leave_the_metrics_as_in_a_plain_run(make, masks, caplog):
     found = run(make(weighting="equal", secure=True), masks=masks)
-    assert not warnings(caplog)
+    assert not warnings_in(caplog)
     expected = run(make(weighting="equal"))
     for field in ("train_metrics_clientapp", "evaluate_metrics_clientapp"):
         for name in ("loss", "correct", "recall"):

@@ -27,18 +27,12 @@ from support.apps import (
     shifting_app,
     to_vector,
 )
-from support.secure_sites import fedavg, tls_peers
+from support.secure_sites import fedavg
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
 NODES, ROUNDS = 4, 3
 ALL = [range(NODES)] * ROUNDS
-
-
-@pytest.fixture(scope="module")
-def hosts(tmp_path_factory):
-    with tls_peers(NODES, tmp_path_factory.mktemp("keys")) as started:
-        yield started
 
 
 def run(strategy, app=None):

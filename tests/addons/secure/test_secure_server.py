@@ -62,12 +62,6 @@ SIMULATED = ()
 MASKED = {"max_workers": NODES}  # simulated clients that run at the same time use masks
 
 
-@pytest.fixture(scope="module")
-def hosts(tmp_path_factory):
-    with tls_peers(NODES, tmp_path_factory.mktemp("keys")) as started:
-        yield started
-
-
 def run(strategy, hosts, app=None, rounds=3, grid=None, **start):
     """Train over these peers, or with ``SIMULATED`` in turn, which costs far less."""
     grid = (over_grpc(hosts) if hosts else {}) | (grid or {})

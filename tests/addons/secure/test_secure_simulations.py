@@ -14,17 +14,10 @@ from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.simulation import Network, OnlineTrace
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from support.apps import over_grpc, play, to_vector
-from support.secure_sites import tls_peers
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
 NODES, ROUNDS = 6, 4
-
-
-@pytest.fixture(scope="module")
-def hosts(tmp_path_factory):
-    with tls_peers(NODES, tmp_path_factory.mktemp("keys")) as started:
-        yield started
 
 
 def model(size=50):

@@ -51,12 +51,6 @@ MASKED = {"max_workers": NODES}  # simulated clients that run at the same time u
 EVERYWHERE = pytest.mark.parametrize("grid", [None, MASKED], ids=["in turn", "masked"])
 
 
-@pytest.fixture(scope="module")
-def hosts(tmp_path_factory):
-    with tls_peers(NODES, tmp_path_factory.mktemp("keys")) as started:
-        yield started
-
-
 class Sites:
     """An app that trains with ``train(model, node, round)``, and keeps the models that it got."""
 

@@ -91,3 +91,15 @@ def in_background() -> Iterator[Callable[[Callable[[], Any]], Callable[[], Any]]
     yield start
     for thread in threads:
         thread.join(LONGEST_S)
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def host() -> Iterator[PeerHost]:
+    with PeerHost() as host:
+        yield host

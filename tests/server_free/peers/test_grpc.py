@@ -72,12 +72,6 @@ def member(node: int, *addresses: str, **changes: Any) -> RunContext:
 
 
 @pytest.fixture
-def host() -> Iterator[PeerHost]:
-    with PeerHost() as host:
-        yield host
-
-
-@pytest.fixture
 def own() -> Iterator[PeerHost]:
     """The reader's own peer."""
     with PeerHost() as host:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -23,6 +23,7 @@ from flwr_gossip.server_free.peers.late_models import AwaitedModel, final_metada
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import RunContext, final_id
 from flwr_gossip.server_free.runs.saved_models import ModelInfo, list_models
+from support.patience import wait_until
 from support.proxies import free_port
 
 KEY = b"k" * 32
@@ -67,13 +68,6 @@ class Run:
         wait_until(lambda: list_models(self.folder))
         (saved,) = list_models(self.folder).items()
         return saved
-
-
-def wait_until(is_so: Callable[[], object]) -> None:
-    ends = time.monotonic() + LONGEST_S
-    while not is_so():
-        assert time.monotonic() < ends
-        time.sleep(0.02)
 
 
 @pytest.fixture

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import numpy as np
 import pytest
 
@@ -24,12 +22,6 @@ from flwr_gossip.server_free.peers.types import (
 
 MODEL = {"w": np.arange(200_000, dtype=np.float32)}
 PATIENT = FetchTimeouts(silence_s=10, start_s=20, ceiling_s=20)
-
-
-@pytest.fixture
-def host() -> Iterator[PeerHost]:
-    with PeerHost() as host:
-        yield host
 
 
 def link_to(host: PeerHost, node: int = 0, first: int = 1, **more) -> PeerClient:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -50,12 +49,6 @@ def ours(tmp_path: Path) -> Company:
 @pytest.fixture
 def theirs(tmp_path: Path) -> Company:
     return Company(tmp_path / "theirs")
-
-
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
 
 
 def probe(stack: ExitStack, mine: TlsFiles | None, *addresses: str) -> list[Unreachable]:

@@ -24,6 +24,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tunnel import server, site
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.reachability import RelayAccess, Relayed
+from support.patience import wait_until
 from support.proxies import Nat
 from support.tunnels import running_relay
 
@@ -108,13 +109,6 @@ def closed_sites(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Si
     monkeypatch.setattr(site, "REDIAL_S", 0.5)
     with ExitStack() as stack:
         yield behind_a_relay(stack, tmp_path)
-
-
-def wait_until(is_true: Callable[[], Any]) -> None:
-    ends = time.monotonic() + 60.0
-    while not is_true():
-        assert time.monotonic() < ends
-        time.sleep(0.01)
 
 
 WAYS = {

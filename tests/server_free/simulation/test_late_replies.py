@@ -21,6 +21,8 @@ from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.tools.cli.app import app as command
 
+pytestmark = pytest.mark.usefixtures("runs")
+
 SIZE = 100_000  # bytes of a model
 TIMEOUT_S = 5
 
@@ -74,12 +76,6 @@ message_server.main()(message_main)
 old_server = ServerApp(server_fn=old_parts)
 old_client = ClientApp(lambda context: Client(context).to_client())
 APPS = {"message": (message_server, message_client), "old": (old_server, old_client)}
-
-
-@pytest.fixture(autouse=True)
-def runs(tmp_path, monkeypatch):
-    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path / "runs"))
-    return tmp_path / "runs"
 
 
 def recorded(runs):

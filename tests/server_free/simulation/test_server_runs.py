@@ -32,18 +32,11 @@ from flwr_gossip.server_free.simulation.baselines.flower_loops import recorded_s
 from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.tools.report import read_all
 from flwr_gossip.tools.report.verdicts import remarks
-from support.apps import initial, quadratic_app, to_vector
+from support.apps import first_of, initial, quadratic_app
 from support.simulated_apps import run_app_in_process
 from support.source_tree import ROOT
 
 NODES = 5
-
-
-@pytest.fixture
-def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return the parent of the run folders."""
-    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path / "runs"))
-    return tmp_path / "runs"
 
 
 def simulated(
@@ -60,10 +53,6 @@ def only_run(runs: Path) -> Run:
     (folder,) = runs.iterdir()
     assert not is_held(folder)
     return read_run(folder)
-
-
-def first_of(round: int, arrays: ArrayRecord) -> MetricRecord:
-    return MetricRecord({"first": float(to_vector(arrays)[0])})
 
 
 def weighted(metrics: Any) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from flwr_gossip.server_free.theory import (
 from flwr_gossip.server_free.theory.variances import probed_variance, product_variance
 from flwr_gossip.server_free.topologies import Topology, from_matrix, from_spec
 from flwr_gossip.server_free.topologies.base import undirected
+from support.graphs import without_formula
 
 GAMMAS = (0.9, 0.951, 0.99)
 # n_W at n = 32, to the four digits of the reference.
@@ -37,10 +38,6 @@ SYMMETRIC = ["binary-tree", "chain", "erdos-renyi:0.4", "ring", "star", "two-cli
 DIRECTED = ["directed-ring", "exponential"]
 CHANGING = ["base-graph:1", "base-graph:2", "one-peer-exponential", "simple-base-graph:1"]
 gammas = st.floats(0.0, 0.99)
-
-
-def without_formula(topology: Topology) -> Topology:
-    return replace(topology, modes_of=None)
 
 
 def directed(n: int) -> Topology:

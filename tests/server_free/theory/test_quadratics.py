@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 from hypothesis import given, settings
@@ -21,15 +19,12 @@ from flwr_gossip.server_free.theory import (
     quadratic_rate,
 )
 from flwr_gossip.server_free.topologies import Topology, from_spec
+from support.graphs import without_formula
 
 ALIKE = ["complete", "exponential", "hypercube", "ring", "torus:4x4"]
 UNLIKE = ["binary-tree", "chain", "star", "two-cliques"]
 CHANGING = ["base-graph:1", "one-peer-exponential"]
 rates = st.floats(0.01, 1.5)
-
-
-def without_formula(topology: Topology) -> Topology:
-    return replace(topology, modes_of=None)
 
 
 def exact_rate(topology: Topology, z: float, lr: float) -> float:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import reduce
 
 import numpy as np
@@ -14,6 +13,7 @@ from flwr_gossip.server_free import theory, topologies
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.topologies import Topology, from_matrix, from_spec
 from flwr_gossip.server_free.topologies.base import undirected
+from support.graphs import without_formula
 
 PLAIN = [
     "alone",
@@ -27,11 +27,6 @@ PLAIN = [
 ]
 IRREGULAR = ["binary-tree", "two-cliques", "base-graph:1", "simple-base-graph:2"]
 sizes = st.integers(2, 20)
-
-
-def without_formula(topology: Topology) -> Topology:
-    """Return the topology with its rows only, as a graph that is not a formula has."""
-    return replace(topology, modes_of=None)
 
 
 def deviation(topology: Topology) -> np.ndarray:

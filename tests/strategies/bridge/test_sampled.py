@@ -10,6 +10,7 @@ from flwr.serverapp.strategy import FedAvg, Strategy
 from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free.errors import PlanError
 from support.apps import Calls, play, quadratic_app
+from support.logs import warnings_in
 
 NODES = 12
 
@@ -23,10 +24,6 @@ def trainings(strategy, rounds=4):
     calls = Calls()
     play(strategy, quadratic_app(calls), NODES, rounds)
     return sorted(calls.trained)
-
-
-def warnings_in(caplog):
-    return [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ from flwr_gossip.strategies.bridge.driven_run import DrivenRun
 from flwr_gossip.strategies.bridge.planned_rounds import PlannedMeans
 from support.apps import initial, play, quadratic_app
 from support.scripted_nodes import play_with_changed
+from support.subclasses import TrainingTwice
 
 OTHER = initial(seed=1)
 
@@ -43,12 +44,6 @@ class AskingTwice(FedAvg):
 class EvaluatingTwice(FedAvg):
     def configure_evaluate(self, *arguments):
         return [*super().configure_evaluate(*arguments), *super().configure_evaluate(*arguments)]
-
-
-class TrainingTwice(FedAvg):
-    def configure_train(self, server_round, arrays, config, grid):
-        grid.send_and_receive(super().configure_train(server_round, arrays, config, grid))
-        return super().configure_train(server_round, arrays, config, grid)
 
 
 class LoopingTwice(FedAvg):

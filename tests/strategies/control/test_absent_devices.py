@@ -27,8 +27,8 @@ from support.apps import (
     quadratic_app,
     to_vector,
 )
+from support.patience import wait_until
 from support.reference import for_devices
-from support.superlink import wait_until
 
 
 @pytest.mark.usefixtures("patient_probes", "running_clock")

@@ -32,7 +32,8 @@ from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverle
 from flwr_gossip.strategies.control.grid import Stopwatch
 from flwr_gossip.strategies.nodes import joining
 from support.apps import Crash, initial, to_vector
-from support.stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal, wait_until
+from support.patience import wait_until
+from support.stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal
 
 pytestmark = [
     pytest.mark.usefixtures("patient_probes", "running_clock", "equal_lines"),

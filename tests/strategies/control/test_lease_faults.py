@@ -33,7 +33,7 @@ from flwr_gossip.strategies.control.machine.lease import AHEAD_S
 from flwr_gossip.strategies.control.machine.terms import LEASE_S, Terms
 from flwr_gossip.strategies.control.superlink import SuperLinkChannel
 from flwr_gossip.strategies.nodes.pause_watch import PauseWatch
-from support.scripted_nodes import report, request_to, scripted_nodes, site
+from support.scripted_nodes import report, request_to, site
 
 TERMS = Terms(900.0, 10.0, None)
 SITES = {0: LeaseSite("north", site(0))}
@@ -153,12 +153,6 @@ def test_a_lost_node_is_back_when_it_is_heard_and_idle():
         presence.see(0, True, LineState(0, False, "", is_silent))
         presence.review(is_busy)
         assert presence.is_lost == (is_silent or is_busy)
-
-
-@pytest.fixture
-def nodes():
-    with scripted_nodes() as scripted:
-        yield scripted
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import threading
 import time
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
@@ -52,6 +52,8 @@ from support.apps import (
     to_vector,
     unreachable_server,
 )
+from support.logs import warnings_in
+from support.patience import wait_until
 from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
@@ -104,13 +106,6 @@ def query(node_id: int, action: str = "", ttl: float | None = None, **config: An
 
 def empty_reply(msg: Message, ctxt: Context) -> Message:
     return Message(RecordDict(), reply_to=msg)
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
 
 
 def order_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
@@ -785,10 +780,6 @@ def carried_since(grid: Any) -> list[Counter[str]]:
     """Return what Flower has carried since the last call."""
     carried, grid.carried = grid.carried, [Counter() for _ in grid.ids]
     return carried
-
-
-def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [one.getMessage() for one in caplog.records if one.levelname == "WARNING"]
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, Context, Message, MetricRecord
+from flwr.app import Context, Message, MetricRecord
 from flwr.serverapp.strategy import FedAvg
 from safetensors.numpy import load_file
 
@@ -35,9 +35,10 @@ from flwr_gossip.strategies.control.grid import Stopwatch, patch_of
 from flwr_gossip.strategies.control.machine import failure_detector, terms
 from flwr_gossip.strategies.control.machine.control import Control
 from flwr_gossip.strategies.runtimes.deployment import Deployment
-from support.apps import TIMEOUT_S, Calls, initial, play, quadratic_app, to_vector
+from support.apps import TIMEOUT_S, Calls, first_of, initial, play, quadratic_app, to_vector
 from support.message_fields import fields_of
-from support.superlink import SuperLink, hurry, superlink, wait_until
+from support.patience import wait_until
+from support.superlink import SuperLink, hurry, superlink
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes", "idle_clock")]
 
@@ -65,14 +66,10 @@ def app_for(calls: Calls | None = None, **options: Any) -> Any:
     return quadratic_app(calls, mods=[gossip_mod, counting], **options)
 
 
-def read_model(round: int, arrays: ArrayRecord) -> MetricRecord:
-    return MetricRecord({"first": float(to_vector(arrays)[0])})
-
-
 def ordered(grid: Any, timeout: float = TIMEOUT_S, **options: Any) -> GossipResult:
     random.seed(0)
     strategy = serverless(FedAvg(), **options)
-    return strategy.start(grid, X0, ROUNDS, timeout, evaluate_fn=read_model)
+    return strategy.start(grid, X0, ROUNDS, timeout, evaluate_fn=first_of)
 
 
 def standing(grid: Any, timeout: float = TIMEOUT_S, **options: Any) -> GossipResult:
@@ -196,7 +193,7 @@ def test_an_order_waits_for_the_end_of_an_outage(
         cut_at_order(monkeypatch, cut, is_it)
         random.seed(0)
         strategy = serverless(FedAvg(0.67, fraction_evaluate))
-        result = strategy.start(grid, X0, ROUNDS, 12.0, evaluate_fn=read_model)
+        result = strategy.start(grid, X0, ROUNDS, 12.0, evaluate_fn=first_of)
     assert_unbroken(result, calls, 3, 0.67, fraction_evaluate)
     assert list(result.evaluate_metrics_serverapp) == list(range(ROUNDS + 1))
 
@@ -321,7 +318,7 @@ def test_the_wait_for_the_minimum_stands_still_in_an_outage(monkeypatch: Any) ->
     monkeypatch.setattr(Deployment, "keep_leases", look)
     strategy = serverless(FedAvg(min_available_nodes=3), join_timeout=wait_s)
     with superlink(quadratic_app(before_train=cut), 3) as grid:
-        result = strategy.start(grid, X0, 3, TIMEOUT_S, evaluate_fn=read_model)
+        result = strategy.start(grid, X0, 3, TIMEOUT_S, evaluate_fn=first_of)
     assert looks[:2] == [False, True]
     assert list(result.failures) == [2]
 

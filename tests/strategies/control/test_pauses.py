@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -21,7 +21,6 @@ from grpc.aio import AioRpcError, Metadata
 from flwr_gossip.clients import assembly
 from flwr_gossip.clients.lease import pauses, serving
 from flwr_gossip.server_free import outages, quorum
-from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.peers.client.node_peers import NodePeers
 from flwr_gossip.server_free.peers.client.probe import NOT_INTRODUCED
@@ -35,7 +34,6 @@ from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverle
 from flwr_gossip.strategies.control.machine.terms import Terms
 from flwr_gossip.strategies.nodes import arrivals
 from flwr_gossip.strategies.nodes.pause_watch import PauseWatch
-from flwr_gossip.strategies.runtimes.deployment import Deployment
 from support.apps import (
     Calls,
     by_flower,
@@ -46,6 +44,7 @@ from support.apps import (
     quadratic_app,
     to_vector,
 )
+from support.patience import wait_until
 from support.reference import dense
 from support.split_network import SERVER, SplitNetwork, split_network
 
@@ -71,13 +70,6 @@ def ordered(**options: Any) -> Any:
         peer_timeout=1.0,
         **options,
     )
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 @dataclass
@@ -186,28 +178,6 @@ def assert_is_fedavg(trial: Trial, result: GossipResult, lacking: Collection[int
 
 
 @pytest.fixture
-def in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let groups average even the small model in parts."""
-    monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
-    monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
-
-
-@pytest.fixture
-def shortened(monkeypatch: pytest.MonkeyPatch) -> Event:
-    """Set once the ServerApp has ended a segment early."""
-    event, shorten = Event(), Deployment.shorten
-
-    def shorten_and_tell(*arguments: Any) -> int | None:
-        try:
-            return shorten(*arguments)
-        finally:
-            event.set()
-
-    monkeypatch.setattr(Deployment, "shorten", shorten_and_tell)
-    return event
-
-
-@pytest.fixture
 def rejoining(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The Flower node id of each reply of a returning node that the ServerApp has read."""
     node_ids, read_reply = [], arrivals.read_join_reply
@@ -225,7 +195,7 @@ def rejoining(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     [lambda **options: Gossip("one-peer-exponential", **QUICK, **options), ordered],
     ids=["sparse", "ordered"],
 )
-@pytest.mark.usefixtures("in_parts")
+@pytest.mark.usefixtures("small_parts")
 def test_a_time_without_links_changes_nothing(
     make: Any, tmp_path: Path, running_clock: Any, caplog: Any
 ) -> None:
@@ -302,7 +272,7 @@ def test_a_site_keeps_its_lease_if_the_server_app_calls_again_after_its_long_pau
     assert_is_reference(trial, result)
 
 
-@pytest.mark.usefixtures("in_parts")
+@pytest.mark.usefixtures("small_parts")
 def test_a_site_that_was_cut_off_rejoins_ordered_rounds(monkeypatch: Any) -> None:
     has_replied, read_reply = Event(), arrivals.read_join_reply
 

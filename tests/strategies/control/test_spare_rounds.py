@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from threading import Barrier, Event
@@ -30,6 +29,7 @@ from support.apps import (
     quadratic_app,
     to_vector,
 )
+from support.patience import wait_until
 from support.reference import dense
 from support.split_network import SERVER, SplitNetwork, split_network
 
@@ -69,13 +69,6 @@ def shortened(monkeypatch: pytest.MonkeyPatch) -> Event:
 
     monkeypatch.setattr(Deployment, "shorten", shorten_and_tell)
     return event
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 @contextmanager

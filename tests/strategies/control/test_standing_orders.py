@@ -41,6 +41,7 @@ from support.apps import (
     quadratic_app,
     to_vector,
 )
+from support.patience import wait_until
 from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
@@ -67,13 +68,6 @@ def train(strategy: Any, before_train: Any = lambda *_: None, **start: Any) -> G
         return strategy.start(grid, X0, **{"num_rounds": ROUNDS, "timeout": 1000, **start})
 
 
-def wait_until(condition: Any) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
-
-
 def segments(folder: Path) -> list[tuple[int, int]]:
     return [(row.first, row.last) for row in read_run(folder).segments]
 
@@ -84,21 +78,6 @@ def assert_exact(result: GossipResult) -> None:
     models = dense(result.plan, to_vector(X0), local_update, last)
     held = np.array(result.plan.active(last)) >= 0
     np.testing.assert_allclose(to_vector(result.arrays), models[held].mean(axis=0), atol=1e-12)
-
-
-@pytest.fixture
-def shortened(monkeypatch: pytest.MonkeyPatch) -> Event:
-    """Set once the ServerApp has ended a segment early."""
-    event, shorten = Event(), Deployment.shorten
-
-    def shorten_and_tell(*arguments: Any) -> int | None:
-        try:
-            return shorten(*arguments)
-        finally:
-            event.set()
-
-    monkeypatch.setattr(Deployment, "shorten", shorten_and_tell)
-    return event
 
 
 def outputs(result: GossipResult, folder: Path) -> dict[str, Any]:

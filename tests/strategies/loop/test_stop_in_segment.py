@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack
 from pathlib import Path
 from threading import Event, Semaphore
 from typing import Any
@@ -75,13 +75,6 @@ class StoppedRun:
         )
         with InProcessGrid(quadratic_app(None), len(hosts), **over_grpc(hosts)) as grid:
             return strategy.start(grid, initial("float64"), 10)
-
-
-@pytest.fixture
-def start() -> Iterator[Callable[..., PeerHost]]:
-    """Start a peer; by default it has its own key and no public port."""
-    with ExitStack() as stack:
-        yield lambda **options: stack.enter_context(PeerHost(**{"own_key": True, **options}))
 
 
 @pytest.fixture

@@ -19,6 +19,7 @@ from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import serverless
 from support.apps import over_grpc, peers
+from support.subclasses import OwnConfigs
 
 pytestmark = pytest.mark.usefixtures("early_parts")
 
@@ -28,11 +29,6 @@ INITIAL = {"left": np.ones(3), "shared": np.zeros(30_000)}
 DROPPED = "so they leave the model, as with FedAvg: left"
 NEEDED = "a second attempt with them has succeeded"
 RUNTIMES = pytest.mark.parametrize("deployed", [False, True], ids=["simulated", "peers"])
-
-
-class Ordering(FedAvg):
-    def configure_train(self, server_round, arrays, config, grid):
-        return super().configure_train(server_round, arrays, config, grid)
 
 
 def count_call(state):
@@ -96,12 +92,12 @@ def numbers(result):
 CASES = {
     "planned": lambda **k: serverless(FedAvg(), **k),
     "unevaluated": lambda **k: serverless(FedAvg(fraction_evaluate=0.0), **k),
-    "ordered": lambda **k: serverless(Ordering(), **k),
-    "ordered, unevaluated": lambda **k: serverless(Ordering(fraction_evaluate=0.0), **k),
+    "ordered": lambda **k: serverless(OwnConfigs(), **k),
+    "ordered, unevaluated": lambda **k: serverless(OwnConfigs(fraction_evaluate=0.0), **k),
     "one segment": lambda **k: serverless(FedAvg(), rounds_per_message=ROUNDS, **k),
     "round by round": lambda **k: serverless(FedAvg(), rounds_per_message=1, **k),
     "sampled": lambda **k: serverless(FedAvg(0.5, fraction_evaluate=0.0), seed=1, **k),
-    "ring": lambda **k: serverless(Ordering(), topology="ring", **k),
+    "ring": lambda **k: serverless(OwnConfigs(), topology="ring", **k),
     "optimizer": lambda **k: serverless(FedAvgM(server_momentum=0.5), **k),
     "secure": lambda **k: serverless(FedAvg(), secure=True, **k),
 }

@@ -32,6 +32,7 @@ from support.apps import (
     to_vector,
 )
 from support.reference import dense
+from support.subclasses import OwnConfigs
 
 X0 = initial("float64")
 WITHOUT_1 = "The run began without partition-id 1."
@@ -73,11 +74,6 @@ def assert_dense(result, partitions=(0, 2, 3, 1)):
     assert not result.missing_models
     z = dense(plan, to_vector(X0), train, plan.num_rounds)
     np.testing.assert_allclose(to_vector(result.arrays), z.mean(axis=0), atol=1e-10)
-
-
-class OwnConfigs(FedAvg):
-    def configure_train(self, server_round, arrays, config, grid):
-        return super().configure_train(server_round, arrays, config, grid)
 
 
 @pytest.mark.parametrize("until", [None, 2])

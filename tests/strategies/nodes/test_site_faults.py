@@ -38,7 +38,7 @@ from flwr_gossip.tools.cli.run_commands import make_report
 from flwr_gossip.tools.deploy.sites import site_table
 from flwr_gossip.tools.supervisor.flwr_cli import Flwr
 from support.apps import Crash, deployed, over_grpc, peers, play, quadratic_app
-from support.superlink import wait_until
+from support.patience import wait_until
 
 NAMES = ["paris", "nord-OST", "oslo"]
 NAMED = {"node_config": lambda node: {"peer-name": NAMES[node]}}

@@ -16,12 +16,11 @@ from msgspec import structs
 from flwr_gossip.clients.exchange.offers import Offers
 from flwr_gossip.server_free.arrays import trees
 from flwr_gossip.server_free.peers.client.fetch import Fetch
-from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from support import apps, reference
-from support.apps import Calls, deployed, local_update, peers, play, quadratic_app, to_vector
+from support.apps import Calls, deployed, local_update, play, quadratic_app, to_vector
 
 from ..loop.test_stop_in_segment import StoppedRun
 
@@ -68,12 +67,6 @@ def received(monkeypatch: pytest.MonkeyPatch) -> Received:
 
     monkeypatch.setattr(Fetch, "_receive", counted)
     return found
-
-
-@pytest.fixture
-def hosts() -> Iterator[list[PeerHost]]:
-    with peers(NODES) as started:
-        yield started
 
 
 @pytest.fixture

@@ -29,7 +29,6 @@ from support.apps import (
     deployed,
     initial,
     local_update,
-    peers,
     play,
     quadratic_app,
     to_vector,
@@ -56,12 +55,6 @@ def children(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[subprocess.Popen[
     yield started
     assert all(process.returncode is not None for process in started)
     assert not [one for one in threading.enumerate() if "mixing" in one.name]
-
-
-@pytest.fixture
-def hosts() -> Iterator[list[PeerHost]]:
-    with peers(NODES) as running:
-        yield running
 
 
 @pytest.fixture

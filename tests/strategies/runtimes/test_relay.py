@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -53,9 +53,10 @@ from support.apps import (
     to_vector,
 )
 from support.offices import Office
+from support.patience import wait_until
 from support.proxies import Nat, free_port
 from support.reference import dense
-from support.superlink import hurry, superlink, wait_until
+from support.superlink import hurry, superlink
 from support.tapped_relay import TappedRelay, running
 
 from ...addons.late_sites.test_wait_for import LARGE, Sites, Slow, every_third, uses
@@ -72,13 +73,6 @@ def relay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[TappedRel
     with running(tmp_path / "relay") as tapped:
         monkeypatch.setenv(TOKEN_VARIABLE, tapped.relay.token.text)
         yield tapped
-
-
-@pytest.fixture
-def start() -> Iterator[Start]:
-    """Start a peer; by default it has its own key and no public port."""
-    with ExitStack() as stack:
-        yield lambda **options: stack.enter_context(PeerHost(**{"own_key": True, **options}))
 
 
 def sites(start: Start, num_open: int, num_nodes: int = 4) -> list[PeerHost]:

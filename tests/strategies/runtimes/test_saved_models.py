@@ -50,8 +50,8 @@ from support.apps import (
     quadratic_app,
     to_vector,
 )
+from support.patience import wait_until
 from support.reference import dense
-from support.superlink import wait_until
 
 pytestmark = pytest.mark.usefixtures("whole_segments", "running_clock", "patient_probes")
 

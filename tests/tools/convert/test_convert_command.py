@@ -16,6 +16,8 @@ from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.planning import plan_conversion
 from support.simulated_apps import run_app_in_process
 
+pytestmark = pytest.mark.usefixtures("small_copy")
+
 PROJECT = """\
 [project]
 name = "sums"
@@ -97,13 +99,6 @@ def client_fn(context):
 
 app = ClientApp(client_fn)
 """
-
-
-@pytest.fixture(autouse=True)
-def small_copy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Save the time for packing this package; test_dependency.py does that."""
-    monkeypatch.setattr(dependency, "_public_url", lambda: "")
-    monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")
 
 
 def make_app(folder: Path, server: str = SERVER, client: str = CLIENT, **more: str) -> Path:

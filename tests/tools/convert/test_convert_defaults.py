@@ -8,10 +8,11 @@ from typer.testing import CliRunner
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.convert.old_flower import _missing
-from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.planning import plan_conversion
 from support.script_projects import write
 from support.simulated_apps import run_app_in_process
+
+pytestmark = pytest.mark.usefixtures("small_copy")
 
 PROJECT = """\
 [project]
@@ -76,12 +77,6 @@ CONFIG = {
     "conf/strategy/own.yaml": "_target_: own.Own",
     "own.py": "import flwr\nclass Own(flwr.server.strategy.FedMedian): ...",
 }
-
-
-@pytest.fixture(autouse=True)
-def small_copy(monkeypatch):
-    """Save the time for packing this package."""
-    monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")
 
 
 def make_app(folder, body="strategy = FedAvg()", config="", name="sums"):

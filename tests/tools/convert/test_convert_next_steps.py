@@ -8,8 +8,9 @@ import pytest
 from typer.testing import CliRunner
 
 from flwr_gossip.tools.cli.app import app
-from flwr_gossip.tools.convert.packaging import dependency
 from support.script_projects import write
+
+pytestmark = pytest.mark.usefixtures("small_copy")
 
 SERVER = "import flwr as fl\nfl.server.start_server()\n"
 CLIENT = "import flwr as fl\nfl.client.start_client(client=None)\n"
@@ -26,12 +27,6 @@ app = fl.client.ClientApp(client_fn=make)
 if __name__ == "__main__":
     fl.client.start_client(client_fn=make)
 """
-
-
-@pytest.fixture(autouse=True)
-def small_copy(monkeypatch):
-    """Save the time for packing this package."""
-    monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")
 
 
 def convert(*words):

@@ -8,9 +8,10 @@ from typer.testing import CliRunner
 
 from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.cli.node_configs import node_configs
-from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.planning import plan_conversion
 from support.script_projects import write
+
+pytestmark = pytest.mark.usefixtures("small_copy")
 
 PROJECT = """
 [project]
@@ -43,12 +44,6 @@ server = fl.server.ServerApp(strategy=strategy)
 client = fl.client.ClientApp(client_fn)
 """
 SITES = "flower-supernode --node-config 'client_id=3'\nflower-supernode --node-config=client_id=8"
-
-
-@pytest.fixture(autouse=True)
-def small_copy(monkeypatch):
-    """Save the time for packing this package."""
-    monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")
 
 
 def make(folder, read, files, name="sites"):

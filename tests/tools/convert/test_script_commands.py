@@ -7,10 +7,11 @@ import tomllib
 import pytest
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.planning import plan_conversion
 from support.script_projects import write
 from support.simulated_apps import run_app_in_process
+
+pytestmark = pytest.mark.usefixtures("small_copy")
 
 SERVER = "import flwr as fl\nfl.server.start_server()\n"
 CLIENT = "import os, sys, flwr as fl\nfl.client.start_client(client=None)\n"
@@ -24,12 +25,6 @@ os.getenv("SITE")
 FROM_0 = "client.py --id {partition-id}"
 FROM_1 = "client.py --id {partition-id+1}"
 BY_FILE = "client.py --data a.csv ; client.py --data b.csv"
-
-
-@pytest.fixture(autouse=True)
-def small_copy(monkeypatch):
-    """Save the time for packing this package."""
-    monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")
 
 
 def plan(folder, files, *flags):

@@ -38,16 +38,21 @@ from flwr_gossip.strategies.records import run_log
 from flwr_gossip.strategies.runtimes import deployment
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.rehearsal import rehearsal
-from support.apps import Calls, by_flower, initial, over_grpc, peers, play, quadratic_app, to_vector
+from support.apps import (
+    Calls,
+    by_flower,
+    first_of,
+    initial,
+    over_grpc,
+    peers,
+    play,
+    quadratic_app,
+)
 from support.flower_projects import Project
 
 NODES, ROUNDS = 6, 40
 FEWER_ROUNDS = rehearsal.MOST_ROUNDS + 4
 """For runs that are played in full; the forecast must still go beyond the rehearsal."""
-
-
-def first_of(round: int, arrays: ArrayRecord) -> MetricRecord:
-    return MetricRecord({"first": float(to_vector(arrays)[0])})
 
 
 def forecast_of(strategy: Decentralized, *app: Any, **options: Any) -> Forecast:

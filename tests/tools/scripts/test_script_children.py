@@ -8,10 +8,11 @@ from flwr.app import Context, RecordDict
 from flwr.common import parameters_to_ndarrays
 
 from flwr_gossip.server_free.errors import GossipError
-from flwr_gossip.tools.convert.packaging import dependency
 from flwr_gossip.tools.convert.planning import plan_conversion
 from support.script_projects import restarted, write
 from support.simulated_apps import run_app_in_process
+
+pytestmark = pytest.mark.usefixtures("small_copy")
 
 HEAD = """
 import multiprocessing, threading
@@ -51,12 +52,6 @@ LAYOUTS = {
     },
     "the server is the parent": {"main.py": f"{SERVE}{CONNECT}{START}serve()\n{JOIN}"},
 }
-
-
-@pytest.fixture(autouse=True)
-def small_copy(monkeypatch):
-    """Save the time for packing this package."""
-    monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")
 
 
 def run_config(folder):

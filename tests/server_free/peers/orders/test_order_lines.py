@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
@@ -46,12 +46,6 @@ pytestmark = pytest.mark.usefixtures("running_clock")
 LONGEST_S = 120.0
 NODE = 2**63 + 5
 LARGE = os.urandom(700_000)
-
-
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
 
 
 @pytest.fixture

@@ -46,6 +46,7 @@ from support.apps import (
     to_vector,
 )
 from support.reference import dense, with_stale
+from support.subclasses import OwnConfigs
 
 BYTES = 8 * SIZE
 X0 = to_vector(initial("float64"))
@@ -150,18 +151,13 @@ def test_the_server_sends_the_first_model_and_gets_the_last() -> None:
     assert (cut.digest, cut.simulated_seconds) == (result.digest, result.simulated_seconds)
 
 
-class Steering(FedAvg):
-    def configure_train(self, *arguments: Any, **more: Any) -> Any:
-        return super().configure_train(*arguments, **more)
-
-
 @pytest.mark.parametrize(
     ("make", "messages"),
     [
         (lambda: Gossip("ring"), 1),
         (lambda: Gossip("ring", rounds_per_message=2), 5),
         (lambda: serverless(FedAvg()), 1),
-        (lambda: serverless(Steering()), 1),
+        (lambda: serverless(OwnConfigs()), 1),
     ],
 )
 @pytest.mark.slow
