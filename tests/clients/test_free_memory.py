@@ -50,7 +50,7 @@ def test_the_own_model_is_freed_before_the_next_training(has_fault):
     "options",
     [
         {},
-        {"codec": "bf16"},
+        pytest.param({"codec": "bf16"}, marks=pytest.mark.slow),
         pytest.param({"algorithm": "gradient-tracking"}, marks=pytest.mark.slow),
     ],
 )

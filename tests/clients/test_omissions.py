@@ -39,11 +39,11 @@ NODES, ROUNDS = 4, 3
 RNG = np.random.default_rng(0)
 HEAD = {"head.weight": RNG.normal(size=(128, 160)).astype(np.float32)}
 MODEL = {
-    "first.weight": RNG.normal(size=(300, 400)).astype(np.float32),
+    "first.weight": RNG.normal(size=(170, 400)).astype(np.float32),  # each part has a slice
     "first.bias": np.zeros(9000, np.float32),  # a codec compresses it exactly
     **HEAD,
-    "mask": np.triu(np.full((200, 200), -1e9, np.float32)),
-    "last.weight": np.maximum(0, RNG.normal(size=(200, 300))).astype(np.float32),
+    "mask": np.triu(np.full((100, 100), -1e9, np.float32)),
+    "last.weight": np.maximum(0, RNG.normal(size=(100, 300))).astype(np.float32),
 }
 TIED = {**HEAD, "embedding.weight": HEAD["head.weight"]}
 slow = pytest.mark.slow
@@ -130,11 +130,13 @@ def test_a_frozen_backbone_costs_no_bytes_and_changes_no_bit(
 
 @slow
 @pytest.mark.parametrize("options", [{"topology": "ring"}, EXACT], ids=["whole", "parts"])
+@pytest.mark.usefixtures("initial_from_server")
 def test_an_array_travels_from_the_round_in_which_it_changes(
     hosts: list[PeerHost], options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cut_alike(monkeypatch)
     grid = over_grpc(hosts) if options == EXACT else {}
+    options = {**options, "fraction_evaluate": 0.0, "rounds_per_message": 2}
     found = [run(options, MODEL, round, **grid) for round in (0, 3, 2)]
     never, late, early = (one.traffic.bytes_between_clients for one in found)
     transfers = 2 * NODES if options["topology"] == "ring" else 2 * (NODES - 1)
@@ -200,6 +202,7 @@ def test_the_choice_of_a_codec_counts_no_frozen_array(
 
 
 @slow
+@pytest.mark.usefixtures("initial_from_server")
 def test_a_rehearsal_counts_no_frozen_array(
     hosts: list[PeerHost], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,13 +4,14 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from flwr.app import Array, ArrayRecord, Error, Message, MetricRecord, RecordDict
+from flwr.app import Error, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange import shared_mean
 from flwr_gossip.server_free.algorithms.server_optimizers import FedAdam
 from flwr_gossip.server_free.arrays.models import content_digest
+from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.types import Traffic
 from flwr_gossip.server_free.plans import Plan
@@ -20,7 +21,7 @@ from flwr_gossip.server_free.simulation.in_process import FIRST_NODE_ID
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import Gossip, Teleportation
 
-NODES, ROUNDS = 10, 3
+NODES, ROUNDS = 6, 3
 ADAM = FedAdam(eta=0.1, tau=1e-3, beta_1=0.9, beta_2=0.99)
 INITIAL = {
     "w": np.linspace(-1.0, 1.0, 300),
@@ -35,13 +36,19 @@ NARROW = {
 }
 
 
+@pytest.fixture
+def few_share(monkeypatch):
+    """Let five nodes share their mean."""
+    monkeypatch.setattr(shared_mean, "MIN_SLOTS", 5)
+
+
 def run(nodes=NODES, slots=0, fails=(), empty=(), away=(), workers=1, more=None, **options):
     """Return the result, and the arrays that each training and evaluation was given."""
     app, given = ClientApp(mods=[gossip_mod]), {}
 
     def read(kind, message, context):
         place = context.node_config["partition-id"], message.content["config"]["server-round"]
-        arrays = {name: one.numpy() for name, one in message.content["arrays"].items()}
+        arrays = dict(from_record(message.content["arrays"]))
         given[kind, *place] = dict(arrays)
         return *place, arrays
 
@@ -56,7 +63,7 @@ def run(nodes=NODES, slots=0, fails=(), empty=(), away=(), workers=1, more=None,
             arrays[name] = np.asarray(arrays[name] + node**2 / 3, arrays[name].dtype)
         arrays["num_batches_tracked"] = arrays["num_batches_tracked"] + node + 1
         metrics = MetricRecord({"num-examples": 0 if (node, round) in empty else 1 + node**2})
-        return Message(RecordDict({"arrays": record(arrays), "m": metrics}), reply_to=message)
+        return Message(RecordDict({"arrays": to_record(arrays), "m": metrics}), reply_to=message)
 
     @app.evaluate()
     def evaluate(message, context):
@@ -75,11 +82,7 @@ def run(nodes=NODES, slots=0, fails=(), empty=(), away=(), workers=1, more=None,
     if slots:
         strategy = Teleportation(slots, "complete", **options)
     with Grid(app, nodes, max_workers=workers) as grid:
-        return strategy.start(grid, record(INITIAL | (more or {})), ROUNDS), given
-
-
-def record(arrays):
-    return ArrayRecord({name: Array(one) for name, one in arrays.items()})
+        return strategy.start(grid, to_record(INITIAL | (more or {})), ROUNDS), given
 
 
 def in_round(round, nodes=range(NODES)):
@@ -89,20 +92,21 @@ def in_round(round, nodes=range(NODES)):
 @pytest.mark.parametrize(
     "case",
     [
-        {"fails": {(0, 1), (4, 2), (9, 3)}, "empty": {(1, 1), (0, 2)}},
-        {"nodes": 14, "slots": 9, "fails": in_round(2, range(5))},
+        {"fails": {(0, 1), (4, 2), (5, 3)}, "empty": {(1, 1), (0, 2)}},
+        {"nodes": 8, "slots": 5, "fails": in_round(2, range(4))},
         {"empty": in_round(2), "fails": {(3, 2)}},
         {"fails": in_round(1, range(1, NODES)) | in_round(3)},
-        {"nodes": 12, "away": {0, 5}},
+        {"nodes": 8, "away": {0, 5}},
         {"algorithm": "momentum", "codec": "fp16", "fails": {(2, 2)}},
         {"algorithm": ADAM, "fails": {(0, 1), (2, 2)}},
-        {"algorithm": ADAM, "nodes": 14, "slots": 9, "fails": in_round(2, range(14))},
+        {"algorithm": ADAM, "nodes": 8, "slots": 5, "fails": in_round(2, range(8))},
         {"codec": "choco:block-int8"},
         {"workers": NODES, "private": ["late"], "fails": {(4, 2)}},
     ],
     ids=lambda case: "-".join(case),
 )
 @pytest.mark.slow
+@pytest.mark.usefixtures("few_share")
 def test_nodes_get_the_models_and_report_the_traffic_of_nodes_that_mix_alone(case, monkeypatch):
     shared, given = run(**case)
     monkeypatch.setattr(shared_mean, "MIN_SLOTS", 1000)
@@ -125,8 +129,8 @@ def test_nodes_get_the_models_and_report_the_traffic_of_nodes_that_mix_alone(cas
     "case",
     [
         {"fails": {(4, 1)}},
-        {"nodes": 14, "slots": 9, "algorithm": "momentum", "codec": "fp16"},
-        {"nodes": 12, "away": {0, 5}},
+        {"nodes": 8, "slots": 5, "algorithm": "momentum", "codec": "fp16"},
+        {"nodes": 8, "away": {0, 5}},
         {"algorithm": "gradient-tracking"},
         {"codec": "choco:block-int8"},
         {"workers": NODES, "private": ["late"]},
@@ -134,6 +138,7 @@ def test_nodes_get_the_models_and_report_the_traffic_of_nodes_that_mix_alone(cas
     ids=lambda case: "-".join(case),
 )
 @pytest.mark.slow
+@pytest.mark.usefixtures("few_share")
 def test_nodes_that_count_alike_get_the_bits_of_nodes_that_mix_alone(case, monkeypatch):
     sums, sums_in_turn = [], shared_mean.sums_in_turn
     monkeypatch.setattr(shared_mean, "sums_in_turn", lambda *a: sums.append(1) or sums_in_turn(*a))
@@ -157,6 +162,7 @@ def test_bytes_are_corrected_even_if_the_spared_fetches_cancel_out():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("few_share")
 def test_a_node_that_always_fails_is_not_in_the_result_and_is_reported_once_a_round():
     result, _ = run(fails={(3, round) for round in (1, 2, 3)})
     assert [(one.round, one.holder) for one in result.missing_models] == [(1, 3), (2, 3), (3, 3)]

@@ -1,5 +1,6 @@
 """Tied arrays in averages in parts: they travel once, and give the models of FedAvg."""
 
+from functools import cache
 from types import SimpleNamespace
 
 import numpy as np
@@ -56,6 +57,11 @@ def gossip(**options):
     return Gossip("complete", weighting="examples", fraction_evaluate=0.0, **options)
 
 
+@pytest.fixture(scope="module")
+def untied_run(grid):
+    return cache(lambda codec: run(gossip(codec=codec), UNTIED, grid))
+
+
 def assert_like_fedavg(result, model, error, rms=None, **faults):
     found = from_record(result.arrays)
     expected = run(FedAvg(fraction_evaluate=0.0, min_available_nodes=NODES), model, **faults)
@@ -71,11 +77,11 @@ def assert_like_fedavg(result, model, error, rms=None, **faults):
     [("none", 1e-5, None), ("bf16", 0.2, None), ("update:int4", 0.3, 0.045)],
 )
 @pytest.mark.slow
-def test_a_tied_array_costs_no_bytes(grid, codec, error, rms):
+def test_a_tied_array_costs_no_bytes(grid, untied_run, codec, error, rms):
     tied = run(gossip(codec=codec), TIED, grid)
     found = assert_like_fedavg(tied, TIED, error, rms)
     np.testing.assert_array_equal(found["head.weight"], found["embedding.weight"])
-    untied = run(gossip(codec="none" if codec == "bf16" else codec), UNTIED, grid)
+    untied = untied_run("none" if codec == "bf16" else codec)
     assert tied.traffic.bytes_between_clients < 1.05 * untied.traffic.bytes_between_clients
 
 

@@ -308,7 +308,9 @@ def test_the_update_of_a_dropped_reply_is_not_reused():
             return super().aggregate_train(server_round, kept)
 
     sites = Sites()
-    result = sites.run(serverless(Dropping(), wait_for=0.75), 12, network=ONE_SLOW)
+    result = sites.run(
+        serverless(Dropping(fraction_evaluate=0), wait_for=0.75), 12, network=ONE_SLOW
+    )
     sites.check(result, 12)
     assert [uses(result, 3)[round] for round in (9, 10, 11, 12)] == [1, None, None, None]
 
@@ -547,7 +549,7 @@ def test_a_strategy_that_changes_the_mean_is_stopped_but_one_that_reads_it_is_no
             mean, metrics = super().aggregate_train(server_round, replies)
             return to_record({n: self.factor * a for n, a in from_record(mean).items()}), metrics
 
-    sites, strategy = Sites(), Scaling()
+    sites, strategy = Sites(), Scaling(fraction_evaluate=0)
     sites.check(sites.run(serverless(strategy, wait_for=0.75), 6, network=ONE_SLOW), 6)
     strategy.factor = 2.0
     with pytest.raises(PlanError, match="changes or replaces the averaged model in round 2"):

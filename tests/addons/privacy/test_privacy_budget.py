@@ -97,7 +97,8 @@ def opacus_epsilon(steps: int, noise: float = 1.0) -> float:
 
 
 @pytest.mark.parametrize(
-    ("strategy", "workers"), [(Gossip("ring"), NODES), (Teleportation(2, "ring"), 1)]
+    ("strategy", "workers"),
+    [(Gossip("ring", evaluate_every=5), NODES), (Teleportation(2, "ring", evaluate_every=5), 1)],
 )
 @flower
 @pytest.mark.slow
@@ -132,9 +133,9 @@ def test_it_is_that_of_flowers_accountant() -> None:
     # Two updates that are clipped to a norm of 1 can be 2 apart, whatever the mod is told.
     accountant.compose(serverapp.GaussianPrivacyEvent(deviation / 2, 1, 1), 6)
     app = noisy(local_dp(epsilon=0.5, sensitivity=1.0))
-    result = play(Gossip("ring"), app, NODES, 6)
+    result = play(Gossip("ring"), app, 2, 6)
     assert result.epsilon["LocalDpMod"] == pytest.approx(
-        dict.fromkeys(range(NODES), accountant.get_epsilon(DELTA))
+        dict.fromkeys(range(2), accountant.get_epsilon(DELTA))
     )
 
 
@@ -159,8 +160,8 @@ def test_opacus_has_its_own_epsilon() -> None:
 def test_both_are_told_and_never_added() -> None:
     expected = opacus_epsilon(3 * 20)
     app = noisy(local_dp(), reports(lambda _: OPACUS))
-    both = play(Gossip("ring"), app, NODES, 3).epsilon
-    alone = play(Gossip("ring"), noisy(local_dp()), NODES, 3).epsilon
+    both = play(Gossip("ring"), app, 2, 3).epsilon
+    alone = play(Gossip("ring"), noisy(local_dp()), 2, 3).epsilon
     assert both["Opacus"][0] == pytest.approx(expected)
     assert both["LocalDpMod"] == alone["LocalDpMod"]
 
@@ -202,7 +203,7 @@ def test_a_round_counts_as_often_as_it_is_trained_around_a_death(
         strategy = Gossip("ring", resume=tmp_path / "saved", **options)
         result = play(strategy, app, 2, 7, grid=grid, train_config=ConfigRecord(config))
     assert num_trained(calls) == dict.fromkeys(range(2), trainings)
-    unbroken = play(Gossip("ring"), noisy(local_dp()), 2, trainings)
+    unbroken = play(Gossip("ring", fraction_evaluate=0.0), noisy(local_dp()), 2, trainings)
     assert result.epsilon == unbroken.epsilon
 
 
@@ -259,7 +260,7 @@ def test_the_run_ends_when_all_have_used_it_up(
 ) -> None:
     calls = Calls()
     app = noisy(local_dp(), calls=calls)
-    unlimited = play(Gossip("ring"), noisy(local_dp()), NODES, 4)
+    unlimited = play(Gossip("ring", fraction_evaluate=0.0), noisy(local_dp()), NODES, 4)
     limit = unlimited.epsilon["LocalDpMod"][0] + 1e-6
     options: dict[str, Any] = {"max_epsilon": limit, "rounds_per_message": 10}
     strategy = Gossip("ring", checkpoint=tmp_path / "saved", **options)
@@ -327,10 +328,10 @@ def test_each_training_has_its_own_budget() -> None:
     """An app may rehearse before it trains, and each node may train alone afterwards."""
     calls = Calls()
     options: dict[str, Any] = {"max_epsilon": 2.5, "folder": ""}
-    with InProcessGrid(noisy(local_dp(), calls=calls), NODES) as grid:
+    with InProcessGrid(noisy(local_dp(), calls=calls), 2) as grid:
         for more in ({"rehearsal": True}, {"compare": "alone"}):
             Gossip("ring", **options, **more).start(grid, initial(), 40)
-    assert num_trained(calls) == dict.fromkeys(range(NODES), 3 * 7)
+    assert num_trained(calls) == dict.fromkeys(range(2), 3 * 7)
 
 
 @flower

@@ -101,11 +101,19 @@ def dying(at: int | None) -> Callable[[int, Any], None]:
     return on_round
 
 
-def train(strategy: Any, dies: int | None = None, seed: int = 0, **start: Any) -> Any:
+def train(
+    strategy: Any, dies: int | None = None, seed: int = 0, nodes: int = NODES, **start: Any
+) -> Any:
     random.seed(seed)
     np.random.seed(seed)
     arrays = initial("float64")
-    return play(strategy, quadratic_app(), NODES, ROUNDS, arrays, on_round=dying(dies), **start)
+    return play(strategy, quadratic_app(), nodes, ROUNDS, arrays, on_round=dying(dies), **start)
+
+
+def call_in_rounds(evaluate_fn: Any, dies: int | None, **options: Any) -> None:
+    """Run the smallest training that calls ``evaluate_fn`` after each round."""
+    strategy = serverless(FedAvg(fraction_evaluate=0.0), **options)
+    train(strategy, dies, nodes=2, evaluate_fn=evaluate_fn)
 
 
 @pytest.mark.slow
@@ -165,7 +173,7 @@ def test_a_closure_is_restored_or_named(tmp_path: Path, make: Any, caplog) -> No
     def run(dies: int | None = None, **options: Any) -> Any:
         globals()["TOTAL"] = 0.0
         evaluate_fn, history = closure()
-        result = train(make(**options), dies, evaluate_fn=evaluate_fn)
+        result = train(make(**options), dies, nodes=2, evaluate_fn=evaluate_fn)
         return history, dict(result.evaluate_metrics_serverapp[ROUNDS])
 
     expected = run()
@@ -209,7 +217,7 @@ def test_an_object_with_several_names_stays_one(tmp_path: Path, caplog) -> None:
             if round:
                 latest.append(round)
 
-        train(serverless(FedAvg(), **options), dies, evaluate_fn=evaluate_fn)
+        call_in_rounds(evaluate_fn, dies, **options)
         assert config == {"rate": rate}
         assert state["config"] is config
         return losses, total.tolist(), patience, lists
@@ -252,7 +260,7 @@ def test_items_are_found_again_in_another_order(
             for site in sites:
                 site[1].append(f"{site[0]}{round}")
 
-        train(serverless(FedAvg(), **options), dies, evaluate_fn=evaluate_fn)
+        call_in_rounds(evaluate_fn, dies, **options)
         return {name: (one[0], one[1], losses[name]) for name, one in by_name.items()}
 
     expected = run("abc")
@@ -282,7 +290,7 @@ def test_an_item_that_may_be_mistaken_is_named(
             sites[0].append(round)
             sites[1].append(-round)
 
-        train(serverless(FedAvg(), **options), dies, evaluate_fn=evaluate_fn)
+        call_in_rounds(evaluate_fn, dies, **options)
         return sites
 
     expected = run("ab")
@@ -304,7 +312,7 @@ def test_a_name_for_the_first_item_does_not_mix_up_two(tmp_path: Path, caplog) -
             first.losses.append(round)
             sites[1].losses.append(-round)
 
-        train(serverless(FedAvg(), **options), dies, evaluate_fn=evaluate_fn)
+        call_in_rounds(evaluate_fn, dies, **options)
         assert first is sites[0]
         return [(site.name, site.losses) for site in sites]
 
@@ -340,7 +348,7 @@ def test_a_state_dict_is_loaded_from_copies_into_an_edited_app(tmp_path: Path) -
             rounds.append(round)
             patience.seen.append(round)
 
-        train(serverless(FedAvg(), **options), dies, evaluate_fn=evaluate_fn)
+        call_in_rounds(evaluate_fn, dies, **options)
         return rounds, seen
 
     with pytest.raises(Death):
@@ -389,7 +397,7 @@ def test_a_schedule_and_a_model_of_pytorch(tmp_path: Path) -> None:
             optimizer.step()
             schedule.step()
 
-        train(serverless(FedAvg(), **options), dies, evaluate_fn=evaluate_fn)
+        call_in_rounds(evaluate_fn, dies, **options)
         return weight.tolist(), schedule.get_last_lr()
 
     expected = run()
@@ -433,14 +441,14 @@ def test_large_values_are_written_once_and_checked(tmp_path: Path) -> None:
             return super().aggregate_train(server_round, replies)
 
     with pytest.raises(Death):
-        train(serverless(Keeping(), checkpoint=tmp_path), DIES)
+        train(serverless(Keeping(fraction_evaluate=0.0), checkpoint=tmp_path), DIES)
     (file,) = (tmp_path / "state").glob("*.arrays")
     assert file.stat().st_mode & 0o777 == 0o600
-    resumed = Keeping()
+    resumed = Keeping(fraction_evaluate=0.0)
     train(serverless(resumed, resume=tmp_path))
     file.write_bytes(bytes(80_000))
     with pytest.raises(CheckpointError, match="its checksum differs"):
-        train(serverless(Keeping(), resume=tmp_path))
+        train(serverless(Keeping(fraction_evaluate=0.0), resume=tmp_path))
 
 
 @pytest.mark.parametrize(

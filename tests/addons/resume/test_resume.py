@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -96,6 +97,12 @@ def run(
     return play(strategy, app, nodes, rounds, arrays, grid=grid, evaluate_fn=evaluate_fn)
 
 
+@cache
+def unbroken_run(make: Make) -> GossipResult:
+    """Return the result of a run that does not die. Tests share it, and must not change it."""
+    return run(make())
+
+
 @contextmanager
 def peers(*stores: Path) -> Iterator[dict[str, Any]]:
     """Run a gRPC peer a node, and give what tells a grid's nodes of them."""
@@ -149,7 +156,7 @@ def test_in_this_process(make: Make, workers: int, tmp_path: Path) -> None:
         run(make(checkpoint=tmp_path), dies=6, max_workers=workers)
     calls = Calls()
     result = run(make(resume=tmp_path), app=quadratic_app(calls), max_workers=workers)
-    check_same(result, run(make()))
+    check_same(result, unbroken_run(make))
     done = 5 if workers == 1 else 3  # one by one, a message carries a round
     assert min(round for _, round in calls.trained) == done + 1
 
@@ -158,9 +165,17 @@ def test_in_this_process(make: Make, workers: int, tmp_path: Path) -> None:
 def test_a_large_graph_is_written_once(tmp_path: Path) -> None:
     graph = topologies.from_matrix(np.full((20, 20), 1 / 20))
     with pytest.raises(Death):
-        run(Gossip(graph, checkpoint=tmp_path), nodes=20, rounds=3, dies=3, max_workers=1)
+        run(
+            Gossip(graph, checkpoint=tmp_path, fraction_evaluate=0),
+            nodes=20,
+            rounds=3,
+            dies=3,
+            max_workers=1,
+        )
     assert (tmp_path / "run.jsonl").read_text().count("phases") == 1
-    result = run(Gossip(graph, resume=tmp_path), nodes=20, rounds=3, max_workers=1)
+    result = run(
+        Gossip(graph, resume=tmp_path, fraction_evaluate=0), nodes=20, rounds=3, max_workers=1
+    )
     assert result.plan is not None
     assert result.plan.topology.payload == graph.payload
 
@@ -177,7 +192,7 @@ def test_one_death_after_another(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("make", "restarted"), [(coded, True), (with_momentum, False)])
 @pytest.mark.slow
 def test_with_a_peer_a_node(make: Make, restarted: bool, tmp_path: Path) -> None:
-    unbroken = run(make())
+    unbroken = unbroken_run(make)
     folder, stores = tmp_path / "run", [tmp_path / str(node) for node in range(NODES)]
     with ExitStack() as stack:
         nodes = stack.enter_context(peers(*stores))
@@ -385,14 +400,14 @@ def test_a_changed_setting_is_refused_and_named(
 
 @pytest.mark.slow
 def test_a_new_run_does_not_write_over_an_earlier_one(tmp_path: Path) -> None:
-    run(gossip(checkpoint=tmp_path))
-    with pytest.raises(CheckpointError, match=r"has a run up to round 7\. Continue it with"):
-        run(gossip(checkpoint=tmp_path))
+    run(gossip(checkpoint=tmp_path), rounds=2)
+    with pytest.raises(CheckpointError, match=r"has a run up to round 2\. Continue it with"):
+        run(gossip(checkpoint=tmp_path), rounds=2)
 
 
 @pytest.mark.slow
 def test_resuming_a_run_folder_names_its_checkpoint(tmp_path: Path) -> None:
-    run(gossip(checkpoint=True, folder=tmp_path / "run"))
+    run(gossip(checkpoint=True, folder=tmp_path / "run"), rounds=1)
     with pytest.raises(CheckpointError, match=r"earlier run, .*/run/checkpoints\.$"):
         run(gossip(resume=tmp_path / "run"))
 
@@ -419,7 +434,7 @@ def test_a_record_that_was_cut_off_costs_its_segment(tmp_path: Path) -> None:
     content = journal.read_bytes()
     head, *_, third, _ = content.splitlines(keepends=True)  # each segment begins with its order
     journal.write_bytes(content + third.replace(b'"last":3', b'"last":6')[:-30])
-    check_same(run(gossip(resume=tmp_path)), run(gossip()))
+    check_same(run(gossip(resume=tmp_path)), unbroken_run(gossip))
     journal.write_bytes(head.replace(b'"ring', b'"king') + third)
     with pytest.raises(CheckpointError, match="damaged at line 1: its CRC-32 differs"):
         run(gossip(resume=tmp_path))

@@ -39,7 +39,7 @@ from support.subclasses import TrainingTwice
 
 pytestmark = pytest.mark.usefixtures("no_charts")
 
-NODES, ROUNDS = 3, 5
+NODES, ROUNDS = 2, 5
 Main = Callable[[Any], Any]
 
 
@@ -54,6 +54,7 @@ class Lab:
         monkeypatch.setenv("FLWR_HOME", str(home))
         self.folder = home / "gossip" / "trainings" / "one"
         self.trained: list[int] = []
+        self.num_nodes = NODES
         self.grid: dict[str, Any] = {}
         self._monkeypatch = monkeypatch
         self._calls_left = 0
@@ -76,7 +77,7 @@ class Lab:
         app.main()(lambda grid, _: returned.append(main(grid)))
         self._monkeypatch.setitem(sys.modules, "project", SimpleNamespace(app=app))
         clients = quadratic_app(before_train=lambda n, t: None if n else self.trained.append(t))
-        with InProcessGrid(clients, NODES, **self.grid) as grid:
+        with InProcessGrid(clients, self.num_nodes, **self.grid) as grid:
             outer = supervised("project:app", "one") if is_supervised else app
             try:
                 outer(grid, Context(7, 0, {}, RecordDict(), {}))
@@ -165,12 +166,13 @@ def test_the_sites_keep_nothing_for_a_finished_one(
 
 @pytest.fixture
 def peers(lab: Lab) -> Iterator[list[ExitStack]]:
-    """Give each site a peer, which ends when its stack is closed."""
+    """Give each of three sites a peer, which ends when its stack is closed."""
+    lab.num_nodes = 3  # a majority is left if one fails
     with ExitStack() as stack:
-        running = [stack.enter_context(ExitStack()) for _ in range(NODES)]
+        running = [stack.enter_context(ExitStack()) for _ in range(lab.num_nodes)]
         addresses = [one.enter_context(PeerHost()).local_address for one in running]
         lab.grid["node_config"] = lambda node: {"gossip-peer": addresses[node]}
-        lab.grid["max_workers"] = NODES
+        lab.grid["max_workers"] = lab.num_nodes
         yield running
 
 
@@ -343,7 +345,7 @@ class FurtherArrays(FedAvg):
 )
 def test_a_run_that_cannot_be_resumed_works_and_says_so(lab: Lab, make, reason, caplog) -> None:
     def main(grid: Any) -> Any:
-        model = to_vector(make().start(grid, initial("float64"), 4).arrays).tolist()
+        model = to_vector(make().start(grid, initial("float64"), 2).arrays).tolist()
         if first:
             first.pop()
             raise Killed

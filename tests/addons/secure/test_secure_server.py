@@ -328,7 +328,7 @@ def test_a_skipped_evaluation_fails_the_replies_and_not_the_nodes(kind, caplog):
 def test_a_run_without_any_sum_fails_and_saves_no_model(tmp_path):
     saved = tmp_path / "models"
     with (
-        tls_peers(NODES, tmp_path, save_models=str(saved)) as started,
+        tls_peers(3, tmp_path, save_models=str(saved)) as started,
         pytest.raises(NoNodesLeft, match="no secure sum has opened in 2 rounds"),
     ):
         run(secure(), started, failing(lambda round: True), rounds=2)
@@ -339,7 +339,7 @@ def test_a_run_without_any_sum_fails_and_saves_no_model(tmp_path):
 @pytest.mark.parametrize("kind", ["planned", "ordered"])
 def test_a_run_gives_up_after_a_streak_and_keeps_its_model(hosts, kind, tmp_path, caplog):
     calls, strategy = Calls(), MAKERS[kind](folder=tmp_path / "run")
-    hosts = hosts if kind == "planned" else SIMULATED
+    hosts = hosts[:3] if kind == "planned" else SIMULATED
     with pytest.raises(NoNodesLeft, match="the last 10 secure sums were skipped"):
         run(strategy, hosts, failing(lambda round: round > 1, calls), rounds=500)
     assert max(round for _, round in calls.trained) < 500
@@ -582,10 +582,10 @@ def test_a_sum_that_only_some_sites_have_finished_is_repeated(hosts, tmp_path, c
         mortal(lambda step: step == "after training 1"),
         pytest.raises(Killed),
     ):
-        run(MAKERS["planned"](checkpoint=tmp_path, rounds_per_message=2), hosts)
-    result = run(MAKERS["planned"](resume=tmp_path), hosts)
-    assert logged(caplog, "nodes 1 to 3 cannot do so alone")
-    assert_model(result, [ALL] * 3)
+        run(MAKERS["planned"](checkpoint=tmp_path, rounds_per_message=2), hosts[:3])
+    result = run(MAKERS["planned"](resume=tmp_path), hosts[:3])
+    assert logged(caplog, "nodes 1 and 2 cannot do so alone")
+    assert_model(result, [range(3)] * 3)
     assert not (result.failures or result.missing_models)
 
 

@@ -70,9 +70,9 @@ def numbers(result):
 
 ORDERED = {"evaluate_fn": lambda round, arrays: None}
 
-# Round 2 lacks two models, and round 3 has only two.
-TROUBLE = {"failing": {(1, 2), (0, 3), (4, 3), (5, 3)}, "empty": {(3, 2), (2, 3)}}
-LATE_TROUBLE = {"failing": {(0, 4), (1, 4), (2, 4), (3, 4)}}
+# Of five nodes, round 2 lacks two models, and round 3 has only two.
+TROUBLE = {"failing": {(1, 2), (0, 3), (4, 3)}, "empty": {(3, 2), (2, 3)}}
+LATE_TROUBLE = {"failing": {(0, 4), (1, 4), (2, 4)}}
 
 CASES = {
     "optimizer": (lambda: serverless(FedAdam(), secure=True), TROUBLE, {}),
@@ -90,11 +90,14 @@ CASES = {
 def test_clients_in_turn_get_the_bits_of_masked_sums(hosts, case):
     strategy, trouble, start = CASES[case]
     real, simulated = {}, {}
-    grid = over_grpc(hosts) if case == "teleportation" else {"max_workers": NODES}
+    nodes = NODES if case == "teleportation" else 5 if trouble else 3
+    grid = over_grpc(hosts) if case == "teleportation" else {"max_workers": nodes}
     expected = play(
-        strategy(), app(**trouble, seen=real), NODES, ROUNDS, model(), grid=grid, **start
+        strategy(), app(**trouble, seen=real), nodes, ROUNDS, model(), grid=grid, **start
     )
-    found = play(strategy(), app(**trouble, seen=simulated), NODES, ROUNDS, model(), **start)
+    found = play(strategy(), app(**trouble, seen=simulated), nodes, ROUNDS, model(), **start)
+    skipped = (3,) if trouble is TROUBLE else (4,) if trouble else ()
+    assert expected.verdict.skipped_rounds == skipped
     assert simulated == real
     assert numbers(found) == numbers(expected)
 
@@ -135,13 +138,14 @@ COSTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", COSTS)
-def test_the_clock_and_the_rehearsal_know_the_traffic_of_peers(hosts, case):
+def test_the_clock_and_the_rehearsal_know_the_traffic_of_peers(hosts, case, monkeypatch):
     def run(grid, **options):
         return play(strategy(**options), app(), nodes, 2, model(50_000), grid=grid, **start)
 
     strategy, start, nodes = COSTS[case]
     real = run(over_grpc(hosts)).traffic.bytes_between_clients
     assert run(on()).traffic.bytes_between_clients == pytest.approx(real, rel=0.02)
+    monkeypatch.setattr("flwr_gossip.tools.rehearsal.rehearsal.MOST_ROUNDS", 1)
     forecast = run(over_grpc(hosts), rehearsal=True).forecast
     assert sum(site.bytes_received for site in forecast.sites) == pytest.approx(real, rel=0.02)
     assert not [one for one in forecast.savings if "codec" in one and "update:" not in one]

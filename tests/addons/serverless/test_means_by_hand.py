@@ -127,7 +127,7 @@ def of_whole_models(models, sizes, start):
     return [first, np.mean([model[1] for model in models], axis=0, dtype=np.float64)]
 
 
-def message_api(rule):
+def message_api(rule, **options):
     class ByHand(FedAvg):
         def configure_train(self, server_round, arrays, config, grid):
             self.start_arrays = arrays.to_numpy_ndarrays()
@@ -139,10 +139,10 @@ def message_api(rule):
             sizes = [one["train-metrics"]["num-examples"] for one in contents]
             return ArrayRecord(rule(models, sizes, self.start_arrays)), None
 
-    return ByHand()
+    return ByHand(**options)
 
 
-def old_api(rule):
+def old_api(rule, **options):
     class ByHand(old_strategies.FedAvg):
         def configure_fit(self, server_round, parameters, client_manager):
             self.start_arrays = parameters_to_ndarrays(parameters)
@@ -154,7 +154,7 @@ def old_api(rule):
             sizes = [one.num_examples for one in results]
             return ndarrays_to_parameters(rule(models, sizes, self.start_arrays)), {}
 
-    return ByHand()
+    return ByHand(**options)
 
 
 RULES = [
@@ -181,8 +181,9 @@ RULES = [
 def test_a_weighted_mean_is_that_of_a_server(rule):
     project = Project(3, rounds=2)
     ours = project.start(serverless(message_api(rule)))
-    assert_close(ours.arrays, project.start(message_api(rule)).arrays)
-    assert_close(project.serve(serverless(old_api(rule)))[0], project.serve(old_api(rule))[0])
+    assert_close(ours.arrays, project.start(message_api(rule, fraction_evaluate=0)).arrays)
+    theirs, _ = project.serve(old_api(rule, fraction_evaluate=0))
+    assert_close(project.serve(serverless(old_api(rule)))[0], theirs)
 
 
 @pytest.mark.slow

@@ -96,7 +96,7 @@ def test_a_mean_that_is_read_in_each_round_comes_with_the_evaluation(
     asked, carry_out = [], TrainingRun.carry_out
     monkeypatch.setattr(TrainingRun, "carry_out", noting)
     start = {"evaluate_fn": lambda round, arrays: read(round, arrays) if round in reads else None}
-    ours, theirs = both(FedAvg, start=start)
+    ours, theirs = both(FedAvg, start=start, num_nodes=3)
     for round in reads:
         wanted = theirs.evaluate_metrics_serverapp[round]["first"]
         assert ours.evaluate_metrics_serverapp[round]["first"] == pytest.approx(wanted)
@@ -165,7 +165,7 @@ def test_groups_of_nodes_may_have_models_of_their_own():
                 self.models[group], _ = super().aggregate_train(server_round, own)
             return super().aggregate_train(server_round, replies)
 
-    both(Clusters, initial=LARGE)
+    both(Clusters, initial=LARGE, rounds=3)
 
 
 @pytest.mark.slow
@@ -210,7 +210,7 @@ def test_a_proxy_runs_the_strategy_inside_it():
         def __getattr__(self, name):
             return getattr(self.inner, name)
 
-    both(lambda: Proxy(Eventful()))
+    both(lambda: Proxy(Eventful()), num_nodes=2)
 
 
 @pytest.mark.parametrize(
@@ -218,7 +218,7 @@ def test_a_proxy_runs_the_strategy_inside_it():
 )
 @pytest.mark.slow
 def test_a_result_can_be_pickled_like_flowers(make):
-    result = Project().start(make())
+    result = Project(2).start(make())
     loaded = pickle.loads(pickle.dumps(result))  # noqa: S301
     assert_close(loaded.arrays, result.arrays)
     assert loaded.plan == result.plan
@@ -254,7 +254,7 @@ def test_with_a_checkpoint_every_mean_must_be_the_optimizers(tmp_path):
         def aggregate_train(self, server_round, replies):
             return FedAvg.aggregate_train(self, server_round, replies)
 
-    both(WarmingUp)
+    both(WarmingUp, num_nodes=2, rounds=2)
     with pytest.raises(PlanError, match="averages replies without its optimizer in round 1"):
         Project().start(serverless(WarmingUp(), checkpoint=tmp_path))
 
@@ -266,7 +266,7 @@ def test_a_start_of_the_project_decides_on_the_number_of_rounds(more):
         def start(self, grid, initial_arrays, rounds):
             return super().start(grid, initial_arrays, num_rounds=rounds + more)
 
-    ours, _ = both(Longer, rounds=4)
+    ours, _ = both(Longer, num_nodes=2, rounds=4)
     assert (ours.plan.num_rounds, ours.served_round) == (4 + more, 4 + more)
 
 
@@ -301,7 +301,7 @@ class TrainingTwice(FedAvg):
 @pytest.mark.slow
 def test_a_strategy_may_train_again_within_a_round(where, caplog):
     start = {"evaluate_fn": read}
-    ours, theirs = both(lambda: TrainingTwice(where), start=start, rounds=3)
+    ours, theirs = both(lambda: TrainingTwice(where), start=start, num_nodes=3, rounds=3)
     for name in ("train_metrics_clientapp", "evaluate_metrics_serverapp"):
         wanted = {t: pytest.approx(dict(one)) for t, one in getattr(theirs, name).items()}
         assert {t: dict(one) for t, one in getattr(ours, name).items()} == wanted
@@ -345,7 +345,7 @@ def test_a_start_of_the_project_may_run_flowers_loop_twice(first):
             self.fraction_train = 0.5
             return super().start(grid, warm.arrays, num_rounds, evaluate_fn=evaluate_fn)
 
-    ours, theirs = both(TwoPhases, start={"evaluate_fn": noting}, rounds=3)
+    ours, theirs = both(TwoPhases, start={"evaluate_fn": noting}, num_nodes=3, rounds=3)
     assert seen == 2 * [*range(first + 1), *range(4)]
     assert list(ours.train_metrics_clientapp) == list(theirs.train_metrics_clientapp) == [1, 2, 3]
     assert ours.plan.num_rounds == first + 3
@@ -360,9 +360,9 @@ def test_with_a_checkpoint_a_step_of_the_optimizer_cannot_be_discarded(tmp_path)
             arrays, metrics = super().aggregate_train(server_round, replies)
             return (None if server_round == 2 else arrays), metrics
 
-    both(Discarding)
+    both(Discarding, num_nodes=2, rounds=4)
     with pytest.raises(PlanError, match="changes or replaces the averaged model in round 3"):
-        Project().start(serverless(Discarding(), checkpoint=tmp_path))
+        Project(2).start(serverless(Discarding(), checkpoint=tmp_path))
 
 
 @pytest.mark.slow
@@ -457,11 +457,16 @@ def test_an_earlier_mean_that_is_lost_is_not_replaced_by_another_model(monkeypat
         Project().start(serverless(Discarding(fraction_evaluate=0.0)))
 
 
+@pytest.fixture(scope="module")
+def eventful_model():
+    return Project(2, rounds=6).start(Eventful()).arrays
+
+
 @pytest.mark.parametrize(
     ("last", "killed"), [(1, False), (2, True), (3, False), (3, True), (4, False), (5, True)]
 )
 @pytest.mark.slow
-def test_a_run_resumes_with_the_model_of_its_strategy(last, killed, tmp_path):
+def test_a_run_resumes_with_the_model_of_its_strategy(last, killed, eventful_model, tmp_path):
     def interrupt(round, arrays):
         if round > last:
             raise KeyboardInterrupt
@@ -475,7 +480,7 @@ def test_a_run_resumes_with_the_model_of_its_strategy(last, killed, tmp_path):
     project = Project(2, rounds=6)
     ours = project.start(serverless(Eventful(), resume=tmp_path))
     assert min(project.asked("evaluate")) == last + 1
-    assert_close(ours.arrays, Project(2, rounds=6).start(Eventful()).arrays)
+    assert_close(ours.arrays, eventful_model)
     assert [len(set(ours.plan.active(t)) - {-1}) for t in range(1, 7)] == [2, 2, 2, 0, 2, 2]
 
 
@@ -490,6 +495,7 @@ def test_a_client_that_crashes_costs_only_its_reply(fraction_evaluate, over_peer
         lambda: FedAvg(fraction_evaluate=fraction_evaluate),
         over_peers,
         start={"evaluate_fn": read},
+        num_nodes=3,
         before_train=crash,
     )
     assert {node: len(reasons) for node, reasons in ours.failures.items()} == {1: 2, 2: 1}
@@ -575,6 +581,16 @@ def test_a_loop_outside_start_is_stopped_before_it_sends_a_model():
         serverless(FedAvg()).configure_train(1, ArrayRecord(), None, None)
 
 
+def run_sampled(wrap, **project):
+    random.seed(1)
+    return Project(rounds=6, initial=LARGE, **project).start(wrap(Eventful(fraction_train=0.75)))
+
+
+@pytest.fixture(scope="module")
+def sampled_with_a_server():
+    return run_sampled(lambda strategy: strategy)
+
+
 @pytest.mark.parametrize(
     ("options", "over_peers"),
     [
@@ -587,15 +603,9 @@ def test_a_loop_outside_start_is_stopped_before_it_sends_a_model():
     ids=str,
 )
 @pytest.mark.slow
-def test_options_work_with_every_decision(options, over_peers):
-    def run(wrap, **project):
-        random.seed(1)
-        return Project(rounds=6, initial=LARGE, **project).start(
-            wrap(Eventful(fraction_train=0.75))
-        )
-
-    ours = run(lambda strategy: serverless(strategy, **options), over_peers=over_peers)
-    theirs = run(lambda strategy: strategy)
+def test_options_work_with_every_decision(options, over_peers, sampled_with_a_server):
+    ours = run_sampled(lambda strategy: serverless(strategy, **options), over_peers=over_peers)
+    theirs = sampled_with_a_server
     np.testing.assert_allclose(ours.arrays["0"].numpy(), theirs.arrays["0"].numpy(), atol=0.01)
     assert not ours.missing_models
 

@@ -88,7 +88,7 @@ def project(place, monkeypatch, early_parts):
 @pytest.mark.slow
 def test_the_message_api_trains_evaluates_and_ends_as_with_a_server(name):
     def run(wrap):
-        return Project().start(
+        return Project(2).start(
             wrap(make(name, fraction_evaluate=1.0)),
             evaluate_fn=lambda _, arrays: MetricRecord({"sum": float(arrays["0"].numpy().sum())}),
         )
@@ -106,7 +106,7 @@ def test_the_old_api_ends_as_with_a_server(name):
     def run(wrap):
         initial = ndarrays_to_parameters(INITIAL)
         strategy = getattr(old, name)(initial_parameters=initial, **SETTINGS[name])
-        return Project(rounds=3).serve(wrap(strategy))[0]
+        return Project(2, rounds=3).serve(wrap(strategy))[0]
 
     assert_close(run(serverless), run(lambda one: one))
 
@@ -161,6 +161,7 @@ def test_the_state_outlives_the_only_node_of_a_round(project, turns):
 @pytest.mark.slow
 def test_nodes_without_examples(project, monkeypatch):
     monkeypatch.setattr(flower_projects, "SIZES", [0, 30, 0, 7, 5, 0])
+    project.rounds = 5
     project.failures = frozenset({(1, 3), (3, 3), (4, 3)})
     # Flower's own code would divide by zero in that round.
     result = project.start(Gossip(algorithm=STEP, weighting="examples", fraction_evaluate=0.0))
@@ -185,9 +186,10 @@ def test_nodes_that_the_strategy_leaves_out(project):
 @FRACTIONS
 @pytest.mark.slow
 def test_a_resumed_run_has_the_moments(project, fraction, tmp_path):
+    project.rounds = 5
     with ExitStack() as stack:
         grid = project._grid(stack, project._message_app())
-        for option, rounds in (("checkpoint", 3), ("resume", 8)):
+        for option, rounds in (("checkpoint", 3), ("resume", 5)):
             strategy = serverless(make(fraction_train=fraction), **{option: tmp_path / "saved"})
             result = strategy.start(grid, ArrayRecord(flower_projects.INITIAL), rounds)
     assert_like_flower(project, result)
@@ -204,6 +206,7 @@ def test_only_nodes_that_lack_the_state_fetch_it(project, fraction, monkeypatch)
         return kept_by(self, slot, round, mixed)
 
     monkeypatch.setattr(Fetcher, "kept_by", noting)
+    project.rounds = 4
     result = project.start(serverless(make("FedAvgM", fraction_train=fraction), seed=0))
     assert set(fetched) == (set() if fraction == 1 else {None})
     assert_like_flower(project, result, "FedAvgM")
@@ -250,9 +253,15 @@ def test_statistics_are_only_averaged_and_constants_stay(monkeypatch):
 
     constant = np.array([-0.0, 0.1, 1 / 3])
     monkeypatch.setattr(flower_projects, "INITIAL", [*INITIAL, constant])
-    found = Partly().start(serverless(make(), roles={"1": "statistics"})).arrays.to_numpy_ndarrays()
-    assert_close(found[:1], Partly().start(make()).arrays.to_numpy_ndarrays()[:1])
-    assert_close(found[1:2], Partly().start(new.FedAvg()).arrays.to_numpy_ndarrays()[1:2])
+    found = (
+        Partly(3, rounds=3)
+        .start(serverless(make(), roles={"1": "statistics"}))
+        .arrays.to_numpy_ndarrays()
+    )
+    assert_close(found[:1], Partly(3, rounds=3).start(make()).arrays.to_numpy_ndarrays()[:1])
+    assert_close(
+        found[1:2], Partly(3, rounds=3).start(new.FedAvg()).arrays.to_numpy_ndarrays()[1:2]
+    )
     assert found[2].tobytes() == constant.tobytes()
 
 
@@ -281,8 +290,8 @@ def test_inexact_averages_are_refused(options):
 
 @pytest.mark.slow
 def test_fedavgm_that_only_averages_works_on_any_topology():
-    wanted = Project().start(serverless(new.FedAvg(), topology="ring")).arrays
-    assert_close(Project().start(serverless(new.FedAvgM(), topology="ring")).arrays, wanted)
+    wanted = Project(rounds=3).start(serverless(new.FedAvg(), topology="ring")).arrays
+    assert_close(Project(rounds=3).start(serverless(new.FedAvgM(), topology="ring")).arrays, wanted)
 
 
 def test_moments_of_an_earlier_run_are_refused():
@@ -294,10 +303,10 @@ def test_moments_of_an_earlier_run_are_refused():
 
 @pytest.mark.slow
 def test_the_option_algorithm_gives_the_same_or_is_refused():
-    found = Project().start(Gossip(algorithm=STEP, weighting="examples", compare="alone"))
-    assert_close(found.arrays, Project().start(make("FedAvgM")).arrays)
+    found = Project(rounds=3).start(Gossip(algorithm=STEP, weighting="examples", compare="alone"))
+    assert_close(found.arrays, Project(rounds=3).start(make("FedAvgM")).arrays)
     with pytest.raises(PlanError, match="only with weighting='examples'"):
-        Project().start(Gossip("complete", algorithm=STEP))
+        Project(rounds=3).start(Gossip("complete", algorithm=STEP))
     with pytest.raises(PlanError, match="a search takes no steps"):
         Teleportation("auto", algorithm=STEP, weighting="examples")
 

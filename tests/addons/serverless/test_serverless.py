@@ -78,8 +78,8 @@ class OwnLoop(FedAvg):
 @pytest.mark.slow
 def test_the_result_is_that_of_the_strategy(make, evaluate_fn, over_peers):
     failures = frozenset({(1, 2), (1, 3), (0, 5)})
-    theirs = Project(failures=failures).start(make(), evaluate_fn=evaluate_fn)
-    project = Project(failures=failures, over_peers=over_peers)
+    theirs = Project(3, failures=failures).start(make(), evaluate_fn=evaluate_fn)
+    project = Project(3, failures=failures, over_peers=over_peers)
     ours = project.start(serverless(make()), evaluate_fn=evaluate_fn)
     assert isinstance(ours, GossipResult)
     assert_same(ours, theirs)
@@ -101,8 +101,8 @@ def test_a_plain_strategy_needs_few_messages_and_no_model(fraction_evaluate, cap
 def test_a_subclass_gets_the_mean_in_the_rounds_in_which_it_keeps_it(caplog):
     caplog.set_level(logging.INFO, logger="flwr")
     plain, adapted = Saving({2, 5}), Saving({2, 5})
-    theirs = Project().start(plain)
-    assert_same(Project().start(serverless(adapted)), theirs)
+    theirs = Project(2).start(plain)
+    assert_same(Project(2).start(serverless(adapted)), theirs)
     for round in (2, 5):
         assert_close(deepcopy(adapted.saved[round]), plain.saved[round])
     assert adapted.sites == plain.sites
@@ -114,8 +114,8 @@ def test_a_subclass_gets_the_mean_in_the_rounds_in_which_it_keeps_it(caplog):
 @pytest.mark.parametrize("stop_after", [0, 2])
 def test_a_loop_of_the_project_keeps_working(stop_after):
     plain, adapted = OwnLoop(), OwnLoop()
-    theirs = Project().start(plain, stop_after=stop_after)
-    ours = Project().start(serverless(adapted), stop_after=stop_after)
+    theirs = Project(2).start(plain, stop_after=stop_after)
+    ours = Project(2).start(serverless(adapted), stop_after=stop_after)
     assert_same(ours, theirs)
     for found, wanted in zip(adapted.models, plain.models, strict=True):
         assert_close(found, wanted)
@@ -124,7 +124,7 @@ def test_a_loop_of_the_project_keeps_working(stop_after):
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [FedAvg, lambda **options: Saving((), **options)])
 def test_a_fraction_is_fedavg_over_the_sampled_nodes(make):
-    project = Project(num_nodes=6)
+    project = Project(num_nodes=6, rounds=3)
     result = project.start(serverless(make(fraction_train=0.5, fraction_evaluate=0.7)))
     assert result.plan.num_slots == 3
     arrays, losses = INITIAL, {}
@@ -220,7 +220,7 @@ def test_a_callback_may_turn_the_evaluation_on():
         def turn_on(round, arrays):
             strategy.fraction_evaluate = float(round >= 3)
 
-        return Project().start(wrap(strategy), evaluate_fn=turn_on)
+        return Project(2).start(wrap(strategy), evaluate_fn=turn_on)
 
     assert_same(run(serverless), run(lambda strategy: strategy))
 
@@ -249,7 +249,7 @@ def test_kept_messages_and_arguments_have_the_model_of_their_round():
             return messages
 
     plain, adapted = Keeping(), Keeping()
-    assert_same(Project().start(serverless(adapted)), Project().start(plain))
+    assert_same(Project(2).start(serverless(adapted)), Project(2).start(plain))
     for found, wanted in zip(adapted.seen, plain.seen, strict=True):
         assert_close(found, wanted)
     for found, wanted in zip(adapted.sent, plain.sent, strict=True):
@@ -263,8 +263,8 @@ def test_a_change_of_the_mean_in_place_counts(when):
         if round == when:
             arrays["0"] = Array(0.5 * arrays["0"].numpy())
 
-    ours = Project().start(serverless(FedAvg()), evaluate_fn=shrink)
-    assert_same(ours, Project().start(FedAvg(), evaluate_fn=shrink))
+    ours = Project(2).start(serverless(FedAvg()), evaluate_fn=shrink)
+    assert_same(ours, Project(2).start(FedAvg(), evaluate_fn=shrink))
 
 
 def look(self, replies, proceed):
@@ -322,8 +322,8 @@ def doing(deed, rounds=(3,)):
 @pytest.mark.slow
 def test_the_nodes_follow_another_aggregation(deed):
     rounds = (1, 3, 4)
-    ours = Project().start(serverless(doing(deed, rounds)))
-    assert_same(ours, Project().start(doing(deed, rounds)))
+    ours = Project(3).start(serverless(doing(deed, rounds)))
+    assert_same(ours, Project(3).start(doing(deed, rounds)))
     assert not ours.problems()
 
 
@@ -390,7 +390,7 @@ def test_a_subclass_may_let_flower_sort_out_the_errors():
             valid, _ = self._check_and_log_replies(replies, is_train=True)
             return super().aggregate_train(server_round, valid)
 
-    project = {"failures": frozenset({(1, 2)})}
+    project = {"num_nodes": 3, "rounds": 3, "failures": frozenset({(1, 2)})}
     ours = Project(**project).start(serverless(Checking()))
     assert_same(ours, Project(**project).start(Checking()))
 
@@ -413,10 +413,10 @@ def test_a_resumed_run_calls_the_code_only_for_its_own_rounds(fraction, tmp_path
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        Project().start(serverless(make(), seed=3, checkpoint=tmp_path), evaluate_fn=interrupt)
-    strategy, whole = make(), Project().start(serverless(make(), seed=3))
+        Project(3).start(serverless(make(), seed=3, checkpoint=tmp_path), evaluate_fn=interrupt)
+    strategy, whole = make(), Project(3).start(serverless(make(), seed=3))
     strategy.aggregate_train = calls = Mock(wraps=strategy.aggregate_train)
-    resumed = Project().start(serverless(strategy, seed=3, resume=tmp_path))
+    resumed = Project(3).start(serverless(strategy, seed=3, resume=tmp_path))
     assert [call.args[0] for call in calls.call_args_list] == [3, 4, 5]
     assert list(strategy.saved) == [1, 2, 3, 4, 5]  # the earlier ones are from the checkpoint
     assert_close(resumed.arrays, whole.arrays)
@@ -490,7 +490,7 @@ def test_the_report_calls_losses_that_differ_by_rounding_the_same(tmp_path):
 
 @pytest.mark.slow
 def test_a_rehearsal_gives_a_forecast():
-    assert Project().start(serverless(FedAvg(), rehearsal=True)).forecast
+    assert Project(2).start(serverless(FedAvg(), rehearsal=True)).forecast
 
 
 @pytest.mark.slow

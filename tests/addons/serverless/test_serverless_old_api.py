@@ -75,7 +75,7 @@ def assert_same(ours, theirs):
 @pytest.mark.slow
 def test_model_history_and_configs_are_those_of_the_strategy(make):
     failures = frozenset({(1, 2), (0, 5)})
-    theirs, ours = Project(failures=failures), Project(failures=failures)
+    theirs, ours = Project(3, failures=failures), Project(3, failures=failures)
     assert_same(ours.serve(serverless(make())), theirs.serve(make()))
     assert sorted(ours.calls, key=lambda call: call[:3]) == sorted(
         theirs.calls, key=lambda call: call[:3]
