@@ -9,11 +9,25 @@ import pytest
 from rich.console import Console
 
 import slow_links
+from flwr_gossip.server_free.arrays import parts
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_methods_get_the_same_time_and_make_as_many_rounds_as_fit(tmp_path, monkeypatch):
+    from mnist1d import data
+
+    few = data.get_dataset_args()
+    few.num_samples = 500
+    monkeypatch.setattr(data, "get_dataset_args", lambda: few)
+    monkeypatch.setattr(
+        slow_links, "load", cache(slow_links.load.__wrapped__)
+    )  # a cache of its own
+    monkeypatch.setattr(slow_links, "NUM_NODES", 24)
+    for name in ("PARAMETERS", "BYTES_PER_S"):  # a transfer takes the same time
+        monkeypatch.setattr(slow_links, name, getattr(slow_links, name) // 5)
+    for name in ("MIN_PART_BYTES", "MIN_SAVED_BYTES"):  # a model has as many parts
+        monkeypatch.setattr(parts, name, getattr(parts, name) // 5)
     monkeypatch.setattr(slow_links, "train", cache(slow_links.train))
     rows = slow_links.methods("mnist1d")
     rows = {

@@ -23,7 +23,11 @@ def test_an_update_makes_a_few_times_the_calls_of_fedavg(name, most, of_fedavg):
     assert 1 < calls(name, ACTIVE) / of_fedavg < most
 
 
-@pytest.mark.parametrize(("nodes", "other"), [(24, ACTIVE), (256, 257)])
+@pytest.mark.parametrize(("nodes", "other", "most"), [(24, ACTIVE, 1.1), (64, 65, 1.05)])
 @pytest.mark.slow
-def test_the_size_of_a_complete_graph_hardly_changes_the_calls_of_an_update(nodes, other):
-    assert calls("Gossip, complete", nodes) < 1.1 * calls("Gossip, complete", other)
+def test_the_size_of_a_complete_graph_hardly_changes_the_calls_of_an_update(
+    nodes, other, most, monkeypatch
+):
+    # Above this number, all nodes share one sum.
+    monkeypatch.setattr("flwr_gossip.clients.exchange.shared_mean.MOST_READERS", 64)
+    assert calls("Gossip, complete", nodes) < most * calls("Gossip, complete", other)

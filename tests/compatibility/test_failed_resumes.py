@@ -1,7 +1,9 @@
 """A resume that is refused, fails, is killed or fills the disk loses nothing."""
 
 import errno
+import os
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -17,6 +19,7 @@ from support.stored_data import SAVED, Death, about_result, recorded, train, unp
 
 pytestmark = pytest.mark.usefixtures("patient_probes")
 
+TESTS = Path(__file__).parents[1]
 VERSIONS = list(recorded())
 
 
@@ -59,18 +62,17 @@ def test_resumes_that_fail_again_and_again_keep_the_models(version, tmp_path):
     check_resumes(tmp_path, expected)
 
 
-@pytest.mark.parametrize("segments", [0, 1])
 @pytest.mark.slow
-def test_an_outdated_copy_does_not_destroy_the_newest_checkpoint(segments, tmp_path):
-    name = "deployed-ring"
-    newest, copy = tmp_path / "newest", tmp_path / "copy"
+def test_an_outdated_copy_does_not_destroy_the_newest_checkpoint(tmp_path):
+    name, newest = "deployed-ring", tmp_path / "newest"
     train(name, tmp_path, 6, checkpoint=newest)
-    shutil.copytree(newest, copy)
-    lines = (copy / "run.jsonl").read_bytes().splitlines(keepends=True)
-    (copy / "run.jsonl").write_bytes(b"".join(lines[: 1 + segments]))
-    (copy / "mean-6.model").rename(copy / "mean-2.model")
-    with pytest.raises(CheckpointError, match="Resume from the newest copy"):
-        train(name, tmp_path, resume=copy)
+    lines = (newest / "run.jsonl").read_bytes().splitlines(keepends=True)
+    for segments in (0, 1):
+        copy = shutil.copytree(newest, tmp_path / f"copy-{segments}")
+        (copy / "run.jsonl").write_bytes(b"".join(lines[: 1 + segments]))
+        (copy / "mean-6.model").rename(copy / "mean-2.model")
+        with pytest.raises(CheckpointError, match="Resume from the newest copy"):
+            train(name, tmp_path, resume=copy)
     assert not train(name, tmp_path, resume=newest).missing_models
 
 
@@ -123,13 +125,33 @@ def test_the_checkpoint_stays_at_its_round_while_a_part_cannot_be_written(
     check_resumes(tmp_path, expected)
 
 
-INTERRUPTED = """
-import gc, itertools, logging, os, resource, signal, sys, tempfile
+STOPPING = """
+import os, signal, sys, threading
+from pathlib import Path
+from support.stored_data import SAVED, train
+
+folder, one_at_a_time = Path(sys.argv[1]), threading.RLock()
+
+def before(event, arguments):
+    opens = event == "open" and not isinstance(arguments[0], int)
+    changes = event in ("os.rename", "os.remove", "os.truncate", "fsync")
+    if changes or opens and arguments[2] & (os.O_WRONLY | os.O_RDWR):
+        with one_at_a_time:
+            signal.raise_signal(signal.SIGSTOP)
+
+sys.addaudithook(before)
+os.fsync = lambda file: sys.audit("fsync")
+train("default", folder, SAVED + 2, resume=folder / "default/checkpoint")
+os._exit(0)
+"""
+
+FILLING_THE_DISK = """
+import gc, itertools, logging, os, resource, sys, tempfile
 from pathlib import Path
 from flwr_gossip.server_free.errors import CheckpointError
 from support.stored_data import SAVED, train, unpack
 
-version, fault, parent = sys.argv[1:]
+version, parent = sys.argv[1:]
 logging.disable(logging.CRITICAL)
 with tempfile.TemporaryDirectory() as first:  # imports all modules, for all children
     unpack(version, Path(first), "default")
@@ -141,14 +163,14 @@ def child(folder, last):
 
     def before(event, arguments):
         opens = event == "open" and not isinstance(arguments[0], int)
-        changes = event in ("os.rename", "os.remove", "os.truncate", "fsync")
-        if (changes or opens and arguments[2] & (os.O_WRONLY | os.O_RDWR)) and next(writes) == last:
-            if fault == "killed":
-                os.kill(os.getpid(), signal.SIGKILL)
-            resource.setrlimit(resource.RLIMIT_FSIZE, (3, 3))  # writes break off after three bytes
+        if opens and arguments[2] & (os.O_WRONLY | os.O_RDWR) and next(writes) >= last:
+            file = Path(arguments[0])
+            end = file.stat().st_size if file.name == "run.jsonl" else 0
+            # Writes break off after three bytes, also those that append to the journal.
+            resource.setrlimit(resource.RLIMIT_FSIZE, (end + 3, resource.RLIM_INFINITY))
 
     sys.addaudithook(before)
-    os.fsync = lambda file: sys.audit("fsync")
+    os.fsync = lambda file: None
     try:
         train("default", folder, SAVED + 2, resume=folder / "default/checkpoint")
     except CheckpointError as error:
@@ -159,24 +181,50 @@ for last in range(1000):
     folder = Path(parent, str(last))
     unpack(version, folder, "default")
     code = os.waitstatus_to_exitcode(os.waitpid(os.fork() or child(folder, last), 0)[1])
-    if code != (-signal.SIGKILL if fault == "killed" else 7):
+    if code != 7:
         sys.exit(code)
 sys.exit("the writes do not end")
 """
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("fault", ["killed", "disk is full"])
-def test_an_upgrade_that_is_interrupted_at_each_of_its_writes(fault, tmp_path):
-    """The oldest version needs all steps. A simulation's checkpoint includes a peer's store."""
-    command = [sys.executable, "-c", INTERRUPTED, VERSIONS[0], fault, tmp_path]
-    done = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    folders = list(tmp_path.iterdir())
-    print(f"{fault}: at each of {len(folders) - 1} writes")
-    assert len(folders) > 40
-    expected = unpack(VERSIONS[0], tmp_path, "expected.json")
-    for folder in folders:
+def check_all_resume(parent):
+    """Resume each folder in ``parent``."""
+    expected = unpack(VERSIONS[0], parent, "expected.json")
+    for folder in parent.iterdir():
         check_resumes(folder, expected)
         assert not list(folder.rglob("*.part"))
+
+
+@pytest.mark.slow
+def test_an_upgrade_that_is_killed_at_each_of_its_writes(tmp_path):
+    """The files of a stopped process are those that it would leave if it were killed.
+
+    The oldest version needs all steps. A simulation's checkpoint includes a peer's store.
+    """
+    folder, left, states = tmp_path / "run", tmp_path / "left", []
+    unpack(VERSIONS[0], folder, "default")
+    with subprocess.Popen([sys.executable, "-c", STOPPING, folder], cwd=TESTS) as upgrade:
+        try:
+            while True:
+                _, status = os.waitpid(upgrade.pid, os.WUNTRACED)
+                state = content(folder, "*.*")
+                if state not in states:
+                    shutil.copytree(folder, left / str(len(states)))
+                states.append(state)
+                if not os.WIFSTOPPED(status):
+                    break
+                upgrade.send_signal(signal.SIGCONT)
+        finally:
+            upgrade.kill()
+    assert status == 0
+    assert len(states) > 40
+    check_all_resume(left)
+
+
+@pytest.mark.slow
+def test_an_upgrade_that_fills_the_disk_with_each_of_its_files(tmp_path):
+    command = [sys.executable, "-c", FILLING_THE_DISK, VERSIONS[0], tmp_path]
+    done = subprocess.run(command, cwd=TESTS, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert len(list(tmp_path.iterdir())) > 20
+    check_all_resume(tmp_path)

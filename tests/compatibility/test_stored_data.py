@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from contextlib import closing, contextmanager
+from importlib import import_module
 
 import numpy as np
 import pytest
@@ -261,7 +262,9 @@ def test_rounds_whose_privacy_nobody_counted_are_named(tmp_path, caplog):
 
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.slow
-def test_run_folders_open_and_stay_unchanged(version, tmp_path):
+def test_run_folders_open_and_stay_unchanged(version, tmp_path, monkeypatch):
+    if version != FIRST:  # the charts are built from the runs, but rendering them takes long
+        monkeypatch.setattr(import_module("flwr_gossip.tools.report.page"), "as_svg", lambda *_: "")
     right = unpack(version, tmp_path, "runs")["runs"]
     runs = tmp_path / "runs"
     before = {path: path.read_bytes() for path in runs.glob("*/*")}

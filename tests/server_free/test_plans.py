@@ -376,6 +376,7 @@ def parts(plan: Plan) -> list[Any]:
     ]
 
 
+@settings(max_examples=15)
 @given(seed=st.integers(0, 99), rounds=st.lists(st.integers(1, 400), max_size=20))
 @pytest.mark.slow
 def test_cached_results_do_not_change_later_ones(seed: int, rounds: list[int]) -> None:

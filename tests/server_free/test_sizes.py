@@ -11,24 +11,25 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_gossip.server_free.flower_internals import content_bytes
+from support.texts import texts
 
 whole = st.integers(-(2**63), 2**63 - 1)
 numbers = whole | st.floats()
-scalars = numbers | st.integers(2**63, 2**64 - 1) | st.booleans() | st.text() | st.binary()
+scalars = numbers | st.integers(2**63, 2**64 - 1) | st.booleans() | texts() | st.binary()
 lists: st.SearchStrategy[Any] = st.one_of(
     *(st.lists(kind, max_size=20) for kind in (whole, st.floats(), st.booleans())),
-    *(st.lists(kind, max_size=5) for kind in (st.text(), st.binary())),
+    *(st.lists(kind, max_size=5) for kind in (texts(), st.binary())),
 )
 
 
 @pytest.mark.slow
-@given(st.dictionaries(st.text(), scalars | lists, max_size=6))
+@given(st.dictionaries(texts(), scalars | lists, max_size=6))
 def test_the_bytes_of_a_config_record(values: dict[str, Any]) -> None:
     record = ConfigRecord(values)
     assert content_bytes(RecordDict({"config": record})) == len(record.deflate())
 
 
-@given(st.dictionaries(st.text(), numbers | st.lists(whole) | st.lists(st.floats()), max_size=6))
+@given(st.dictionaries(texts(), numbers | st.lists(whole) | st.lists(st.floats()), max_size=6))
 def test_the_bytes_of_a_metric_record(values: dict[str, Any]) -> None:
     record = MetricRecord(values)
     assert content_bytes(RecordDict({"metrics": record})) == len(record.deflate())

@@ -23,12 +23,13 @@ from flwr_gossip.server_free.arrays.serialization import (
     encode,
 )
 from flwr_gossip.server_free.errors import ModelError, WireError
+from support.texts import texts
 
 arrays = hnp.arrays(
     dtype=st.sampled_from(sorted(DTYPES)).map(np.dtype),
     shape=hnp.array_shapes(min_dims=0, max_dims=4, min_side=0, max_side=5),
 )
-models = st.dictionaries(st.text(st.characters(exclude_categories=["Cs"])), arrays, max_size=6)
+models = st.dictionaries(texts(), arrays, max_size=6)
 
 
 def same(left: Model, right: Model) -> bool:
@@ -171,7 +172,7 @@ def test_damaged_chunks_are_detected() -> None:
 
 specs = st.builds(
     TensorSpec,
-    name=st.text(max_size=3),
+    name=texts(max_size=3),
     shape=st.lists(st.integers(-3, 2**64), max_size=3).map(tuple) | st.just((2**62, 0)),
     dtype=st.sampled_from([*DTYPES, "object", "complex64", "", "<f4"]),
 )

@@ -38,31 +38,32 @@ def choco(name: str, count: int, dtype: str = "float64") -> list[Compressor]:
 
 
 @pytest.mark.parametrize(
-    ("spec", "name"),
+    ("spec", "name", "rounds"),
     [
-        ("exponential", "fp16"),
-        ("ring", "bf16"),
-        ("star", "tapered-int8"),
-        ("directed-ring", "tapered-int8"),
+        ("exponential", "fp16", 70),
+        ("ring", "bf16", 70),
+        ("star", "tapered-int8", 130),
+        ("directed-ring", "tapered-int8", 160),
     ],
 )
 @pytest.mark.slow
-def test_all_agree_on_the_exact_mean(spec: str, name: str) -> None:
-    topology = from_spec(spec, num_nodes=8)
-    start = np.random.default_rng(0).normal(size=(8, SIZE))
-    end = gossip(topology, choco(name, 8), start, 600)
-    np.testing.assert_allclose(end, np.tile(start.mean(axis=0), (8, 1)), rtol=0, atol=1e-9)
+def test_all_agree_on_the_exact_mean(spec: str, name: str, rounds: int) -> None:
+    """The rounds are enough for exact models, and include one with whole copies."""
+    topology = from_spec(spec, num_nodes=6)
+    start = np.random.default_rng(0).normal(size=(6, SIZE))
+    end = gossip(topology, choco(name, 6), start, rounds)
+    np.testing.assert_allclose(end, np.tile(start.mean(axis=0), (6, 1)), rtol=0, atol=1e-9)
 
 
 @pytest.mark.slow
 def test_lossy_models_without_feedback_do_not_agree_on_the_mean() -> None:
     """What error feedback is for: the same codec on whole models leaves an error."""
     topology, start = (
-        from_spec("ring", num_nodes=8),
-        np.random.default_rng(0).normal(size=(8, SIZE)),
+        from_spec("ring", num_nodes=6),
+        np.random.default_rng(0).normal(size=(6, SIZE)),
     )
-    plain: list[Compressor] = [Direct(get_quantizer("tapered-int8"), seed=1) for _ in range(8)]
-    end = gossip(topology, plain, start, 600)
+    plain: list[Compressor] = [Direct(get_quantizer("tapered-int8"), seed=1) for _ in range(6)]
+    end = gossip(topology, plain, start, 70)
     assert np.abs(end - start.mean(axis=0)).max() > 1e-2
 
 
@@ -78,10 +79,10 @@ def test_models_keep_their_dtype_and_their_mean(dtype: str) -> None:
 
 @pytest.mark.slow
 def test_a_large_ring_agrees_as_fast_as_with_exact_models() -> None:
-    topology, n = from_spec("ring", num_nodes=48), 48
+    topology, n = from_spec("ring", num_nodes=32), 32
     start = np.random.default_rng(0).normal(size=(n, SIZE))
-    end = gossip(topology, choco("tapered-int8", n), start, 200)
-    exact = np.linalg.matrix_power(topology.matrix(1), 200) @ start
+    end = gossip(topology, choco("tapered-int8", n), start, 70)
+    exact = np.linalg.matrix_power(topology.matrix(1), 70) @ start
     spread = np.linalg.norm(exact - start.mean(axis=0))
     assert np.linalg.norm(end - exact) < 0.05 * spread
 

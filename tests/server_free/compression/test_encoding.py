@@ -17,6 +17,7 @@ from flwr_gossip.server_free.compression import Direct, NoBase, compress, decomp
 from flwr_gossip.server_free.compression.encoding import COMPRESSION, as_decoded, coding_words
 from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.support.rng import random_words
+from support.texts import texts
 
 NAMES = ["fp16", "bf16", "block-int8", "tapered-int8"]
 arrays = st.sampled_from(
@@ -28,7 +29,7 @@ arrays = st.sampled_from(
         elements=st.floats(-1000, 1000, width=16) if dtype.startswith("float") else None,
     )
 )
-models = st.dictionaries(st.text(st.characters(exclude_categories=["Cs"])), arrays, max_size=5)
+models = st.dictionaries(texts(), arrays, max_size=5)
 
 
 def on_the_wire(message: Model) -> Model:
@@ -174,8 +175,8 @@ entries = st.none() | st.tuples(
 @settings(max_examples=500)
 @given(
     text=st.lists(entries, max_size=2)
-    | st.text(max_size=20)
-    | st.recursive(st.none() | st.integers() | st.text(max_size=4), st.lists, max_leaves=6),
+    | texts(max_size=20)
+    | st.recursive(st.none() | st.integers() | texts(max_size=4), st.lists, max_leaves=6),
     raw=st.binary(max_size=24),
     dtype=st.sampled_from(["uint8", "<u2", "<f2"]),
 )

@@ -17,10 +17,11 @@ from flwr_gossip.server_free.peers.auth import (
     token_is_good,
 )
 from flwr_gossip.server_free.peers.types import ModelId
+from support.texts import texts
 
 ids = st.builds(ModelId, st.integers(0, 2**40), st.integers(0, 2**20), st.integers(-1, 2**40))
 requests = st.tuples(
-    st.binary(min_size=32, max_size=32), st.text(max_size=9), ids, st.integers(0, 2**40),
+    st.binary(min_size=32, max_size=32), texts(max_size=9), ids, st.integers(0, 2**40),
     st.binary(max_size=20), st.binary(max_size=20),
 )  # fmt: skip
 
@@ -33,9 +34,9 @@ def test_a_token_is_good_for_its_own_request_only(first: tuple, second: tuple) -
 
 def test_training_nonce_and_challenge_cannot_be_shifted_into_each_other() -> None:
     id, key = ModelId(1, 0, 0), b"k" * 32
-    texts = [("ab", b"c", b"d"), ("a", b"bc", b"d"), ("ab", b"", b"cd"), ("ab", b"cd", b"")]
-    made = {make_token(key, name, id, 0, nonce, challenge) for name, nonce, challenge in texts}
-    assert len(made) == len(texts)
+    cuts = [("ab", b"c", b"d"), ("a", b"bc", b"d"), ("ab", b"", b"cd"), ("ab", b"cd", b"")]
+    made = {make_token(key, name, id, 0, nonce, challenge) for name, nonce, challenge in cuts}
+    assert len(made) == len(cuts)
 
 
 def test_the_token_is_the_documented_hmac() -> None:

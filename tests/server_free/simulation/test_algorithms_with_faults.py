@@ -72,9 +72,9 @@ def check_clients(result: GossipResult, calls: Calls, train: Train = update) -> 
     """Compare all models from which clients have trained with the formula."""
     missing = {(one.reader_slot, one.round, one.slot) for one in result.missing_models}
     assert result.plan
+    after = [with_algorithm(result.plan, X0, train, rounds, missing) for rounds in range(ROUNDS)]
     for (node, round), z in calls.given.items():
-        expected = with_algorithm(result.plan, X0, train, round - 1, missing)
-        np.testing.assert_allclose(z, expected[result.plan.slot(node, round)], **CLOSE)
+        np.testing.assert_allclose(z, after[round - 1][result.plan.slot(node, round)], **CLOSE)
 
 
 @pytest.mark.parametrize("make", ALL.values(), ids=ALL)

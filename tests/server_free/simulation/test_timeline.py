@@ -136,7 +136,9 @@ def test_rounds_in_15_minutes_if_nodes_average_in_parts(plan: Plan, expected: in
     # since they crowd both their lines.
     size = 4 * 85_354
     timeline = Timeline(SLOW_LINKS, plan, size, whole_bytes=size)
-    assert timeline.rounds_within(900.0) == expected
+    steps = [timeline.play(round) for round in range(1, 14)]
+    round_s = steps[-1].mixed_s / 12  # a step has the exchange after the round before
+    assert 900.0 // round_s == expected
 
 
 def test_each_node_averages_one_part_for_its_group() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cache
 from math import ceil, log
 from typing import Any
 
@@ -16,7 +17,9 @@ from flwr_gossip.server_free.simulation import Network, Timeline
 from flwr_gossip.server_free.theory.advice import TIE, WIDE_TIE, Recommendation, recommend
 from flwr_gossip.server_free.theory.candidates import Candidate
 from flwr_gossip.server_free.theory.neighbors import effective_neighbors
+from flwr_gossip.server_free.theory.quadratics import best_learning_rate
 from flwr_gossip.server_free.theory.tuning import Tuned, rounds_to_reach
+from flwr_gossip.server_free.theory.variances import noise_variance
 from flwr_gossip.strategies import Gossip, Teleportation
 
 SMALL = ("ring", "one-peer-exponential", "star", "complete", "alone")
@@ -35,6 +38,9 @@ def _tuned_once() -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("flwr_gossip.server_free.theory.candidates.rounds_to_reach", cached)
+        for function in (noise_variance, best_learning_rate):
+            name = f"flwr_gossip.server_free.theory.candidates.{function.__name__}"
+            patch.setattr(name, cache(function))
         yield
 
 
@@ -352,10 +358,10 @@ def test_many_nodes_leave_out_what_takes_long_unless_it_is_named() -> None:
 
 @pytest.mark.slow
 def test_a_topology_too_large_for_the_theory_is_left_out_with_its_reason() -> None:
-    found = recommend(4100, num_active=[], candidates=["two-cliques", "one-peer-exponential"])
-    assert [c.spec for c in found.candidates] == ["one-peer-exponential"]
+    found = recommend(4100, num_active=[], candidates=["binary-tree", "exponential"])
+    assert [c.spec for c in found.candidates] == ["exponential"]
     (refused,) = found.excluded
-    assert refused.spec == "two-cliques"
+    assert refused.spec == "binary-tree"
     assert "4100 nodes" in refused.reason
 
 

@@ -23,7 +23,6 @@ from flwr_gossip.server_free.theory.moments import (
 )
 from flwr_gossip.server_free.theory.responses import mode_response
 from flwr_gossip.server_free.topologies import Topology, from_spec
-from support.reference import dense
 
 Vector = NDArray[np.float64]
 
@@ -50,13 +49,11 @@ def drawn(topology: Topology, schedule: Schedule, seed: int, size: int) -> Vecto
     b = rng.standard_normal((n, size))
     b -= b.mean(axis=0)
     b *= np.sqrt(ZETA2 * n / max(np.square(b).sum(), 1e-30))
-
-    def train(x: Vector, node: int, _round: int) -> Vector:
-        noise = rng.standard_normal(size) * np.sqrt(SIGMA2 / size)
-        return np.asarray(x - RATE * (x - b[node] + noise))
-
-    x0 = np.full(size, np.sqrt(START / size))
-    z = dense(Plan(topology, schedule, ROUNDS), x0, train, ROUNDS)
+    plan = Plan(topology, schedule, ROUNDS)
+    z = np.full((plan.num_slots, size), np.sqrt(START / size))
+    for round in range(1, ROUNDS + 1):
+        noise = rng.standard_normal(z.shape) * np.sqrt(SIGMA2 / size)
+        z = topology.matrix(round) @ (z - RATE * (z - b[list(plan.active(round))] + noise))
     return np.asarray(np.square(z).mean(axis=0) * size)
 
 
