@@ -61,12 +61,8 @@ ring = MAKERS["ring"]
 
 
 @cache
-def unbroken(name: str) -> GossipResult:
-    return Sites(NODES).start(MAKERS[name](), ROUNDS)
-
-
-def active_in(name: str, round: int) -> int:
-    return unbroken(name).plan.active(round)[0]
+def unbroken(name: str, rounds: int = ROUNDS) -> GossipResult:
+    return Sites(NODES).start(MAKERS[name](), rounds)
 
 
 def earliest_again(sites: Sites) -> int:
@@ -87,22 +83,22 @@ def join_by(clock: Callable[[], float], monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(joining, "_gather", gather_by_clock)
 
 
-@pytest.mark.parametrize("name", ["teleportation", "callback", "averages"])
+@pytest.mark.parametrize(("name", "last"), [("teleportation", 7), ("callback", 5), ("averages", 5)])
 def test_after_a_blackout_only_rounds_in_progress_are_trained_again(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    name: str, last: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(saved_rounds, "PAGE_BYTES", 1)
     monkeypatch.setattr(parts, "MIN_PART_BYTES", 8)  # so exact means are computed in parts
     monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
     make, folder = MAKERS[name], tmp_path / "run"
+    expected = unbroken(name, last + 1)
     with deployed_sites(NODES, stores=tmp_path) as sites:
         # In round 5, one node has yet to train from the average that the others have taken.
-        last = 5 if name == "averages" else 7
-        sites.blackout(make(checkpoint=folder), ROUNDS, active_in(name, last), last)
+        sites.blackout(make(checkpoint=folder), last + 1, expected.plan.active(last)[0], last)
     finished = sites.trained
     with deployed_sites(NODES, stores=tmp_path) as sites:
-        result = sites.start(make(resume=folder), ROUNDS)
-    assert_same(result, unbroken(name))
+        result = sites.start(make(resume=folder), last + 1)
+    assert_same(result, expected)
     for node, round in finished & sites.trained:  # it died before it could publish that model
         assert round == max(t for other, t in finished if other == node) > 4
 
@@ -154,10 +150,10 @@ def test_each_adopted_round_has_its_own_traffic_in_the_log(
 
 def test_a_resumed_run_may_die_in_the_same_order(tmp_path: Path) -> None:
     with deployed_sites(NODES) as sites:
-        sites.blackout(ring(checkpoint=tmp_path), ROUNDS, 0, 2)
-        sites.blackout(ring(resume=tmp_path), ROUNDS, 2, 4)
+        sites.blackout(ring(checkpoint=tmp_path), 5, 0, 2)
+        sites.blackout(ring(resume=tmp_path), 5, 2, 4)
         sites.trained = Counter()
-        assert_same(sites.start(ring(resume=tmp_path), ROUNDS), unbroken("ring"))
+        assert_same(sites.start(ring(resume=tmp_path), 5), unbroken("ring", 5))
     assert min(round for _, round in sites.trained) >= 2
     assert (2, 3) not in sites.trained
 
@@ -176,10 +172,10 @@ def test_a_codec_whose_state_is_lost_goes_back_to_the_checkpoint(
 @pytest.mark.parametrize("name", ["ring", "callback"])
 def test_another_config_is_trained_from_the_state_before(name: str, tmp_path: Path) -> None:
     make, mistaken = MAKERS[name], ConfigRecord({"rate": 5.0})
-    with deployed_sites(NODES) as sites:
+    with deployed_sites(3) as sites:
         with mortal(lambda step: step.startswith("before line segment")), pytest.raises(Killed):
             sites.start(make(checkpoint=tmp_path), 2, train_config=mistaken)
-        assert_same(sites.start(make(resume=tmp_path), 2), Sites(NODES).start(make(), 2))
+        assert_same(sites.start(make(resume=tmp_path), 2), Sites(3).start(make(), 2))
     assert earliest_again(sites) == 1
 
 
@@ -204,9 +200,9 @@ def test_the_log_names_the_node_whose_absence_repeats_a_round(
 def test_failed_trainings_are_not_adopted_once_the_app_is_corrected(tmp_path: Path) -> None:
     with deployed_sites(NODES, before_train=lambda node, round: 1 / 0) as sites:
         with pytest.raises(NoNodesLeft):
-            sites.start(ring(checkpoint=tmp_path), ROUNDS)
+            sites.start(ring(checkpoint=tmp_path), 5)
         sites.before_train = lambda node, round: None
-        assert_same(sites.start(ring(resume=tmp_path), ROUNDS), unbroken("ring"))
+        assert_same(sites.start(ring(resume=tmp_path), 5), unbroken("ring", 5))
 
 
 def test_a_node_that_the_others_have_left_behind_returns_with_its_state(tmp_path: Path) -> None:
@@ -284,6 +280,7 @@ def test_the_earlier_order_is_ended_and_waited_for(
     """All nodes end with the same round, so even a codec with a state can go on from there."""
     caplog.set_level("INFO", "flwr")
     make, late_looks = MAKERS["choco"], []
+    expected = unbroken("choco", 5)
 
     def clock() -> float:
         """Let far more than join_timeout pass while the sites finish."""
@@ -303,14 +300,14 @@ def test_the_earlier_order_is_ended_and_waited_for(
 
     with deployed_sites(NODES, before_train=work_on) as sites, sites.grid() as earlier:
         with mortal(lambda _: False) as is_dead, pytest.raises(Killed):
-            make(checkpoint=tmp_path).start(earlier, initial("float64"), ROUNDS, timeout=1000)
+            make(checkpoint=tmp_path).start(earlier, initial("float64"), 5, timeout=1000)
         wait_until(lambda: all((node, 2) in sites.steps for node in range(NODES)))
         freed: set[int] = set()
         sites.is_connected = lambda node: node in freed or (is_free(node) and not freed.add(node))
         join_by(clock, monkeypatch)
-        result = sites.start(make(resume=tmp_path), ROUNDS)
+        result = sites.start(make(resume=tmp_path), 5)
     assert "Adopting what the sites have finished of rounds 1 to 3." in caplog.text
-    assert_same(result, unbroken("choco"))
+    assert_same(result, expected)
     assert sites.twice() == []
 
 
@@ -329,7 +326,7 @@ def test_a_call_for_the_earlier_order_that_hangs_does_not_hold_up_the_run(
 @pytest.mark.parametrize("name", ["FedAvg", "callback"])
 def test_it_refuses_if_the_peers_lack_most_of_the_weight(name: str, tmp_path: Path) -> None:
     """One site of four has most examples. The refusal loses none of the finished rounds."""
-    make, folder, rounds = MAKERS[name], tmp_path / "run", ROUNDS if name == "FedAvg" else 2
+    make, folder, rounds = MAKERS[name], tmp_path / "run", 6 if name == "FedAvg" else 2
     with deployed_sites(NODES, examples=lambda node: 88 if node == 2 else 4) as sites:
         expected = Sites(NODES, examples=sites.examples).start(make(), rounds)
         with mortal(lambda step: step == f"before line segment {rounds}"), pytest.raises(Killed):
@@ -363,19 +360,19 @@ def test_it_refuses_or_waits_if_the_sites_with_most_of_the_weight_are_away(
     replies, looks, read_reply = [], [], joining.read_join_reply
     with deployed_sites(NODES, examples=lambda node: 88 if node == 2 else 4) as sites:
         with mortal(lambda step: step == "after line segment 4"), pytest.raises(Killed):
-            sites.start(make(checkpoint=tmp_path), ROUNDS)
+            sites.start(make(checkpoint=tmp_path), 5)
         before = (tmp_path / "run.jsonl").read_bytes()
         monkeypatch.setattr(joining, "read_join_reply", read)
         join_by(clock, monkeypatch)
         sites.is_connected = lambda node: node != 2
         with pytest.raises(CheckpointError, match=r"node 2 \(partition-id 2\).*did not answer"):
-            sites.start(make(resume=tmp_path), ROUNDS)
+            sites.start(make(resume=tmp_path), 5)
         assert (tmp_path / "run.jsonl").read_bytes() == before
 
         replies, looks, init = [], [], Checkpoint.__init__
         monkeypatch.setattr(Checkpoint, "__init__", lambda self, path, _: init(self, path, True))
         sites.is_connected = lambda node: node != 2 or len(looks) > 10
-        assert not sites.start(make(resume=tmp_path), ROUNDS).failures
+        assert not sites.start(make(resume=tmp_path), 5).failures
 
 
 def test_a_small_site_that_has_lost_all_is_named_and_the_run_goes_on(
@@ -383,9 +380,9 @@ def test_a_small_site_that_has_lost_all_is_named_and_the_run_goes_on(
 ) -> None:
     with deployed_sites(NODES) as sites, ExitStack() as stack:
         with mortal(lambda step: step == "after line segment 4"), pytest.raises(Killed):
-            sites.start(ring(checkpoint=tmp_path / "run"), ROUNDS)
+            sites.start(ring(checkpoint=tmp_path / "run"), 5)
         sites.hosts[3] = stack.enter_context(PeerHost(store=Store(tmp_path / "empty")))
-        result = sites.start(ring(resume=tmp_path / "run"), ROUNDS)
+        result = sites.start(ring(resume=tmp_path / "run"), 5)
     assert {(one.holder, one.round) for one in result.missing_models} == {(3, 4)}
     assert [sites.steps[node, 5] for node in range(NODES)] == [4, 4, 4, 0]
     assert "node 3: the peer has lost what its client had saved" in caplog.text

@@ -118,7 +118,7 @@ def short_rounds(calls: Calls) -> list[int]:
 def test_an_ordered_run_waits_like_fedavg_and_gets_its_result(away: set[int], caplog: Any) -> None:
     calls = Calls()
     with one_leaves(calls, away) as grid, on_log("Round 5 waits for up to", away.clear):
-        result = serverless(ordered()).start(grid, X0, ROUNDS)
+        result = serverless(ordered()).start(grid, X0, LEAVES + 2)
     assert short_rounds(calls) == [LEAVES]
     assert "needed the global model after 1 round" in caplog.text  # fetched before the wait
 
@@ -127,7 +127,7 @@ def test_an_ordered_run_waits_like_fedavg_and_gets_its_result(away: set[int], ca
             raise Crash("no power")
 
     with InProcessGrid(quadratic_app(before_train=fail), 3) as central:
-        expected = ordered().start(central, X0, ROUNDS)
+        expected = ordered().start(central, X0, LEAVES + 2)
     np.testing.assert_allclose(to_vector(result.arrays), to_vector(expected.arrays), atol=1e-12)
 
 

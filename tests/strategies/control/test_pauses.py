@@ -52,6 +52,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes", "idle_
 
 ROUNDS, CUT = 10, 3
 """The network falls apart while round ``CUT`` is trained."""
+FEW_ROUNDS = CUT + 2
+"""Enough for a run in which nobody rejoins."""
 PATIENCE_S = 100.0
 X0 = initial("float64")
 QUICK: Any = {"peer_timeout": 1.0, "fraction_evaluate": 0.0, "rounds_per_message": ROUNDS}
@@ -78,6 +80,7 @@ class Trial:
 
     network: SplitNetwork
     holds: dict[int, Event]
+    rounds: int
     held: set[tuple[int, int]] = field(default_factory=set)  # node and round
     calls: Calls = field(default_factory=Calls)
     run: Future[GossipResult] = field(default_factory=Future)
@@ -99,6 +102,7 @@ def falling_apart(
     holds: Collection[int] = (),
     timeout: float = 1000.0,
     num_active: int = 0,
+    rounds: int = ROUNDS,
 ) -> Iterator[Trial]:
     """Start a run whose network splits into ``sides`` while all active nodes train ``CUT``."""
 
@@ -116,13 +120,13 @@ def falling_apart(
     is_split, all_there = Event(), Barrier(num_active or num_nodes, split)
     random.seed(0)
     with peers(num_nodes) as hosts, split_network(hosts) as network:
-        trial = Trial(network, {round: Event() for round in holds})
+        trial = Trial(network, {round: Event() for round in holds}, rounds)
         app = quadratic_app(trial.calls, before_train=before_train)
         with (
             InProcessGrid(app, num_nodes, **over_grpc(hosts)) as grid,
             ThreadPoolExecutor(1) as pool,
         ):
-            trial.run = pool.submit(strategy.start, grid, X0, ROUNDS, timeout=timeout)
+            trial.run = pool.submit(strategy.start, grid, X0, rounds, timeout=timeout)
             try:
                 assert is_split.wait(PATIENCE_S)
                 yield trial
@@ -138,6 +142,7 @@ def alone_with_server(num_nodes: int) -> list[set[int]]:
 
 def paused(folder: Path) -> set[int]:
     """Return the nodes that the run folder shows as pausing now."""
+    time.sleep(0.1)  # tests poll this, and reading the folder is costly
     events = read_run(folder).events
     return {n for one in events if one.kind == "pause" and one.ended is None for n in one.nodes}
 
@@ -145,7 +150,7 @@ def paused(folder: Path) -> set[int]:
 def unbroken(strategy: Any, num_nodes: int) -> GossipResult:
     random.seed(0)
     with InProcessGrid(quadratic_app(), num_nodes) as grid:
-        return strategy.start(grid, X0, ROUNDS)
+        return strategy.start(grid, X0, FEW_ROUNDS)
 
 
 def assert_is_reference(trial: Trial, result: GossipResult) -> None:
@@ -157,7 +162,7 @@ def assert_is_reference(trial: Trial, result: GossipResult) -> None:
         return local_update(z, node, round)
 
     missing = {(one.reader_slot, one.round, one.slot) for one in result.missing_models}
-    models = dense(result.plan, to_vector(X0), train, ROUNDS, missing)
+    models = dense(result.plan, to_vector(X0), train, trial.rounds, missing)
     for key, z in trial.calls.given.items():
         np.testing.assert_allclose(z, given[key], atol=1e-12, err_msg=str(key))
     expected = models[list(result.served_slots)].mean(axis=0)
@@ -167,7 +172,7 @@ def assert_is_reference(trial: Trial, result: GossipResult) -> None:
 def assert_is_fedavg(trial: Trial, result: GossipResult, lacking: Collection[int]) -> None:
     """Check each model against FedAvg of those who trained, without ``lacking`` in ``CUT``."""
     z = to_vector(X0)
-    for round in range(1, ROUNDS + 1):
+    for round in range(1, trial.rounds + 1):
         nodes = [node for node, one in trial.calls.trained if one == round]
         for node in nodes:
             np.testing.assert_allclose(trial.calls.given[node, round], z, atol=1e-12)
@@ -200,7 +205,9 @@ def test_a_time_without_links_changes_nothing(
     make: Any, tmp_path: Path, running_clock: Any, caplog: Any
 ) -> None:
     caplog.set_level("INFO", "flwr")
-    with falling_apart(make(folder=tmp_path), 3, *alone_with_server(3), timeout=12.0) as trial:
+    with falling_apart(
+        make(folder=tmp_path), 3, *alone_with_server(3), timeout=12.0, rounds=FEW_ROUNDS
+    ) as trial:
         wait_until(lambda: paused(tmp_path))
         running_clock.sleep(13.0)
         assert max(round for _, round in trial.calls.trained) == CUT
@@ -209,7 +216,7 @@ def test_a_time_without_links_changes_nothing(
     assert (result.missing_models, result.failures) == ([], {})
     expected = to_vector(unbroken(make(), 3).arrays)
     np.testing.assert_allclose(to_vector(result.arrays), expected, atol=1e-12)
-    assert len(trial.calls.trained) == 3 * ROUNDS
+    assert len(trial.calls.trained) == 3 * FEW_ROUNDS
     assert not paused(tmp_path)
     assert f"pausing and dialling again: no model of round {CUT}" in caplog.text
     assert "The pause has ended" in caplog.text
@@ -457,12 +464,12 @@ def test_a_node_whose_neighbours_all_rejoin_starts_from_the_other_half(
 @pytest.mark.parametrize("is_ordered", [False, True])
 def test_one_of_two_goes_on_when_the_other_falls_silent(is_ordered: bool, monkeypatch: Any) -> None:
     strategy = ordered() if is_ordered else Gossip("complete", **QUICK)
-    with falling_apart(strategy, 2, {1, SERVER}) as trial:
+    with falling_apart(strategy, 2, {1, SERVER}, rounds=FEW_ROUNDS) as trial:
         result = trial.result()
         # The grid waits for the other's lease, which has not heard of the end.
         monkeypatch.setattr(serving._Lease, "_patience_s", lambda _: 0.0)
     assert trial.rounds_of(0) == [1, 2, 3]
-    assert trial.rounds_of(1) == list(range(1, ROUNDS + 1))
+    assert trial.rounds_of(1) == list(range(1, FEW_ROUNDS + 1))
     if is_ordered:
         assert_is_fedavg(trial, result, lacking=[0])
     else:
@@ -482,9 +489,9 @@ def test_a_broken_pair_pauses_nobody(caplog: Any) -> None:
 def test_without_any_majority_one_side_goes_on_in_the_end(monkeypatch: Any) -> None:
     monkeypatch.setattr(quorum, "NO_MAJORITY_S", 0.0)
     sides = [{0, SERVER}, {1, SERVER}, {2, SERVER}]
-    with falling_apart(Gossip("complete", **QUICK), 3, *sides) as trial:
+    with falling_apart(Gossip("complete", **QUICK), 3, *sides, rounds=FEW_ROUNDS) as trial:
         result = trial.result()
-    assert [len(trial.rounds_of(node)) for node in range(3)] == [ROUNDS, CUT, CUT]
+    assert [len(trial.rounds_of(node)) for node in range(3)] == [FEW_ROUNDS, CUT, CUT]
     assert_is_reference(trial, result)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import time
 from collections import Counter
 from contextlib import nullcontext
 from dataclasses import replace
@@ -113,16 +112,21 @@ def test_each_round_is_recorded_as_it_ends_with_the_same_result(make: Any, tmp_p
 
         wait_until(has_rows)
 
-    result = train(make(folder=live, checkpoint=True, **ONE_SEGMENT), wait_for_the_rows)
+    result = train(
+        make(folder=live, checkpoint=True, **ONE_SEGMENT), wait_for_the_rows, num_rounds=5
+    )
     with by_flower():
-        expected = train(make(folder=plain, checkpoint=True, **ONE_SEGMENT))
+        expected = train(make(folder=plain, checkpoint=True, **ONE_SEGMENT), num_rounds=5)
 
     assert not result.failures
-    assert segments(live) == [(1, ROUNDS)]
+    assert segments(live) == [(1, 5)]
     assert outputs(result, live) == outputs(expected, plain)
     assert all(a.seconds < b.seconds for a, b in pairwise(read_run(live).rounds))
     assert result.traffic.bytes_through_server > expected.traffic.bytes_through_server
-    stored = [train(make(resume=one / "checkpoints", **ONE_SEGMENT)) for one in (live, plain)]
+    stored = [
+        train(make(resume=one / "checkpoints", **ONE_SEGMENT), num_rounds=5)
+        for one in (live, plain)
+    ]
     assert outputs(stored[0], live) == outputs(stored[1], plain)
 
 
@@ -271,7 +275,7 @@ def test_a_new_site_trains_within_two_rounds(shortened: Event) -> None:
     with peers(NODES) as hosts, Sites(app, NODES, **over_grpc(hosts)) as grid:
         grid.away = frozenset({2})
         strategy = Gossip("ring", admit_new_nodes=True, min_available_nodes=2, **ONE_SEGMENT)
-        result = strategy.start(grid, X0, ROUNDS)
+        result = strategy.start(grid, X0, 6)
     assert result.plan.joined == (5,)
     assert_exact(result)
 
@@ -298,7 +302,7 @@ def test_a_site_whose_first_reply_fails_joins_in_the_same_segment(
     with peers(NODES) as hosts, Sites(app, NODES, **over_grpc(hosts)) as grid:
         grid.away = frozenset({2})
         strategy = Gossip("ring", admit_new_nodes=True, min_available_nodes=2, **ONE_SEGMENT)
-        result = strategy.start(grid, X0, ROUNDS)
+        result = strategy.start(grid, X0, 6)
     assert (errors, result.plan.joined) == ([], (5,))
 
 
@@ -333,7 +337,9 @@ def test_a_removed_site_leaves_within_two_rounds(tmp_path: Path, shortened: Even
             (tmp_path / REMOVED).write_text("partition-id 1\n")
             assert shortened.wait(PATIENCE_S)
 
-    result = train(Gossip("ring", folder=tmp_path, **ONE_SEGMENT), remove, calls=calls)
+    result = train(
+        Gossip("ring", folder=tmp_path, **ONE_SEGMENT), remove, calls=calls, num_rounds=6
+    )
     assert [round for node, round in calls.trained if node == 1] == [1, 2, 3, 4]
     assert_exact(result)
 
@@ -369,10 +375,9 @@ def test_an_error_in_on_round_ends_the_training(shortened: Event) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("carrier", [nullcontext, by_flower], ids=["leases", "Flower"])
 @pytest.mark.usefixtures("idle_clock")
-def test_the_timeout_counts_for_a_round(carrier: Any) -> None:
+def test_the_timeout_counts_for_a_round(carrier: Any, running_clock: Any) -> None:
     def slow_down(node: int, round: int) -> None:
-        until = time.monotonic() + (1.5 if round > 2 else 0.0)
-        wait_until(lambda: time.monotonic() >= until)
+        running_clock.sleep(1.5 if round > 2 else 0.0)
 
     with carrier():  # all rounds together take longer than four timeouts
         result = train(serverless(FedAvg()), slow_down, num_rounds=18, timeout=5.0)

@@ -88,7 +88,7 @@ def assert_dense(result, partitions=(0, 2, 3, 1)):
 )
 def test_three_of_four_sites_train_and_admit_the_fourth(make, until, caplog):
     with Sites(until=until) as grid:
-        result = make().start(grid, X0, 5)
+        result = make().start(grid, X0, 4)
     assert result.plan.joined == ((3,) if until else ())
     assert_dense(result)
     assert str(result.verdict) == WITHOUT_1

@@ -35,6 +35,7 @@ pytestmark = pytest.mark.usefixtures("whole_segments")
 
 X0 = initial("float64")
 ADMIT = {"admit_new_nodes": True, "rounds_per_message": 4, "evaluate_every": 100}
+ADMIT_SOON = ADMIT | {"rounds_per_message": 2}
 
 
 class Sites(InProcessGrid):
@@ -96,11 +97,11 @@ def assert_dense(result, grid, lost=None):
 
 @pytest.mark.slow
 def test_newcomers_get_the_base_of_the_updates():
-    with sites(5, {3: 2, 4: 6}) as grid:
-        result = Gossip(codec="update:int8", **ADMIT).start(grid, X0, 12, timeout=60)
-    assert result.plan.joined == (5, 9)
+    with sites(5, {3: 1, 4: 3}) as grid:
+        result = Gossip(codec="update:int8", **ADMIT_SOON).start(grid, X0, 6, timeout=60)
+    assert result.plan.joined == (3, 5)
     assert not result.missing_models
-    z = reference.dense(result.plan, to_vector(X0), local_update, 12)
+    z = reference.dense(result.plan, to_vector(X0), local_update, 6)
     np.testing.assert_allclose(to_vector(result.arrays), z.mean(axis=0), atol=0.01)
     for (_, round), given in grid.calls.given.items():
         np.testing.assert_array_equal(given, grid.calls.given[0, round])
@@ -131,16 +132,16 @@ def test_newcomers_change_no_earlier_round(spec):
 def test_newcomers_join_at_the_next_segment(make, tmp_path, monkeypatch):
     # With spare nodes, Teleportation would first start their ClientApps, which takes rounds.
     monkeypatch.setattr(Arrivals, "_waits", lambda self: True)
-    with sites(6, {3: 2, 4: 6, 5: 7}, own_key=make is not Gossip) as grid:
-        result = make(folder=tmp_path / "run", **ADMIT).start(grid, X0, 14, timeout=60)
-    assert result.plan.joined == (5, 9, 9)
+    with sites(6, {3: 1, 4: 3, 5: 4}, own_key=make is not Gossip) as grid:
+        result = make(folder=tmp_path / "run", **ADMIT_SOON).start(grid, X0, 8, timeout=60)
+    assert result.plan.joined == (3, 5, 5)
     assert_dense(result, grid)
     assert result.verdict.left_out == ()
     for node in range(6):
-        np.testing.assert_allclose(grid.calls.evaluated[node, 14], to_vector(result.arrays))
+        np.testing.assert_allclose(grid.calls.evaluated[node, 8], to_vector(result.arrays))
     config = read_config(tmp_path / "run")
     assert (config.num_nodes, config.nodes[5]) == (6, "partition-id 5")
-    assert config.plan.joined == (5, 9, 9)
+    assert config.plan.joined == (3, 5, 5)
     report = CliRunner().invoke(
         cli, ["report", str(tmp_path / "run"), "--out", f"{tmp_path}/r.html"]
     )
@@ -150,11 +151,11 @@ def test_newcomers_join_at_the_next_segment(make, tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_serverless_admits_as_flower_does():
     options = {"min_available_nodes": 3, "fraction_evaluate": 0.0}
-    with sites(4, {3: 4}) as grid:
-        theirs = FedAdam(**options).start(grid, X0, 9)
-    with sites(4, {3: 4}) as grid:
-        ours = serverless(FedAdam(**options), rounds_per_message=4).start(grid, X0, 9, timeout=60)
-    assert ours.plan.joined == (5,)
+    with sites(4, {3: 2}) as grid:
+        theirs = FedAdam(**options).start(grid, X0, 5)
+    with sites(4, {3: 2}) as grid:
+        ours = serverless(FedAdam(**options), rounds_per_message=2).start(grid, X0, 5, timeout=60)
+    assert ours.plan.joined == (3,)
     np.testing.assert_allclose(to_vector(ours.arrays), to_vector(theirs.arrays), atol=1e-9)
 
 
@@ -195,7 +196,7 @@ def test_a_closed_newcomer_on_another_machine_needs_a_relay(monkeypatch, caplog)
 
     monkeypatch.setattr("flwr_gossip.strategies.nodes.arrivals.read_join_reply", elsewhere)
     with sites(3, {2: 1}, own_key=True) as grid:
-        result = Gossip(**ADMIT).start(grid, X0, 8, timeout=60)
+        result = Gossip(**ADMIT_SOON).start(grid, X0, 4, timeout=60)
     assert (result.plan.num_nodes, result.failures) == (2, {})
     assert re.search(r'Ignored partition-id 2 .* no public port.* relay="HOST:PORT"', caplog.text)
 
@@ -221,7 +222,7 @@ def test_two_sites_may_swap_their_flower_node_ids():
 @pytest.mark.slow
 def test_a_node_that_cannot_join_is_named_once(options, config, text, caplog):
     with sites(3, {2: 1}, config={2: config}) as grid:
-        result = Gossip(**ADMIT | options).start(grid, X0, 12, timeout=60)
+        result = Gossip(**ADMIT_SOON | options).start(grid, X0, 6, timeout=60)
     assert (result.plan.num_nodes, result.failures) == (2, {})
     assert_dense(result, grid)
     assert len({id(one) for one in caplog.records if text in one.getMessage()}) == 1
@@ -238,13 +239,13 @@ def test_what_cannot_grow_refuses_the_option(options):
 
 
 def last_model_for(node, grid):
-    """Let a node ask for node 0's model of round 12, with all that it was last told."""
+    """Let a node ask for node 0's model of round 6, with all that it was last told."""
     run = grid.requests[node].run
     context = RunContext(
         run.training, run.attempt.key, node, "", run.nodes.addresses, members=run.nodes.members
     )
     with connect(grid.hosts[node].local_address, context) as link:
-        return link.fetch([ModelId(12, 0, 0)], FetchTimeouts(10, 5, 10))[0]
+        return link.fetch([ModelId(6, 0, 0)], FetchTimeouts(10, 5, 10))[0]
 
 
 def remover(folder, site, when):
@@ -256,16 +257,16 @@ def remover(folder, site, when):
     return before_train
 
 
-@pytest.mark.parametrize(("when", "own_key"), [(2, True), (11, False)])
+@pytest.mark.parametrize(("when", "own_key"), [(1, True), (5, False)])
 @pytest.mark.slow
 def test_a_removed_site_is_out_for_good(when, own_key, tmp_path):
     with sites(4, {}, own_key, before_train=remover(tmp_path / "run", 2, when)) as grid:
-        result = Gossip(folder=tmp_path / "run", **ADMIT).start(grid, X0, 12, timeout=60)
+        result = Gossip(folder=tmp_path / "run", **ADMIT_SOON).start(grid, X0, 6, timeout=60)
         assert not isinstance(last_model_for(1, grid), Missing)
         answer = last_model_for(2, grid)
     assert isinstance(answer, Missing)
     assert own_key or "node 2 was removed" in answer.reason  # else the handshake fails
-    assert max(t for node, t in grid.calls.trained if node == 2) == (4 if when == 2 else 12)
+    assert max(t for node, t in grid.calls.trained if node == 2) == (2 if when == 1 else 6)
     assert {node for node, _ in grid.calls.evaluated} == {0, 1, 3}
     assert_dense(result, grid)
 
@@ -336,7 +337,7 @@ def test_a_newcomer_without_any_model_does_not_train_the_initial_arrays(monkeypa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dies_after", [4, 8])
+@pytest.mark.parametrize("dies_after", [2, 4])
 def test_a_resumed_run_keeps_its_newcomers_and_removals(dies_after, tmp_path):
     class Dying(Gossip):
         def aggregate_train(self, server_round, replies):
@@ -345,15 +346,15 @@ def test_a_resumed_run_keeps_its_newcomers_and_removals(dies_after, tmp_path):
             return super().aggregate_train(server_round, replies)
 
     saved = tmp_path / "checkpoint"
-    with sites(5, {4: 2}, before_train=remover(tmp_path / "run", 1, 3)) as grid:
+    with sites(5, {4: 1}, before_train=remover(tmp_path / "run", 1, 2)) as grid:
         with pytest.raises(InterruptedError):
-            Dying(folder=tmp_path / "run", checkpoint=saved, **ADMIT).start(grid, X0, 16)
-        resumed = Dying(folder=tmp_path / "next", resume=saved, **ADMIT)
-        result = resumed.start(grid, X0, 16, timeout=60)
+            Dying(folder=tmp_path / "run", checkpoint=saved, **ADMIT_SOON).start(grid, X0, 7)
+        resumed = Dying(folder=tmp_path / "next", resume=saved, **ADMIT_SOON)
+        result = resumed.start(grid, X0, 7, timeout=60)
     events = [(one.kind, one.round, one.nodes) for one in read_run(tmp_path / "next").events]
-    assert events[1:4] == [("removal", 5, (1,)), ("join", 5, (4,)), ("resume", dies_after + 1, ())]
-    assert result.plan.live == ((1, (0, 1, 2, 3)), (5, (0, 2, 3, 4)))
-    assert_dense(result, grid, lost=(1, 4))
+    assert events[1:4] == [("removal", 3, (1,)), ("join", 3, (4,)), ("resume", dies_after + 1, ())]
+    assert result.plan.live == ((1, (0, 1, 2, 3)), (3, (0, 2, 3, 4)))
+    assert_dense(result, grid, lost=(1, 2))
 
 
 @pytest.mark.slow

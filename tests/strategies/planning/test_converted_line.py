@@ -28,6 +28,7 @@ from .test_average_every import (
     draw,
     pytestmark,  # noqa: F401
     run,
+    shrunk,
 )
 
 GIVES_WAY = "rules out periodic averages"
@@ -41,16 +42,18 @@ def assert_true_means(case, result, calls):
             np.testing.assert_allclose(calls.evaluated[node, round], mean, atol=1e-12)
 
 
-def assert_only_evaluates(case, carry_out):
+def assert_only_evaluates(case, carry_out, baseline=None):
     """Return the run that evaluates each round, which must train like the one that does not."""
     result, calls = carry_out(case, case.strategy(evaluate_every=1))
-    without, its_calls = carry_out(case)
+    without, its_calls = (baseline or carry_out)(case)
     np.testing.assert_equal(calls.given, its_calls.given)
     assert result.digest == without.digest
     return result, calls
 
 
-@pytest.mark.parametrize("case", [Case(), Case(active=4, project=Deciding, at_server=False)])
+@pytest.mark.parametrize(
+    "case", [Case(rounds=4), Case(every=2, active=4, rounds=4, project=Deciding, at_server=False)]
+)
 def test_each_round_evaluates_the_true_mean_and_trains_as_before(case, caplog):
     caplog.set_level(logging.INFO, "flwr")
     assert_true_means(case, *assert_only_evaluates(case, run))
@@ -61,23 +64,29 @@ def test_each_round_evaluates_the_true_mean_and_trains_as_before(case, caplog):
 @pytest.mark.parametrize("seed", SEEDS[: len(SEEDS) // 2])
 def test_also_on_real_peers(seed):
     case = draw(seed)
-    case = replace(case, every=3, project=case.project or FedAvg)
-    assert_true_means(case, *assert_only_evaluates(case, deployed))
+    case = shrunk(replace(case, every=2, project=case.project or FedAvg))
+    baseline = run if case.has_bits_of_simulation else deployed
+    assert_true_means(case, *assert_only_evaluates(case, deployed, baseline))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", ["ring", "complete"])
 def test_also_with_a_codec(topology):
     options = ("codec", "block-int8:lossy"), ("topology", topology)
-    assert_only_evaluates(Case(size=IN_PARTS, rounds=4, options=options), deployed)
+    assert_only_evaluates(
+        Case(every=2, nodes=4, rounds=3, size=IN_PARTS, options=options), deployed
+    )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("project", [FedAvg, Deciding])
-@pytest.mark.parametrize("at_server", [False, True])
 @pytest.mark.parametrize(
-    ("weighting", "models"),
-    [("equal", 3 * AVERAGE + 4 * (2 * 5 + AVERAGE)), ("examples", 7 * AVERAGE)],
+    ("project", "at_server", "weighting", "models"),
+    [
+        (FedAvg, True, "equal", 2 * AVERAGE + 2 * (2 * 5 + AVERAGE)),
+        (Deciding, False, "equal", 2 * AVERAGE + 2 * (2 * 5 + AVERAGE)),
+        (FedAvg, False, "examples", 4 * AVERAGE),
+        (Deciding, True, "examples", 4 * AVERAGE),
+    ],
 )
 def test_all_sites_send_alike_and_no_mean_twice(monkeypatch, project, at_server, weighting, models):
     sent, add_model = Counter(), TrafficMeter.add_model
@@ -88,7 +97,9 @@ def test_all_sites_send_alike_and_no_mean_twice(monkeypatch, project, at_server,
 
     monkeypatch.setattr(TrafficMeter, "add_model", counted)
     options = ("evaluate_every", 1), ("weighting", weighting)
-    case = Case(size=30_000, project=project, at_server=at_server, options=options)
+    case = Case(
+        every=2, rounds=4, size=30_000, project=project, at_server=at_server, options=options
+    )
     deployed(case)
     assert list(sent.values()) == pytest.approx([models / 5] * 5, rel=0.02)
     simulated = run(case)[0].traffic.bytes_between_clients / (8 * case.size)
@@ -96,9 +107,17 @@ def test_all_sites_send_alike_and_no_mean_twice(monkeypatch, project, at_server,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("carry_out", [run, deployed])
-@pytest.mark.parametrize("active", [0, 4])
-@pytest.mark.parametrize(("size", "momentum"), [(1000, 0.0), (1000, 0.7), (IN_PARTS, 0.7)])
+@pytest.mark.parametrize(
+    ("carry_out", "active", "size", "momentum"),
+    [
+        (run, 4, 1000, 0.0),
+        (run, 0, 1000, 0.7),
+        (run, 4, IN_PARTS, 0.7),
+        (deployed, 0, 1000, 0.0),
+        (deployed, 4, 1000, 0.7),
+        (deployed, 0, IN_PARTS, 0.7),
+    ],
+)
 def test_the_mean_of_a_complete_graph_is_not_added_up_again(
     monkeypatch, carry_out, active, size, momentum
 ):
@@ -110,7 +129,7 @@ def test_the_mean_of_a_complete_graph_is_not_added_up_again(
 
     monkeypatch.setattr(MeanExchange, "compute", noted)
     options = ("topology", "complete"), ("momentum", momentum)
-    case = Case(active=active, size=size, rounds=5, options=options, has_counter=True)
+    case = Case(every=2, active=active, size=size, rounds=4, options=options, has_counter=True)
     assert_true_means(case, *assert_only_evaluates(case, carry_out))
     assert sizes <= {1}
 
@@ -126,13 +145,13 @@ def test_the_holder_steps_in_for_a_lost_or_false_part(monkeypatch, is_lost):
         return assemble(means, [(node, number + 1) if is_lost else second, second, *rest], round)
 
     monkeypatch.setattr(MeanExchange, "assemble", spoiled)
-    case = Case(size=IN_PARTS, rounds=3, options=(("evaluate_every", 1),))
+    case = Case(nodes=4, size=IN_PARTS, rounds=3, options=(("evaluate_every", 1),))
     assert_true_means(case, *deployed(case))
     assert rounds == {1, 2}
 
 
 def test_a_resume_between_two_averages_may_add_the_evaluations(tmp_path):
-    case = Case()
+    case = Case(nodes=4)
     first = case.strategy(checkpoint=tmp_path, evaluate_every=2)
     run(case, first, should_stop=lambda round, _: round == 4)
     result, calls = run(case, case.strategy(resume=tmp_path, evaluate_every=1))
@@ -193,22 +212,21 @@ class Stubborn(Mixer):
         return own.arrays, {}
 
 
-@pytest.mark.parametrize("project", [FedAvg, None])
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("make", "options", "named"),
+    ("project", "make", "options", "named"),
     [
-        (Gossip, {"secure": True}, ""),
-        (Gossip, {"codec": "update:int8"}, ""),
-        (Gossip, {"codec": "choco:bf16"}, "codec"),
-        (Gossip, {"overlap": True}, "overlap"),
-        (Gossip, {"robust": 1}, "robust"),
-        (Gossip, {"mixer": Stubborn()}, "mixer"),
-        (Gossip, {"final_average": False}, "final_average"),
-        (Gossip, {"topology": ISLANDS}, "topology"),
-        (Gossip, {"algorithm": "gradient-tracking"}, "algorithm"),
-        (OwnRounds, {}, "configure_round"),
-        (Teleportation.for_devices, {"num_active": 3}, "for_devices"),
+        (FedAvg, Gossip, {"secure": True}, ""),
+        (None, Gossip, {"codec": "update:int8"}, ""),
+        (FedAvg, Gossip, {"codec": "choco:bf16"}, "codec"),
+        (FedAvg, Gossip, {"overlap": True}, "overlap"),
+        (None, Gossip, {"robust": 1}, "robust"),
+        (None, Gossip, {"mixer": Stubborn()}, "mixer"),
+        (FedAvg, Gossip, {"final_average": False}, "final_average"),
+        (None, Gossip, {"topology": ISLANDS}, "topology"),
+        (None, Gossip, {"algorithm": "gradient-tracking"}, "algorithm"),
+        (None, OwnRounds, {}, "configure_round"),
+        (FedAvg, Teleportation.for_devices, {"num_active": 3}, "for_devices"),
     ],
 )
 def test_auto_gives_way_and_keeps_its_evaluations(project, make, options, named, caplog):

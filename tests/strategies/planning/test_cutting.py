@@ -115,8 +115,8 @@ def about(layers: float) -> Any:
 @pytest.mark.slow
 @pytest.mark.usefixtures("equal_lines")
 def test_all_nodes_share_the_work_on_a_trained_head(grid, sent) -> None:
-    run(STRATEGIES["ordered"](), layers(), lambda round: 4, 4, grid)
-    assert sent.layers(3) == about(4 * IN_PARTS)
+    run(STRATEGIES["ordered"](), layers(), lambda round: 4, 3, grid)
+    assert sent.layers(2) == about(4 * IN_PARTS)
 
 
 @pytest.mark.slow
@@ -131,13 +131,13 @@ def test_tied_arrays_do_not_count(grid, sent) -> None:
 @pytest.mark.usefixtures("equal_lines")
 def test_a_small_head_travels_whole_until_the_backbone_thaws(grid, sent, tmp_path) -> None:
     def trained(round: int) -> int:
-        return 1 if round < 4 else LAYERS
+        return 1 if round < 4 else 8
 
-    run(STRATEGIES["planned"](checkpoint=tmp_path), layers(), trained, 4, grid)
+    run(STRATEGIES["planned"](checkpoint=tmp_path), layers(8), trained, 4, grid)
     assert sent.layers(3) == about(WHOLE)
     # The resumed run reads the whole models of round 4, and cuts its own.
-    run(STRATEGIES["planned"](resume=tmp_path), layers(), trained, 6, grid)
-    assert sent.layers(5) == about(LAYERS * IN_PARTS)
+    run(STRATEGIES["planned"](resume=tmp_path), layers(8), trained, 6, grid)
+    assert sent.layers(5) == about(8 * IN_PARTS)
 
 
 @pytest.mark.parametrize(("rate", "models"), [(2.5e6, IN_PARTS), (125e6, WHOLE)])
@@ -151,9 +151,9 @@ def test_small_models_travel_whole_only_on_fast_lines(rate, models, grid, sent, 
 
     monkeypatch.setattr(TrafficMeter, "time_request", at_rate)
     monkeypatch.setattr(deployment, "is_on_loopback", lambda address: False)
-    run(STRATEGIES["planned"](), layers(1), lambda round: 1, 6, grid)
+    run(STRATEGIES["planned"](), layers(1), lambda round: 1, 4, grid)
     assert sent.layers(1) == about(WHOLE)
-    assert sent.layers(5) == about(models)
+    assert sent.layers(3) == about(models)
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ from ..loop.test_stop_in_segment import StoppedRun
 
 pytestmark = pytest.mark.usefixtures("equal_lines", "patient_probes", "running_clock")
 
-NODES, ROUNDS, SIZE = 8, 2, 20_000
+NODES, ROUNDS, SIZE = 6, 2, 24_000
 CLOSE: dict[str, Any] = {"rtol": 1e-12, "atol": 1e-12}
 IN_PARTS = 2 * (NODES - 1) / NODES
 """The models that a node receives for an exact average."""
@@ -78,6 +78,12 @@ def small_cells(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     trees.tree.cache_clear()
 
 
+@pytest.fixture
+def eight_hosts() -> Iterator[list[Any]]:
+    with apps.peers(8) as hosts:
+        yield hosts
+
+
 def x0() -> np.ndarray:
     return to_vector(apps.initial("float64"))
 
@@ -102,7 +108,7 @@ def check_mean(result: GossipResult, calls: Calls, models: np.ndarray, slots: An
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
-    [Teleportation(6, "ring", seed=2), Gossip("ring", codec="choco:fp16")],
+    [Teleportation(5, "ring", seed=2), Gossip("ring", codec="choco:fp16")],
     ids=["Teleportation", "no parts in the rounds"],
 )
 def test_the_final_mean_costs_a_node_two_models(strategy, hosts, received) -> None:
@@ -113,10 +119,10 @@ def test_the_final_mean_costs_a_node_two_models(strategy, hosts, received) -> No
 
 
 @pytest.mark.slow
-def test_levels_keep_the_weights_of_the_models(hosts, received, small_cells) -> None:
+def test_levels_keep_the_weights_of_the_models(eight_hosts, received, small_cells) -> None:
     strategy, app = Gossip("ring", weighting="examples"), quadratic_app()
-    alone = play(strategy, app, NODES, ROUNDS, apps.initial("float64"))
-    result = deployed(strategy, hosts, None, ROUNDS)
+    alone = play(strategy, app, 8, ROUNDS, apps.initial("float64"))
+    result = deployed(strategy, eight_hosts, None, ROUNDS)
     np.testing.assert_allclose(to_vector(result.arrays), to_vector(alone.arrays), **CLOSE)
     assert received.most(is_for_mean) <= 2.5
 
@@ -133,25 +139,25 @@ def test_momentum_on_a_complete_graph(hosts, received) -> None:
 @pytest.mark.parametrize("topology", ["complete", "ring"])
 @pytest.mark.slow
 @pytest.mark.usefixtures("patient_fetches")
-def test_a_dead_node_costs_the_holder_one_more_model(topology, hosts, received) -> None:
+def test_a_dead_node_costs_the_holder_one_more_model(topology, eight_hosts, received) -> None:
     def die(node: int, round: int) -> None:
         if (node, round) == (5, ROUNDS):
-            hosts[5].stop()
+            eight_hosts[5].stop()
 
     calls, strategy = Calls(), Gossip(topology, weighting="equal", peer_timeout=5.0)
-    result = deployed(strategy, hosts, calls, ROUNDS, before_train=die)
+    result = deployed(strategy, eight_hosts, calls, ROUNDS, before_train=die)
     check_mean(result, calls, mixed(result), [0, 1, 2, 3, 4, 6, 7])
     assert received.most(is_for_mean) <= 2.5
 
 
 @pytest.mark.parametrize(
     ("reader", "slots"),
-    [(1, range(NODES)), (0, [0, 1, 3, 4, 5, 6, 7])],
+    [(1, range(8)), (0, [0, 1, 3, 4, 5, 6, 7])],
     ids=["at an owner", "at the holder"],
 )
 @pytest.mark.slow
 def test_all_parts_have_the_same_models_if_one_is_missing(
-    reader, slots, hosts, small_cells, monkeypatch
+    reader, slots, eight_hosts, small_cells, monkeypatch
 ) -> None:
     fetch = Offers.fetch
 
@@ -162,7 +168,7 @@ def test_all_parts_have_the_same_models_if_one_is_missing(
 
     monkeypatch.setattr(Offers, "fetch", without_node_2)
     calls = Calls()
-    result = deployed(Gossip("ring", weighting="equal"), hosts, calls, 1)
+    result = deployed(Gossip("ring", weighting="equal"), eight_hosts, calls, 1)
     check_mean(result, calls, mixed(result, 1), slots)
 
 

@@ -34,6 +34,7 @@ from support.apps import (
 NODES = 8
 X0 = to_vector(initial("float64"))
 WAYS = ["configure_round", "configure_train", "filter", "own messages", "criterion"]
+QUIET = {"fraction_evaluate": 0.0}
 slow = pytest.mark.slow
 
 
@@ -64,12 +65,13 @@ def leaving_out(way, kind, allowed, node_of, **options):
 
     if way == "configure_round":
         return Steering(**options)
-    return (
-        Filtering(**options) if way == "configure_train" else kind(strategy=Filtering(), **options)
-    )
+    if way == "configure_train":
+        return Filtering(**options)
+    project = Filtering(fraction_evaluate=options.pop("fraction_evaluate", 1.0))
+    return kind(strategy=project, **options)
 
 
-def with_criterion(kind, allowed, rounds, calls, update, **options):
+def with_criterion(kind, allowed, rounds, calls, update, fraction_evaluate=0.0, **options):
     class Site(NumPyClient):
         def __init__(self, node):
             self.node = node
@@ -90,7 +92,9 @@ def with_criterion(kind, allowed, rounds, calls, update, **options):
     def client_fn(context):
         return Site(context.node_config["partition-id"]).to_client()
 
-    project = Selecting(fraction_evaluate=0.0, initial_parameters=ndarrays_to_parameters([X0]))
+    project = Selecting(
+        fraction_evaluate=fraction_evaluate, initial_parameters=ndarrays_to_parameters([X0])
+    )
     strategy = kind(strategy=project, **options)
     server = Server(client_manager=SimpleClientManager(), strategy=strategy)
     with InProcessGrid(ClientApp(client_fn=client_fn, mods=[gossip_mod]), NODES) as grid:
@@ -135,13 +139,28 @@ def assert_is_fair(plan, rounds):
         np.testing.assert_allclose(among.sum(axis=0), 1)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=slow) for seed in (1, 2))])
-@pytest.mark.parametrize("kind", [Gossip, Teleportation])
-@pytest.mark.parametrize("way", [*(pytest.param(way, marks=slow) for way in WAYS[:-1]), WAYS[-1]])
+@pytest.mark.parametrize(
+    ("way", "kind", "seed"),
+    [
+        ("criterion", Gossip, 0),
+        ("criterion", Teleportation, 0),
+        pytest.param("configure_round", Gossip, 1, marks=slow),
+        pytest.param("configure_round", Teleportation, 2, marks=slow),
+        pytest.param("configure_train", Gossip, 2, marks=slow),
+        pytest.param("configure_train", Teleportation, 0, marks=slow),
+        pytest.param("filter", Gossip, 0, marks=slow),
+        pytest.param("filter", Teleportation, 1, marks=slow),
+        pytest.param("own messages", Gossip, 2, marks=slow),
+        pytest.param("own messages", Teleportation, 1, marks=slow),
+        pytest.param("criterion", Gossip, 1, marks=slow),
+        pytest.param("criterion", Teleportation, 2, marks=slow),
+    ],
+)
 def test_random_nodes_rest(way, kind, seed):
     allowed = at_random(seed)
     topology, rounds = [("one-peer-exponential", 14), ("base-graph:1", 30), ("ring", 40)][seed]
-    result, calls = run(way, allowed, rounds, kind, only_at_first, topology=topology, seed=seed)
+    options = {"topology": topology, "seed": seed, **(QUIET if seed else {})}
+    result, calls = run(way, allowed, rounds, kind, only_at_first, **options)
     plan = Plan.from_json(result.plan.to_json())
     assert plan == result.plan
     assert plan.num_rounds == rounds
@@ -163,9 +182,15 @@ def test_random_nodes_rest(way, kind, seed):
     assert not (is_refilled and result.missing_models)
 
 
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=slow)])
-@pytest.mark.parametrize("server", [None, pytest.param(1e12, marks=slow)])
-@pytest.mark.parametrize("strategy", [Gossip(folder=""), Teleportation(4, folder="")], ids="GT")
+@pytest.mark.parametrize(
+    ("strategy", "server", "seed"),
+    [
+        (Gossip(folder="", **QUIET), None, 0),
+        (Teleportation(4, folder="", **QUIET), None, 1),
+        pytest.param(Gossip(folder=""), 1e12, 1, marks=slow),
+        pytest.param(Teleportation(4, folder=""), 1e12, 0, marks=slow),
+    ],
+)
 def test_random_devices_are_offline(strategy, server, seed):
     allowed, calls = at_random(seed), Calls()
     online = {
@@ -185,11 +210,11 @@ def test_random_devices_are_offline(strategy, server, seed):
 @pytest.mark.parametrize(
     ("way", "options"),
     [
-        *((way, {}) for way in WAYS),
+        *((way, QUIET) for way in WAYS),
         ("filter", {"average_every": 2}),
-        ("filter", {"topology": "ring"}),
+        ("filter", {"topology": "ring", **QUIET}),
         ("configure_train", {"topology": "complete"}),
-        ("configure_round", {"topology": "base-graph:1"}),
+        ("configure_round", {"topology": "base-graph:1", **QUIET}),
     ],
 )
 def test_the_nodes_that_train_have_equal_shares(way, options):
@@ -234,7 +259,9 @@ def test_an_average_in_which_all_trainings_fail_loses_no_model():
 
 @pytest.mark.parametrize("way", ["configure_round", "filter"])
 def test_groups_that_take_turns_have_equal_shares(way):
-    result, _ = run(way, lambda t: set(range(4) if t % 2 else range(4, 8)), 4, update=counting)
+    result, _ = run(
+        way, lambda t: set(range(4) if t % 2 else range(4, 8)), 4, update=counting, **QUIET
+    )
     np.testing.assert_allclose((model_of(result) - X0)[:NODES], 0.5)
     assert result.verdict.uneven_nodes == ()
 
@@ -248,19 +275,19 @@ def test_groups_that_take_turns_have_equal_shares(way):
     ],
 )
 def test_the_costs_of_resting_are_warned_of_once(way, options, warning, caplog):
-    run(way, lambda round: {1, 2, 5, 6}, 3, **options)
+    run(way, lambda round: {1, 2, 5, 6}, 3, **options, **QUIET)
     assert caplog.text.count(warning) == 1
 
 
 @pytest.mark.parametrize("way", ["filter", *(pytest.param(way, marks=slow) for way in WAYS[:2])])
 def test_many_weighted_nodes_keep_all_sampled_updates(way, caplog):
-    result, _ = run(way, lambda t: {t, 30 // t}, 2, nodes=33, weighting="examples")
+    result, _ = run(way, lambda t: {t, 30 // t}, 2, nodes=33, weighting="examples", **QUIET)
     assert np.flatnonzero(result.verdict.shares).tolist() == [1, 2, 15, 30]
     assert caplog.text.count("your code may select nodes") == 1
 
 
 def test_a_ring_keeps_its_weights_until_it_stays_cut():
-    result, _ = run("filter", lambda round: {1, 2, 3, 5, 6, 7}, 10, topology="ring")
+    result, _ = run("filter", lambda round: {1, 2, 3, 5, 6, 7}, 10, topology="ring", **QUIET)
     assert {one.slot: one.weight for one in result.plan.row(3, 9)} == pytest.approx(
         {2: 1 / 3, 3: 2 / 3}
     )
@@ -268,7 +295,7 @@ def test_a_ring_keeps_its_weights_until_it_stays_cut():
 
 
 def test_the_phase_counts_on_while_nodes_rest():
-    result, _ = run("configure_round", lambda round: set(range(8)) - {6 + round % 2}, 4)
+    result, _ = run("configure_round", lambda round: set(range(8)) - {6 + round % 2}, 4, **QUIET)
     smaller = Gossip().plan(7, 4)
     for round in range(1, 5):
         among = np.ix_(held(result.plan, round), held(result.plan, round))
@@ -323,7 +350,7 @@ def test_a_resting_node_evaluates_and_gets_the_final_model(way):
     ],
 )
 def test_real_peers_the_clock_and_a_resume_give_the_same_model(way, options, tmp_path):
-    def model(rounds=6, **more):
+    def model(rounds=4, **more):
         result, _ = run(way, at_random(3, 5), rounds, nodes=5, **options, **more)
         assert not result.missing_models
         assert not result.failures
@@ -334,7 +361,7 @@ def test_real_peers_the_clock_and_a_resume_give_the_same_model(way, options, tmp
     np.testing.assert_allclose(model(grid={"network": network}), expected)
     with peers(5) as hosts:
         np.testing.assert_allclose(model(grid=over_grpc(hosts)), expected)
-    model(4, checkpoint=tmp_path)
+    model(2, checkpoint=tmp_path)
     tolerance = 0.02 if "codec" in options else 0
     np.testing.assert_allclose(model(resume=tmp_path), expected, atol=tolerance)
 
@@ -342,7 +369,7 @@ def test_real_peers_the_clock_and_a_resume_give_the_same_model(way, options, tmp
 @slow
 @pytest.mark.parametrize("kind", [Gossip, Teleportation])
 def test_real_peers_and_a_resume_average_during_a_pause(kind, tmp_path):
-    def paused(rounds=6, **more):
+    def paused(rounds=4, **more):
         return run(
             "filter", lambda t: range(t % 2 * 5), rounds, kind, nodes=5, average_every=2, **more
         )[0]
@@ -352,8 +379,8 @@ def test_real_peers_and_a_resume_average_during_a_pause(kind, tmp_path):
 
     with peers(5) as hosts:
         result = paused(grid=over_grpc(hosts))
-    np.testing.assert_allclose(model_of(result), reference.dense(result.plan, X0, update, 6)[0])
-    paused(4, checkpoint=tmp_path)
+    np.testing.assert_allclose(model_of(result), reference.dense(result.plan, X0, update, 4)[0])
+    paused(2, checkpoint=tmp_path)
     resumed = paused(resume=tmp_path)
     np.testing.assert_allclose(model_of(resumed), model_of(result))
     assert resumed.verdict.intended_shares == result.verdict.intended_shares

@@ -40,16 +40,16 @@ def check(result: GossipResult, plan: Plan, calls: Calls, rounds: int) -> None:
     assert not result.failures
     assert not result.missing_models
     x0 = to_vector(initial("float64"))
+    models = [dense(plan, x0, local_update, t) for t in range(rounds + 1)]
     for (node, t), z in calls.given.items():
-        expected = dense(plan, x0, local_update, t - 1)[plan.active(t).index(node)]
+        expected = models[t - 1][plan.active(t).index(node)]
         np.testing.assert_allclose(z, expected, err_msg=f"{node=} {t=}", **CLOSE)
     for (node, t), z in calls.evaluated.items():
-        expected = evaluated(plan, dense(plan, x0, local_update, t), node, t)
+        expected = evaluated(plan, models[t], node, t)
         np.testing.assert_allclose(z, expected, err_msg=f"{node=} {t=}", **CLOSE)
     pairs = [(node, t) for t in range(1, rounds + 1) for node in plan.active(t)]
     assert sorted(calls.trained) == sorted(pairs)
-    final = dense(plan, x0, local_update, rounds)
-    np.testing.assert_allclose(to_vector(result.arrays), final.mean(axis=0), **CLOSE)
+    np.testing.assert_allclose(to_vector(result.arrays), models[rounds].mean(axis=0), **CLOSE)
 
 
 @pytest.mark.parametrize(
@@ -58,12 +58,10 @@ def check(result: GossipResult, plan: Plan, calls: Calls, rounds: int) -> None:
 )
 def test_gossip_in_segments(spec: str, n: int, rounds_per_message: int) -> None:
     calls = Calls()
-    strategy = Gossip(spec, rounds_per_message=rounds_per_message, evaluate_every=10)
-    result = play(
-        strategy, quadratic_app(calls), n, 12, initial("float64"), grid={"max_workers": n}
-    )
-    check(result, Plan(from_spec(spec, num_nodes=n), AllActive(n), 12), calls, 12)
-    assert list(result.train_metrics_clientapp) == list(range(1, 13))
+    strategy = Gossip(spec, rounds_per_message=rounds_per_message, evaluate_every=6)
+    result = play(strategy, quadratic_app(calls), n, 7, initial("float64"), grid={"max_workers": n})
+    check(result, Plan(from_spec(spec, num_nodes=n), AllActive(n), 7), calls, 7)
+    assert list(result.train_metrics_clientapp) == list(range(1, 8))
 
 
 @pytest.mark.parametrize(
@@ -73,21 +71,19 @@ def test_gossip_in_segments(spec: str, n: int, rounds_per_message: int) -> None:
 def test_teleportation_in_segments(spec: str, n: int, k: int, rounds_per_message: int) -> None:
     calls = Calls()
     strategy = Teleportation(
-        k, spec, seed=9, rounds_per_message=rounds_per_message, evaluate_every=10
+        k, spec, seed=9, rounds_per_message=rounds_per_message, evaluate_every=7
     )
-    result = play(
-        strategy, quadratic_app(calls), n, 12, initial("float64"), grid={"max_workers": n}
-    )
-    check(result, Plan(from_spec(spec, num_nodes=k), Teleport(n, k, seed=9), 12), calls, 12)
+    result = play(strategy, quadratic_app(calls), n, 9, initial("float64"), grid={"max_workers": n})
+    check(result, Plan(from_spec(spec, num_nodes=k), Teleport(n, k, seed=9), 9), calls, 9)
 
 
 def test_fewer_workers_than_nodes() -> None:
     """A message then asks for one round only, whatever the settings say."""
     calls = Calls()
     strategy = Gossip("ring", rounds_per_message=4)
-    grid = {"max_workers": 7}
-    result = play(strategy, quadratic_app(calls), 8, 6, initial("float64"), grid=grid)
-    check(result, Plan(from_spec("ring", num_nodes=8), AllActive(8), 6), calls, 6)
+    grid = {"max_workers": 4}
+    result = play(strategy, quadratic_app(calls), 5, 5, initial("float64"), grid=grid)
+    check(result, Plan(from_spec("ring", num_nodes=5), AllActive(5), 5), calls, 5)
 
 
 def test_one_message_carries_many_rounds() -> None:

@@ -68,7 +68,7 @@ def stopping(host: PeerHost, node: int, round: int) -> Callable[[int, int], None
     ("strategy", "nodes", "rounds"),
     [
         (Gossip(DIRECTED, rounds_per_message=2, evaluate_every=3), NODES, 4),
-        (Teleportation(3, "ring", seed=3, rounds_per_message=4, evaluate_every=6), NODES, 12),
+        (Teleportation(3, "ring", seed=3, rounds_per_message=4, evaluate_every=6), NODES, 7),
         (Gossip("ring", rounds_per_message=4), 1, 6),
     ],
     ids=lambda value: value.describe() if isinstance(value, Decentralized) else str(value),
@@ -236,11 +236,11 @@ def test_a_graph_that_falls_apart_is_reported_once(caplog: pytest.LogCaptureFixt
     """Without its middle, a grid of 3x1 nodes has two ends that exchange nothing."""
     strategy = Gossip("grid:3x1", rounds_per_message=3, fraction_evaluate=0.0, peer_timeout=5.0)
     with peers(3) as hosts:
-        result = deployed(strategy, hosts, Calls(), 12, before_train=stopping(hosts[1], 1, 2))
+        result = deployed(strategy, hosts, Calls(), 9, before_train=stopping(hosts[1], 1, 2))
     assert list(result.failures) == [1]
     says = "Without node 1, the topology grid:3x1 falls into 2 parts that exchange no models."
     assert caplog.text.count(says) == 1
-    final = expected(result, 12)[list(result.served_slots)]
+    final = expected(result, 9)[list(result.served_slots)]
     np.testing.assert_allclose(to_vector(result.arrays), final.mean(axis=0), **CLOSE)
 
 

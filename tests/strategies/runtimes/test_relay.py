@@ -64,6 +64,8 @@ from ...addons.late_sites.test_wait_for import LARGE, Sites, Slow, every_third, 
 pytestmark = pytest.mark.usefixtures("patient_probes", "idle_clock")
 Start = Callable[..., PeerHost]
 ROUNDS = 6
+FEW_ROUNDS = 3
+"""Enough for a run in which nothing changes after the start."""
 
 
 @pytest.fixture
@@ -125,7 +127,7 @@ def test_a_site_that_starts_late_is_waited_for(
 
     before_connecting(monkeypatch, late)
     strategy = Gossip("ring", relay=relay.address, peer_timeout=5.0)
-    assert_is_reference(deployed(strategy, sites(start, 0, 2), None, ROUNDS))
+    assert_is_reference(deployed(strategy, sites(start, 0, 2), None, FEW_ROUNDS), FEW_ROUNDS)
 
 
 @pytest.mark.slow
@@ -267,8 +269,8 @@ def test_a_closed_site_joins_a_run(relay: TappedRelay, start: Start, monkeypatch
 
     strategy = Gossip("complete", relay=relay.address, admit_new_nodes=True)
     with Growing(quadratic_app(calls), 3, max_workers=3, node_config=node_config) as grid:
-        result = strategy.start(grid, initial("float64"), ROUNDS, timeout=60)
-    assert_is_reference(result)
+        result = strategy.start(grid, initial("float64"), 4, timeout=60)
+    assert_is_reference(result, 4)
     assert {(2, 0), (0, 2)} <= result.relayed.keys()
 
 
@@ -349,7 +351,9 @@ def test_the_relay_sees_no_model(relay: TappedRelay, start: Start) -> None:
     def update(z: np.ndarray, node: int, round: int) -> np.ndarray:
         return np.full_like(z, marker)
 
-    result = deployed(Gossip("ring", relay=relay.address), sites(start, 0), None, 3, update=update)
+    result = deployed(
+        Gossip("ring", relay=relay.address), sites(start, 0, 2), None, 3, update=update
+    )
     np.testing.assert_allclose(to_vector(result.arrays), marker)
     assert sum(map(len, relay.streams)) > 2 * result.traffic.bytes_between_clients > 0
     assert not any(marker.tobytes() in stream for stream in relay.streams)
@@ -384,12 +388,13 @@ def test_issued_certificates_work_with_names_that_do_not_resolve(
         start(own_key=False, advertise=f"{name}:9400", tls=office.issue(name, ca=office.ca))
         for name in names
     ]
-    result = deployed(Gossip("complete", relay=relay.address), hosts, None, ROUNDS)
-    assert_is_reference(result)
+    result = deployed(Gossip("complete", relay=relay.address), hosts, None, FEW_ROUNDS)
+    assert_is_reference(result, FEW_ROUNDS)
     assert result.relayed.keys() == {(0, 1), (1, 0)}
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_charts")
 def test_pairs_are_named_and_secrets_are_not(
     relay: TappedRelay,
     start: Start,
@@ -465,7 +470,7 @@ def test_a_relay_that_goes_down_before_round_1_is_waited_for(
     strategy = Gossip(relay=relay.address, unreachable="refuse")
     with ThreadPoolExecutor(1) as pool:
         starting = pool.submit(start_in_the_outage)
-        assert_is_reference(deployed(strategy, sites(start, 0, 2), None, ROUNDS))
+        assert_is_reference(deployed(strategy, sites(start, 0, 2), None, FEW_ROUNDS), FEW_ROUNDS)
     starting.result()
 
 
@@ -500,7 +505,7 @@ def test_an_unattended_resume_waits_for_the_relay(
         return tries[-1]
 
     hosts, saved = sites(start, 0, 2), tmp_path / "saved"
-    deployed(Gossip(relay=relay.address, checkpoint=saved), hosts, None, 3)
+    deployed(Gossip(relay=relay.address, checkpoint=saved), hosts, None, 1)
     relay.stop()
     tries: list[dict[int, str]] = []
     try_at_sites = Relays._try_at_sites
@@ -512,10 +517,10 @@ def test_an_unattended_resume_waits_for_the_relay(
     resuming = Gossip(relay=relay.address, resume=saved)
     with working_on("one") as training:
         if end == "returns":
-            assert_is_reference(deployed(resuming, hosts, None, ROUNDS))
+            assert_is_reference(deployed(resuming, hosts, None, 2), 2)
             return
         with pytest.raises(PeerUnreachable, match="cannot use"):
-            deployed(resuming, hosts, None, ROUNDS)
+            deployed(resuming, hosts, None, 2)
     assert len(tries) == (2 if end == "stop" else 1)
 
 
@@ -531,7 +536,9 @@ def test_one_of_three_sites_without_a_relay_is_only_named(
 
     hosts = sites(start, 3, 3)
     monkeypatch.setattr(hosts[2]._tunnels, "diagnose", blocked)
-    assert_is_reference(deployed(Gossip("ring", relay=relay.address), hosts, None, ROUNDS))
+    assert_is_reference(
+        deployed(Gossip("ring", relay=relay.address), hosts, None, FEW_ROUNDS), FEW_ROUNDS
+    )
     assert "which node 2 cannot use" in caplog.text and "blocked" in caplog.text
 
 

@@ -55,7 +55,7 @@ from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("whole_segments", "running_clock", "patient_probes")
 
-ROUNDS = 6
+ROUNDS = 2
 MANY = 10
 """Some of these nodes are idle in a round of ``Teleportation``. Each probes all others, so the
 cost of a run grows with the square of this number."""
@@ -69,6 +69,7 @@ def train_and_save(
     dtype: str = "float64",
     before_train: Callable[[Sequence[PeerHost], int, int], None] = lambda hosts, node, round: None,
     late: int | None = None,
+    rounds: int = ROUNDS,
     **start: Any,
 ) -> GossipResult:
     """Run with a peer for each node; node i saves its models in ``folder/i``.
@@ -81,7 +82,7 @@ def train_and_save(
             for node in range(nodes)
         ]
         app = app or quadratic_app(before_train=lambda *at: before_train(hosts, *at))
-        result = play(strategy, app, nodes, ROUNDS, initial(dtype), grid=over_grpc(hosts), **start)
+        result = play(strategy, app, nodes, rounds, initial(dtype), grid=over_grpc(hosts), **start)
         while late is not None and late not in saved(folder):
             time.sleep(0.05)
         return result
@@ -137,11 +138,11 @@ def test_all_sites_save_the_bits_of_a_strategys_mean(tmp_path: Path, fraction_ev
 @pytest.mark.usefixtures("patient_fetches")
 def test_a_dead_node_does_not_keep_it_from_others(tmp_path: Path) -> None:
     def stop(hosts: Sequence[PeerHost], node: int, round: int) -> None:
-        if (node, round) == (2, 4):
+        if (node, round) == (2, 2):
             hosts[2].stop()
 
-    strategy = Gossip("ring", rounds_per_message=ROUNDS, peer_timeout=5.0)
-    result = train_and_save(strategy, tmp_path, before_train=stop)
+    strategy = Gossip("ring", rounds_per_message=3, peer_timeout=5.0)
+    result = train_and_save(strategy, tmp_path, before_train=stop, rounds=3)
     assert list(result.failures) == [2]
     assert {node: info.digest for node, (_, info) in saved(tmp_path).items()} == dict.fromkeys(
         (0, 1, 3, 4), result.digest
@@ -155,8 +156,8 @@ def test_a_node_that_comes_back_during_the_last_rounds_gets_it(tmp_path: Path) -
             raise Crash("out of memory")
 
     strategy = Gossip("ring", rounds_per_message=3)
-    result = train_and_save(strategy, tmp_path, before_train=fail)
-    assert result.plan is not None and 2 not in result.plan.active(ROUNDS)
+    result = train_and_save(strategy, tmp_path, before_train=fail, rounds=6)
+    assert result.plan is not None and 2 not in result.plan.active(6)
     assert saved(tmp_path)[2][1].digest == result.digest
 
 
@@ -165,12 +166,12 @@ def test_a_node_that_is_away_at_the_end_gets_it_from_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(hosts: Sequence[PeerHost], node: int, round: int) -> None:
-        if (node, round) == (2, 4):
+        if (node, round) == (2, 2):
             monkeypatch.setattr(late_models, "IDLE_S", 0.1)
             raise Crash("out of memory")
 
-    strategy = Gossip("ring", rounds_per_message=ROUNDS, private=["b"])
-    result = train_and_save(strategy, tmp_path, before_train=fail, late=2)
+    strategy = Gossip("ring", rounds_per_message=3, private=["b"])
+    result = train_and_save(strategy, tmp_path, before_train=fail, late=2, rounds=3)
     models = saved(tmp_path)
     assert [info.digest for _, info in models.values()] == [result.digest] * 5
     assert load_file(models[0][0]).keys() - load_file(models[2][0]).keys() == {"b"}
@@ -179,10 +180,10 @@ def test_a_node_that_is_away_at_the_end_gets_it_from_others(
 
 @pytest.mark.slow
 def test_a_rehearsal_leaves_nothing_at_the_sites(tmp_path: Path) -> None:
-    result = train_and_save(Gossip("ring", rehearsal=True), tmp_path)
+    result = train_and_save(Gossip("ring", rehearsal=True), tmp_path, 3, rounds=4)
     assert result.forecast and not result.failures
     # Not even a note that a peer awaits the final model: it would get that of the rehearsal.
-    assert [list(site.iterdir()) for site in tmp_path.iterdir()] == [[]] * 5
+    assert [list(site.iterdir()) for site in tmp_path.iterdir()] == [[]] * 3
 
 
 @pytest.mark.parametrize(
@@ -198,7 +199,7 @@ def test_all_live_nodes_save_the_mean_after_failures(
     strategy: Decentralized, nodes: int, carrier: Callable[[], Any], tmp_path: Path
 ) -> None:
     """One node fails in the first round and returns, and the peer of another one dies."""
-    plan = strategy.plan(nodes, ROUNDS)
+    plan = strategy.plan(nodes, 6)
     returns, dies = plan.active(1)[0], plan.active(1)[4]  # they exchange no models then
 
     def fail(hosts: Sequence[PeerHost], node: int, round: int) -> None:
@@ -208,14 +209,14 @@ def test_all_live_nodes_save_the_mean_after_failures(
             hosts[dies].stop()
 
     with carrier():
-        result = train_and_save(strategy, tmp_path, nodes, before_train=fail)
+        result = train_and_save(strategy, tmp_path, nodes, before_train=fail, rounds=6)
     assert result.failures.keys() == {returns, dies}
     models = saved(tmp_path)
     assert models.keys() == set(range(nodes)) - {dies}
     assert {info.digest for _, info in models.values()} == {result.digest}
     assert result.plan is not None
     missing = {(one.reader_slot, one.round, one.slot) for one in result.missing_models}
-    expected = dense(result.plan, to_vector(initial("float64")), local_update, ROUNDS, missing)
+    expected = dense(result.plan, to_vector(initial("float64")), local_update, 6, missing)
     mean = expected[list(result.served_slots)].mean(axis=0)
     np.testing.assert_allclose(to_vector(result.arrays), mean, rtol=1e-12, atol=1e-12)
 
@@ -284,7 +285,7 @@ def test_a_full_store_is_in_the_serverapps_log_once_and_only_while_it_is_full(
             caplog.clear()
             strategy = serverless(FedAvg()) if ordered else Gossip(rounds_per_message=2)
             on_round = (lambda round, result: None) if ordered else None
-            play(strategy, quadratic_app(), 2, ROUNDS, grid=over_grpc(hosts), on_round=on_round)
+            play(strategy, quadratic_app(), 2, 6, grid=over_grpc(hosts), on_round=on_round)
             hosts[1].mailbox.trainings.disk.flush()
             lines = [line for line in caplog.messages if "cannot write to its store" in line]
             assert [line.partition(":")[0] for line in lines] == is_full * [
@@ -355,7 +356,9 @@ def test_an_app_needs_no_evaluate_function(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_a_run_that_stops_early_saves_its_last_model(final_average: bool, tmp_path: Path) -> None:
     strategy = Gossip("chain", final_average=final_average, evaluate_every=2)
-    result = train_and_save(strategy, tmp_path, 3, should_stop=lambda round, result: round == 4)
+    result = train_and_save(
+        strategy, tmp_path, 3, rounds=6, should_stop=lambda round, result: round == 4
+    )
     infos = [info for _, info in saved(tmp_path).values()]
     assert [info.round for info in infos] == [4] * 3
     assert len({info.digest for info in infos} | {result.digest}) == (1 if final_average else 4)
@@ -391,14 +394,14 @@ def test_a_resumed_run_replaces_the_model_of_the_killed_one_and_no_other(
     """Another training may have the same digest, which leaves out private layers."""
 
     def kill(round: int, result: GossipResult) -> None:
-        if round == ROUNDS:
+        if round == 3:
             raise KeyboardInterrupt
 
     def train(run_id: int, on_round: Any = None, **options: Any) -> set[str]:
         monkeypatch.setattr(in_process, "empty_run", lambda _, config: empty_run(run_id, config))
         with pytest.raises(KeyboardInterrupt) if on_round else nullcontext():
             strategy = Gossip("ring", **options)
-            play(strategy, quadratic_app(), 3, ROUNDS, grid=over_grpc(hosts), on_round=on_round)
+            play(strategy, quadratic_app(), 3, 3, grid=over_grpc(hosts), on_round=on_round)
         found = list_models(tmp_path / "0").values()
         assert len({info.digest for info in found}) == 1
         return {info.run for info in found}

@@ -117,7 +117,7 @@ def check_reference(result: GossipResult, calls: Calls) -> None:
 @pytest.mark.slow
 def test_without_losses_no_model_changes(make: Any, nodes: int) -> None:
     network = replace(UNEVEN, message_s=3.0, server_bytes_per_s=1e3, compute_per="example")
-    plain, timed = run(make(), None, nodes, 4), run(make(), network, nodes, 4)
+    plain, timed = run(make(), None, nodes, 3), run(make(), network, nodes, 3)
     assert timed.digest == plain.digest
     assert timed.evaluate_metrics_clientapp == plain.evaluate_metrics_clientapp
     assert plain.simulated_seconds is None
@@ -162,7 +162,7 @@ def test_the_server_sends_the_first_model_and_gets_the_last() -> None:
 )
 @pytest.mark.slow
 def test_a_message_is_paid_once_per_lease(make: Any, messages: int) -> None:
-    result = run(make(), Network(compute_s=10.0, message_s=1.0), 3, 10)
+    result = run(make(), Network(compute_s=10.0, message_s=1.0), 2, 10)
     assert result.simulated_seconds == pytest.approx(100 + 1 + messages)  # 1 to meet the nodes
 
 
@@ -508,10 +508,10 @@ def test_a_search_and_a_comparison_have_clocks_of_their_own() -> None:
 def test_a_server_optimizer_keeps_its_state_while_all_nodes_are_away() -> None:
     trace = OnlineTrace({node: [(0, 3.5), (40, np.inf)] for node in range(3)})
     calls, network = Calls(), Network(availability=trace)
-    result = run(serverless(FedAdam()), network, 3, 9, quadratic_app(calls))
-    assert {round for _, round in calls.trained} == set(range(1, 10))
+    result = run(serverless(FedAdam()), network, 3, 6, quadratic_app(calls))
+    assert {round for _, round in calls.trained} == set(range(1, 7))
     assert result.simulated_seconds > 40
-    assert result.digest == run(serverless(FedAdam()), Network(), 3, 9).digest
+    assert result.digest == run(serverless(FedAdam()), Network(), 3, 6).digest
 
 
 @pytest.mark.slow

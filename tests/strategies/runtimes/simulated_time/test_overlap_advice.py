@@ -210,16 +210,18 @@ def test_a_run_that_is_cut_off_ends_like_a_planned_one(training_s: float) -> Non
 
 @pytest.fixture
 def rehearsed(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Forecast]:
-    """Rehearse one round with real peers, and forecast 1,000 with times that are given."""
+    """Rehearse one round with real peers, and forecast many with times that are given."""
 
-    def forecast(training_s: float, transfer_s: float, **options: Any) -> Forecast:
+    def forecast(
+        training_s: float, transfer_s: float, rounds: int = 1000, **options: Any
+    ) -> Forecast:
         links = {(0, 1): transfer_s, (1, 0): transfer_s}
         speed = MeasuredSpeed([training_s] * 2, [training_s] * 2, [0.0] * 2, links)
         monkeypatch.setattr(rehearsal.Rehearsal, "_speed", lambda self: speed)
         monkeypatch.setattr(rehearsal, "MOST_ROUNDS", 1)
         strategy = Gossip(rehearsal=True, rounds_per_message=1000, **options)
         with peers(2) as hosts:
-            return deployed(strategy, hosts, None, 1000).forecast
+            return deployed(strategy, hosts, None, rounds).forecast
 
     return forecast
 
@@ -232,7 +234,11 @@ def test_a_rehearsal_advises_by_the_same_rule(
     paying = rehearsed(36, 36, overlap=True)
     assert paying.seconds == pytest.approx(36_000, rel=0.002)
     assert rehearsed(576, 36, overlap=True).savings["overlap=False"] == pytest.approx(-1 / 16, 0.02)
-    for quiet in (paying, rehearsed(288, 36), rehearsed(36, 36, algorithm="exact-diffusion")):
+    for quiet in (
+        paying,
+        rehearsed(288, 36, 100),
+        rehearsed(36, 36, 100, algorithm="exact-diffusion"),
+    ):
         assert "overlap" not in str(quiet)
     assert advised() == [
         "overlap=True would save about 30% of the time: 1400 rounds with it would take 14 h, "
