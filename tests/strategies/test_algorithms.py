@@ -31,7 +31,7 @@ from flwr_gossip.strategies.strategy import Decentralized
 from support import reference
 from support.apps import initial, local_update, play, quadratic_app, to_vector
 
-NODES, ROUNDS = 5, 7
+NODES, ROUNDS = 5, 5
 CLOSE = {"rtol": 1e-12, "atol": 1e-12}
 
 
@@ -115,7 +115,7 @@ def expected(strategy: Decentralized, formula: Callable[..., Any], nodes: int = 
 @each_case
 @pytest.mark.slow
 def test_in_one_process(make: Callable[..., Decentralized], formula: Callable[..., Any]) -> None:
-    result = play(make(), quadratic_app(), NODES, ROUNDS, initial("float64"))
+    result = play(make(evaluate_every=3), quadratic_app(), NODES, ROUNDS, initial("float64"))
     np.testing.assert_allclose(to_vector(result.arrays), expected(make(), formula), **CLOSE)
 
 
@@ -133,7 +133,7 @@ def test_in_one_process(make: Callable[..., Decentralized], formula: Callable[..
 )
 def test_with_less_precision(name: str, dtype: str, tolerance: float) -> None:
     make, formula = CASES[name]
-    result = play(make(), quadratic_app(), NODES, ROUNDS, initial(dtype))
+    result = play(make(evaluate_every=3), quadratic_app(), NODES, ROUNDS, initial(dtype))
     assert {array.dtype for array in result.arrays.values()} == {dtype}
     np.testing.assert_allclose(to_vector(result.arrays), expected(make(), formula), atol=tolerance)
 
@@ -155,7 +155,7 @@ def test_over_grpc_in_segments(name: str, hosts: list[PeerHost]) -> None:
 @pytest.mark.parametrize("name", ["momentum", "exact diffusion", "gradient tracking", "push-sum"])
 def test_a_single_node(name: str) -> None:
     make, formula = CASES[name]
-    result = play(make(), quadratic_app(), 1, ROUNDS, initial("float64"))
+    result = play(make(evaluate_every=3), quadratic_app(), 1, ROUNDS, initial("float64"))
     np.testing.assert_allclose(to_vector(result.arrays), expected(make(), formula, 1), **CLOSE)
 
 

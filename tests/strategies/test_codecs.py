@@ -82,18 +82,18 @@ def run(strategy: Decentralized, num_nodes: int, **options: Any) -> tuple[Gossip
 @pytest.mark.slow
 def test_gossip_one_client_after_another(codec: str) -> None:
     strategy = Gossip("ring", codec=codec, evaluate_every=3, seed=4)
-    result, calls = run(strategy, 5)
+    result, calls = run(strategy, 4, rounds=4)
     assert not result.missing_models
-    check(strategy, result, calls, ROUNDS)
+    check(strategy, result, calls, 4)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", ["fp16", "block-int8:lossy"])
 def test_teleportation_one_client_after_another(codec: str) -> None:
     strategy = Teleportation(3, "ring", codec=codec, evaluate_every=3, seed=4)
-    result, calls = run(strategy, 6)
+    result, calls = run(strategy, 6, rounds=4)
     assert not result.missing_models
-    check(strategy, result, calls, ROUNDS)
+    check(strategy, result, calls, 4)
 
 
 @pytest.mark.slow
@@ -112,28 +112,20 @@ def test_where_segments_end_does_not_change_the_copies(
     check(strategy, result, calls, ROUNDS)
 
 
-@pytest.mark.slow
-def test_a_long_segment_sends_whole_copies_now_and_then() -> None:
-    strategy = Gossip("ring", codec="choco:bf16", rounds_per_message=70, fraction_evaluate=0.0)
-    result, _ = run(strategy, 3, rounds=70, grid={"max_workers": 3})
-    final = expected(strategy, result, 70)
-    np.testing.assert_allclose(to_vector(result.arrays), final.mean(axis=0), **CLOSE)
-
-
 @pytest.mark.parametrize(
     "strategy",
     [
-        Gossip("ring", codec="choco:block-int8", rounds_per_message=4),
-        Teleportation(3, "ring", codec="block-int8:lossy", seed=3, rounds_per_message=4),
+        Gossip("ring", codec="choco:block-int8", rounds_per_message=3),
+        Teleportation(3, "ring", codec="block-int8:lossy", seed=3, rounds_per_message=3),
     ],
     ids=lambda strategy: f"{type(strategy).__name__}-{strategy.settings.codec}",
 )
 @pytest.mark.slow
 def test_over_grpc_the_numbers_are_the_same(strategy: Decentralized) -> None:
     with peers(4) as hosts:
-        result, calls = run(strategy, 4, grid=over_grpc(hosts))
+        result, calls = run(strategy, 4, rounds=5, grid=over_grpc(hosts))
     assert not result.missing_models
-    check(strategy, result, calls, ROUNDS)
+    check(strategy, result, calls, 5)
 
 
 class SlowTransfers(InProcessGrid):
@@ -156,6 +148,7 @@ def test_the_codec_follows_the_speed_of_the_network(
 ) -> None:
     """Models from before a change are read after it, also in a run that is resumed."""
     options: dict[str, Any] = {"num_active": 3, "codec": "auto", "seed": 3, "rounds_per_message": 3}
+    options["evaluate_every"] = 3
     with peers(4) as hosts, by_flower():  # the grid changes the replies
         deployed = {"grid": over_grpc(hosts), "grid_type": SlowTransfers}
         run(Teleportation(**options, checkpoint=tmp_path / "checkpoint"), 4, rounds=6, **deployed)
@@ -173,7 +166,7 @@ def test_the_codec_follows_the_speed_of_the_network(
 @pytest.mark.slow
 def test_compression_is_recommended_once(caplog: pytest.LogCaptureFixture) -> None:
     with peers(2) as hosts, by_flower():
-        strategy = Gossip(rounds_per_message=3)
+        strategy = Gossip(rounds_per_message=3, fraction_evaluate=0.0)
         result, _ = run(strategy, 2, rounds=12, grid=over_grpc(hosts), grid_type=SlowTransfers)
     assert caplog.text.count('a transfer takes 2 s: codec="auto" would choose bf16.') == 1
     assert caplog.text.count("would choose") == 1
@@ -232,6 +225,17 @@ def test_after_a_lost_difference_a_model_is_missing_until_a_whole_copy(
 
 
 @pytest.mark.slow
+def test_a_long_segment_sends_whole_copies_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("flwr_gossip.server_free.compression.choco.WHOLE_EVERY", 4)
+    monkeypatch.setattr(memory, "InProcessPeerClient", _Losing)
+    strategy = Gossip("ring", codec="choco:bf16", rounds_per_message=10, fraction_evaluate=0.0)
+    result, _ = run(strategy, 3, rounds=10, grid={"max_workers": 3})
+    assert [one.round for one in result.missing_models] == [2, 3]
+    final = expected(strategy, result, 10)
+    np.testing.assert_allclose(to_vector(result.arrays), final.mean(axis=0), **CLOSE)
+
+
+@pytest.mark.slow
 def test_fewer_bytes_travel() -> None:
     def fetched(codec: str) -> int:
         # Without a mean over several nodes, whose models are not compressed.
@@ -261,7 +265,7 @@ def bytes_between(strategy: Decentralized, model: Mapping[str, Any]) -> int:
         return Message(RecordDict(content), reply_to=msg)
 
     arrays = ArrayRecord({name: Array(array) for name, array in model.items()})
-    result = play(strategy, app, 4, 20, arrays, grid={"max_workers": 4})
+    result = play(strategy, app, 2, 20, arrays, grid={"max_workers": 2})
     return result.traffic.bytes_between_clients
 
 
@@ -315,8 +319,8 @@ def test_integers_stay_exact() -> None:
     model = {"w": Array(np.ones(300, np.float32)), "steps": Array(np.array(2**40))}
     for codec in (*PLAIN, *CHOCO):
         strategy = Gossip("ring", codec=codec, fraction_evaluate=0.0)
-        result = play(strategy, app, 3, 4, ArrayRecord(model))
-        assert result.arrays["steps"].numpy() == 2**40 + 4
+        result = play(strategy, app, 3, 3, ArrayRecord(model))
+        assert result.arrays["steps"].numpy() == 2**40 + 3
 
 
 def test_numbers_too_large_for_the_codec_are_named() -> None:

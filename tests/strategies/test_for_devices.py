@@ -41,7 +41,7 @@ def assert_is_reference(result):
 
 @pytest.mark.slow
 def test_the_clock_measures_speeds_and_the_stored_plan_gives_the_model():
-    result = train(Teleportation.for_devices(), 12, 14, network=UNEVEN)
+    result = train(Teleportation.for_devices(evaluate_every=7), 12, 14, network=UNEVEN)
     plan = result.plan
     assert Plan.from_json(plan.to_json()) == plan
     slowest, *_, fastest = (speeds[-1][1] for _, speeds in sorted(plan.speeds.items()))
@@ -63,9 +63,9 @@ def test_its_rounds_are_shorter_than_those_of_plain_teleportation():
 def test_real_peers_give_the_reference_without_sending_the_momentum():
     with peers(5) as hosts:
         strategy = Teleportation.for_devices(3, peer_timeout=60.0)
-        result = train(strategy, 5, 7, **over_grpc(hosts))
+        result = train(strategy, 5, 4, **over_grpc(hosts))
     assert_is_reference(result)
-    plain, ours = (train(make(3), 5, 7) for make in (Teleportation, Teleportation.for_devices))
+    plain, ours = (train(make(3), 5, 4) for make in (Teleportation, Teleportation.for_devices))
     assert ours.traffic.bytes_between_clients == plain.traffic.bytes_between_clients
 
 
@@ -168,7 +168,13 @@ def test_a_loss_that_does_not_fall_is_warned_of(factor, warnings, caplog):
         reply.content["metrics"]["loss"] = factor**round
         return reply
 
-    play(Teleportation.for_devices(), quadratic_app(train_mods=[with_loss]), 4, 20, X0)
+    play(
+        Teleportation.for_devices(fraction_evaluate=0.0),
+        quadratic_app(train_mods=[with_loss]),
+        4,
+        20,
+        X0,
+    )
     assert caplog.text.count("lower the learning rate") == warnings
 
 

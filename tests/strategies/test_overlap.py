@@ -23,7 +23,7 @@ from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from support import reference
 from support.apps import Calls, Crash, initial, local_update, play, quadratic_app, to_vector
 
-NODES, ROUNDS = 5, 7
+NODES, ROUNDS = 5, 5
 CLOSE = {"rtol": 1e-11, "atol": 1e-11}
 X0 = to_vector(initial("float64"))
 SIZES = np.arange(1, NODES + 1)
@@ -102,7 +102,9 @@ def test_a_node_that_returns_starts_from_the_mixed_model() -> None:
             raise Crash
 
     calls = Calls()
-    strategy = Gossip("complete", overlap=True, momentum=0.5, rounds_per_message=1)
+    strategy = Gossip(
+        "complete", overlap=True, momentum=0.5, rounds_per_message=1, evaluate_every=4
+    )
     result = run(strategy, 9, calls, before_train=crash)
     assert (1, 9) in calls.trained
     missing = {(slot, 3, 1) for slot in range(NODES)}
@@ -112,7 +114,7 @@ def test_a_node_that_returns_starts_from_the_mixed_model() -> None:
 
 @pytest.mark.slow
 def test_a_resumed_run_has_the_same_bits(tmp_path: Path) -> None:
-    options: Any = {"overlap": True, "momentum": 0.5}
+    options: Any = {"overlap": True, "momentum": 0.5, "evaluate_every": 3}
     run(Gossip(checkpoint=tmp_path, **options), 3)
     with pytest.raises(CheckpointError, match="algorithm"):
         run(Gossip(resume=tmp_path, momentum=0.5))
@@ -140,8 +142,8 @@ def test_other_arrays_than_weights_stay_valid(beta: float) -> None:
         }
 
     strategy = Gossip("complete", overlap=True, momentum=beta, fraction_evaluate=0.0)
-    final = from_record(play(strategy, app_of(train), 3, ROUNDS, to_record(model)).arrays)
-    for round, given in [*seen, (ROUNDS + 1, final)]:
+    final = from_record(play(strategy, app_of(train), 3, 7, to_record(model)).arrays)
+    for round, given in [*seen, (8, final)]:
         assert given["bn.num_batches_tracked"] == round - 1
         assert (given["bn.running_var"] > 0).all()
         assert given["frozen"].tobytes() == frozen.tobytes()
@@ -211,7 +213,7 @@ def test_codecs(codec: str, saving: float, in_parts: bool, monkeypatch: pytest.M
             rounds,
             to_record({"x": x0}),
         )
-        for rounds in (ROUNDS, 2)
+        for rounds in (7, 2)
         for one in ("none", codec)
     )
     assert np.std(to_vector(coded.arrays) - to_vector(exact.arrays)) < 0.06

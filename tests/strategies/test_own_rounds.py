@@ -101,7 +101,7 @@ def test_a_shared_mean_between_changed_rounds(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[:4])
 def test_on_the_clock(seed):
-    strategy, nodes = draw(seed)
+    strategy, nodes = draw(seed, nodes=4)
     network = Network(compute_s=[1.0 + node for node in range(nodes)], server_bytes_per_s=1e12)
     result, calls = train(strategy, nodes, grid={"network": network})
     assert_is_reference(strategy, result, calls)
@@ -112,7 +112,7 @@ def test_on_the_clock(seed):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[:4])
 def test_around_a_projects_strategy(seed):
-    strategy, nodes = draw(seed)
+    strategy, nodes = draw(seed, nodes=4)
     kept = type(strategy)._adapter(strategy, FedAvg(min_available_nodes=nodes))
     assert_is_reference(strategy, *train(kept, nodes))
 
@@ -120,8 +120,8 @@ def test_around_a_projects_strategy(seed):
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "is_real"), [(0, False), (1, False), (2, False), (3, True)])
 def test_across_a_resume(seed, is_real, tmp_path):
-    first, nodes = draw(seed, checkpoint=tmp_path)
-    second, _ = draw(seed, resume=tmp_path)
+    first, nodes = draw(seed, 4, checkpoint=tmp_path)
+    second, _ = draw(seed, 4, resume=tmp_path)
     with peers(nodes * is_real) as hosts:
         grid = over_grpc(hosts) if is_real else {}
         _, calls = train(first, nodes, 3, grid=grid)
@@ -140,7 +140,7 @@ def test_with_failing_trainings(seed):
 
     def run(grid):
         strategy, nodes = draw(seed, nodes=5)
-        return train(strategy, nodes, app={"before_train": fail}, grid=grid)
+        return train(strategy, nodes, 4, app={"before_train": fail}, grid=grid)
 
     result, calls = run({"max_workers": 5})
     wanted, in_turn = run({})
@@ -155,20 +155,20 @@ def test_a_schedule_runs_in_long_segments(topology, is_real, monkeypatch):
     monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_PART_BYTES", 16)
     monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_SAVED_BYTES", 0)
     schedule = RandomSchedule(6, 4)
-    strategy = with_schedule(schedule, topology, folder="", rounds_per_message=10)
+    strategy = with_schedule(schedule, topology, folder="", rounds_per_message=5, evaluate_every=2)
     orders = []
     calls = Calls()
     app = quadratic_app(calls)
     app.on_message = orders.append
     with peers(6 * is_real) as hosts:
         grid = over_grpc(hosts) if is_real else {"max_workers": 6}
-        result = play(strategy, app, 6, 20, initial("float64"), grid=grid)
+        result = play(strategy, app, 6, 10, initial("float64"), grid=grid)
     assert set(calls.trained) == {
-        (n, t) for t in range(1, 21) for n in schedule.active(t) if n >= 0
+        (n, t) for t in range(1, 11) for n in schedule.active(t) if n >= 0
     }
     assert len(orders) < len(calls.trained)
     assert not (result.missing_models or result.failures)
     for plan in (result.plan, Plan.from_json(result.plan.to_json())):
-        held = np.array(plan.active(20)) >= 0
-        wanted = dense(plan, X0, update, 20)[held].mean(axis=0)
+        held = np.array(plan.active(10)) >= 0
+        wanted = dense(plan, X0, update, 10)[held].mean(axis=0)
         np.testing.assert_allclose(to_vector(result.arrays), wanted, atol=1e-12)

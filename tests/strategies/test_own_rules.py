@@ -118,6 +118,11 @@ def test_the_clock_takes_as_long_for_the_plan_as_for_any_order_in_each_round(
         np.testing.assert_allclose(shares, second.shares[state], atol=1e-3)
 
 
+@pytest.fixture(scope="module")
+def digest_of_two_rounds():
+    return train(Gossip("ring"), 2).digest
+
+
 WRONG = [
     (lambda p: None, "returned None, allowed is a Round"),
     (lambda p: Round([0, 1, 2, 7], p.weights), r"active has 7, allowed are the nodes 0\.\.3"),
@@ -135,12 +140,14 @@ WRONG = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("wrong", "says"), WRONG, ids=[says[:20] for _, says in WRONG])
-def test_a_wrong_round_stops_the_run_and_keeps_the_model(wrong, says, tmp_path):
+def test_a_wrong_round_stops_the_run_and_keeps_the_model(
+    wrong, says, digest_of_two_rounds, tmp_path
+):
     kind = deciding(lambda round, planned, nodes: wrong(planned) if round == 3 else planned)
     with pytest.raises(PlanError, match=f"(?s)^configure_round in round 3.*{says}"):
         train(kind("ring", folder=tmp_path / "run"))
     (info,) = list_models(tmp_path / "run").values()
-    assert (info.round, info.digest) == (2, train(Gossip("ring"), 2).digest)
+    assert (info.round, info.digest) == (2, digest_of_two_rounds)
 
 
 @pytest.mark.slow
@@ -171,7 +178,7 @@ def test_a_resume_restores_the_statuses_and_the_attributes(is_kept, tmp_path):
         return Counting(2, strategy=FedAvg(min_available_nodes=4) if is_kept else None, **options)
 
     train(make(checkpoint=tmp_path), 3)
-    resumed, whole = train(make(resume=tmp_path), 7), train(make(), 7)
+    resumed, whole = train(make(resume=tmp_path), 5), train(make(), 5)
     assert (resumed.digest, resumed.plan.decided) == (whole.digest, whole.plan.decided)
 
 
@@ -420,6 +427,7 @@ def test_a_mixers_memory_counts_once_for_each_training(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_charts")
 def test_a_mixers_memory_over_real_peers_and_in_the_report(tmp_path):
     strategy = Gossip("ring", mixer=Remembering(), folder=tmp_path / "run")
     with peers(NODES) as hosts:

@@ -70,7 +70,7 @@ def test_each_node_has_its_own(
     make: Callable[..., Decentralized], on_peers: bool, hosts: list[PeerHost]
 ) -> None:
     strategy = make(private=["head.*"], rounds_per_message=3, evaluate_every=ROUNDS)
-    plain, _ = run(make())
+    plain, _ = run(make(evaluate_every=ROUNDS))
     addresses = {
         "max_workers": NODES,
         "node_config": lambda node: {"gossip-peer": hosts[node].local_address},

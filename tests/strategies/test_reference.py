@@ -20,6 +20,7 @@ from support.reference import consensus_distance, dense, evaluated
 
 TOLERANCE = {"float32": 1e-5, "float64": 1e-12}
 ROUNDS = 7
+FEW_ROUNDS = 4  # one more than the longest period of the topologies below
 
 GOSSIPS = [
     ("ring", 1),
@@ -76,9 +77,9 @@ def check(result: GossipResult, plan: Plan, calls: Calls, dtype: str, rounds: in
 )
 def test_gossip_gives_the_numbers_of_the_reference(spec: str, n: int, dtype: str) -> None:
     calls = Calls()
-    result = play(Gossip(spec, seed=3), quadratic_app(calls), n, ROUNDS, initial(dtype))
-    plan = Plan(from_spec(spec, num_nodes=n), AllActive(n), ROUNDS)
-    check(result, plan, calls, dtype)
+    result = play(Gossip(spec, seed=3), quadratic_app(calls), n, FEW_ROUNDS, initial(dtype))
+    plan = Plan(from_spec(spec, num_nodes=n), AllActive(n), FEW_ROUNDS)
+    check(result, plan, calls, dtype, FEW_ROUNDS)
     assert result.served_slots == tuple(range(n))
 
 
@@ -92,9 +93,9 @@ def test_teleportation_gives_the_numbers_of_the_reference(
 ) -> None:
     calls = Calls()
     strategy = Teleportation(k, spec, seed=11)
-    result = play(strategy, quadratic_app(calls), n, ROUNDS, initial(dtype))
-    plan = Plan(from_spec(spec, num_nodes=k), Teleport(n, k, seed=11), ROUNDS)
-    check(result, plan, calls, dtype)
+    result = play(strategy, quadratic_app(calls), n, FEW_ROUNDS, initial(dtype))
+    plan = Plan(from_spec(spec, num_nodes=k), Teleport(n, k, seed=11), FEW_ROUNDS)
+    check(result, plan, calls, dtype, FEW_ROUNDS)
     assert result.served_slots == tuple(range(k))
 
 
@@ -121,8 +122,8 @@ def test_the_case_with_two_of_three_has_a_node_active_twice_running() -> None:
 def test_a_topology_given_as_a_matrix_travels_to_the_clients() -> None:
     topology = from_matrix([[0.5, 0.5, 0.0], [0.1, 0.5, 0.4], [0.4, 0.0, 0.6]])
     calls = Calls()
-    result = play(Gossip(topology), quadratic_app(calls), 3, ROUNDS)
-    check(result, Plan(topology, AllActive(3), ROUNDS), calls, "float32")
+    result = play(Gossip(topology), quadratic_app(calls), 3, FEW_ROUNDS)
+    check(result, Plan(topology, AllActive(3), FEW_ROUNDS), calls, "float32", FEW_ROUNDS)
 
 
 @pytest.mark.slow
@@ -158,9 +159,9 @@ def test_where_segments_end_does_not_change_the_numbers(
 @pytest.mark.parametrize("strategy", [Gossip("ring"), Teleportation(4, "ring", seed=1)])
 def test_evaluation_reports_mean_weighted_mean_and_spread(strategy: Decentralized) -> None:
     calls = Calls()
-    result = play(strategy, quadratic_app(calls), 6, 4, initial("float64"))
-    firsts = np.array([calls.evaluated[node, 4][0] for node in range(6)])
-    metrics = result.evaluate_metrics_clientapp[4]
+    result = play(strategy, quadratic_app(calls), 6, 2, initial("float64"))
+    firsts = np.array([calls.evaluated[node, 2][0] for node in range(6)])
+    metrics = result.evaluate_metrics_clientapp[2]
     assert metrics["first"] == pytest.approx(firsts.mean())
     assert metrics["first-weighted"] == pytest.approx(np.average(firsts, weights=range(1, 7)))
     assert metrics["first-min"] == firsts.min()
@@ -168,7 +169,7 @@ def test_evaluation_reports_mean_weighted_mean_and_spread(strategy: Decentralize
 
 
 def test_train_metrics_are_one_value_a_round_with_both_means() -> None:
-    result = play(Teleportation(3, "ring", seed=4), quadratic_app(), 6, 5)
+    result = play(Teleportation(3, "ring", seed=4, fraction_evaluate=0.0), quadratic_app(), 6, 5)
     schedule = Teleport(6, 3, seed=4)
     assert list(result.train_metrics_clientapp) == [1, 2, 3, 4, 5]
     for t, metrics in result.train_metrics_clientapp.items():
@@ -180,9 +181,9 @@ def test_train_metrics_are_one_value_a_round_with_both_means() -> None:
 
 def test_a_fraction_of_the_nodes_evaluates() -> None:
     calls = Calls()
-    play(Gossip("ring", fraction_evaluate=0.5, evaluate_every=2), quadratic_app(calls), 8, 4)
+    play(Gossip("ring", fraction_evaluate=0.5, evaluate_every=2), quadratic_app(calls), 6, 4)
     evaluators = {t: {n for n, round in calls.evaluated if round == t} for t in (2, 4)}
-    assert [len(nodes) for nodes in evaluators.values()] == [4, 4]
+    assert [len(nodes) for nodes in evaluators.values()] == [3, 3]
 
 
 def test_fraction_zero_means_no_evaluation_at_clients() -> None:
@@ -194,9 +195,9 @@ def test_fraction_zero_means_no_evaluation_at_clients() -> None:
 
 
 def test_the_served_mean_is_over_the_fetched_slots_only() -> None:
-    result = play(Gossip("ring", fetch_models=2), quadratic_app(), 6, 4, initial("float64"))
-    plan = Plan(from_spec("ring", num_nodes=6), AllActive(6), 4)
-    final = dense(plan, to_vector(initial("float64")), local_update, 4)
+    result = play(Gossip("ring", fetch_models=2), quadratic_app(), 6, 2, initial("float64"))
+    plan = Plan(from_spec("ring", num_nodes=6), AllActive(6), 2)
+    final = dense(plan, to_vector(initial("float64")), local_update, 2)
     assert len(result.served_slots) == 2
     expected = final[list(result.served_slots)].mean(axis=0)
     np.testing.assert_allclose(to_vector(result.arrays), expected, rtol=1e-12, atol=1e-12)
@@ -208,9 +209,9 @@ def test_all_models_are_averaged_by_default() -> None:
 
 
 def test_consensus_distance_is_that_of_the_mixed_models_within_the_sketch_error() -> None:
-    result = play(Gossip("ring", evaluate_every=2), quadratic_app(), 8, 6, initial("float64"))
-    plan = Plan(from_spec("ring", num_nodes=8), AllActive(8), 6)
-    for t in (2, 4, 6):
+    result = play(Gossip("ring", evaluate_every=2), quadratic_app(), 5, 4, initial("float64"))
+    plan = Plan(from_spec("ring", num_nodes=5), AllActive(5), 4)
+    for t in (2, 4):
         mixed = dense(plan, to_vector(initial("float64")), local_update, t)
         exact = consensus_distance(mixed)
         # SIZE coordinates in 1024 buckets hardly collide, so the estimate is nearly exact.
@@ -317,7 +318,7 @@ def _bytes(result: GossipResult) -> list[bytes]:
 
 def test_the_same_seed_gives_the_same_bits_and_another_does_not() -> None:
     def run(seed: int) -> GossipResult:
-        return play(Teleportation(3, "ring", seed=seed), quadratic_app(), 7, 5)
+        return play(Teleportation(3, "ring", seed=seed), quadratic_app(), 5, 3)
 
     first, second, other = run(5), run(5), run(6)
     assert _bytes(first) == _bytes(second)

@@ -57,7 +57,7 @@ def trained(lie: Any, **options: Any) -> tuple[Vector, GossipResult]:
         return lie(z, round) if lie and node == LIAR else similar(z, node, round)
 
     app = quadratic_app(calls, update=update)
-    result = play(Gossip(**options), app, NODES, ROUNDS, initial("float64"))
+    result = play(Gossip(evaluate_every=ROUNDS, **options), app, NODES, ROUNDS, initial("float64"))
     return np.stack([calls.evaluated[node, ROUNDS] for node in HONEST]), result
 
 
@@ -105,11 +105,12 @@ def test_a_resumed_run_remembers_who_was_clipped(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_charts")
 def test_the_report_names_who_was_clipped_and_how_often(tmp_path: Path) -> None:
     app = quadratic_app(
         update=lambda z, node, t: noise(z, t) if node == LIAR else similar(z, node, t)
     )
-    play(Gossip(robust=1, folder=tmp_path / "run"), app, NODES, ROUNDS)
+    play(Gossip(robust=1, evaluate_every=6, folder=tmp_path / "run"), app, NODES, ROUNDS)
     text = page_of(tmp_path / "run").words()
     assert "Node 5 differs from its neighbours: they clipped 44 of the 44 models" in text
     assert "node 5 clipped" in text

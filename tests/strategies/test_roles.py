@@ -227,9 +227,8 @@ def test_robust_mixing_measures_models_with_infinities() -> None:
     assert found["w"].min() > 1
 
 
-@pytest.mark.parametrize("algorithm", ["momentum", "exact-diffusion", "gradient-tracking"])
 @pytest.mark.slow
-def test_rounding_errors_do_not_add_up_in_an_algorithm(algorithm: str) -> None:
+def test_rounding_errors_do_not_add_up_in_an_algorithm() -> None:
     optima = normal(256) + 0.5 * normal(NODES, 256, seed=1)
 
     def update(model: Arrays, node: int, round: int) -> Arrays:
@@ -240,7 +239,9 @@ def test_rounding_errors_do_not_add_up_in_an_algorithm(algorithm: str) -> None:
         found = final(strategy, update, {"w": optima.mean(0)}, 40)
         return float(np.std(found["w"] - optima.mean(0)))
 
-    assert error(algorithm) < 1.15 * error("d-sgd")
+    plain = error("d-sgd")
+    for algorithm in ("momentum", "exact-diffusion", "gradient-tracking"):
+        assert error(algorithm) < 1.15 * plain, algorithm
 
 
 @pytest.mark.parametrize("codec", ["fp16", "block-int8:lossy", "choco:block-int8"])

@@ -123,11 +123,11 @@ def test_so_they_are_in_parts(options):
     given = []
 
     def train(z, node, round):
-        if round == 5:
+        if round == 4:
             given.append(z)
-        return pruning()(z, node, round)
+        return pruning(lambda node: 2)(z, node, round)
 
-    _, final = run(Gossip(**options, **QUIET), start(16_384), train, 5, over_peers=True)
+    _, final = run(Gossip(**options, **QUIET), start(16_384), train, 4, over_peers=True)
     for weights in (*given, final):
         check_pruned(weights)
 

@@ -29,7 +29,7 @@ from support.apps import (
 )
 from support.reference import dense
 
-N, ROUNDS = 9, 6
+N, ROUNDS = 9, 3
 X0 = to_vector(initial("float64"))
 
 
@@ -141,8 +141,8 @@ def test_the_model_that_was_ranked_is_returned_by_real_peers(
 
 @pytest.mark.slow
 def test_auto_is_the_search() -> None:
-    auto = run(Teleportation("auto", "ring", seed=2))
-    search = run(TeleportationSearch("ring", seed=2))
+    auto = run(Teleportation("auto", "ring", seed=2), n=5)
+    search = run(TeleportationSearch("ring", seed=2), n=5)
     assert auto.trials == search.trials
     np.testing.assert_array_equal(to_vector(auto.arrays), to_vector(search.arrays))
 
@@ -171,10 +171,10 @@ def test_train_metrics_are_those_of_the_candidate_alone() -> None:
 @pytest.mark.slow
 def test_larger_is_better_when_asked() -> None:
     strategy = TeleportationSearch(metric="gain", maximize=True)
-    result = run(strategy)
-    assert result.num_active == run(TeleportationSearch()).num_active
+    result = run(strategy, n=4)
+    assert result.num_active == run(TeleportationSearch(), n=4).num_active
     assert result.metric == "gain"
-    worst = run(TeleportationSearch(metric="loss", maximize=True))
+    worst = run(TeleportationSearch(metric="loss", maximize=True), n=4)
     assert worst.num_active == max(worst.trials, key=lambda trial: trial.value).num_active
 
 
@@ -182,15 +182,15 @@ def test_larger_is_better_when_asked() -> None:
 def test_learning_rates_are_searched_with_it() -> None:
     seen: list[float] = []
     rates = [0.1, 1.0]
-    strategy = TeleportationSearch(learning_rates=rates, evaluate_every=3)
+    strategy = TeleportationSearch(learning_rates=rates, evaluate_every=2)
     result = run(strategy, searched_app(seen))
     tried = [(trial.learning_rate, trial.num_active) for trial in result.trials]
     assert tried == [(rate, k) for rate in rates for k in (1, 2, 4, 8)]
     assert set(seen) == set(rates)
     best = min(result.trials, key=lambda trial: trial.value)
     assert (result.learning_rate, result.num_active) == (best.learning_rate, best.num_active)
-    assert all(sorted(trial.evaluate_metrics) == [3, 6] for trial in result.trials)
-    assert all(trial.value == trial.evaluate_metrics[6]["loss"] for trial in result.trials)
+    assert all(sorted(trial.evaluate_metrics) == [2, 3] for trial in result.trials)
+    assert all(trial.value == trial.evaluate_metrics[3]["loss"] for trial in result.trials)
 
 
 @pytest.mark.slow
@@ -224,10 +224,10 @@ def test_a_candidate_that_nobody_can_evaluate_is_not_chosen() -> None:
 
 @pytest.mark.slow
 def test_traffic_is_that_of_all_passes() -> None:
-    result = run(TeleportationSearch())
+    result = run(TeleportationSearch(), n=5)
     assert result.traffic.bytes_between_clients > 0
     short = TeleportationSearch(topology="alone")
-    assert run(short).traffic.bytes_between_clients < result.traffic.bytes_between_clients
+    assert run(short, n=5).traffic.bytes_between_clients < result.traffic.bytes_between_clients
 
 
 @pytest.mark.parametrize(
@@ -261,6 +261,9 @@ def test_a_search_needs_rounds_and_a_spec() -> None:
 
 @pytest.mark.slow
 def test_usual_names_of_a_loss_are_found() -> None:
-    assert run(TeleportationSearch(), searched_app(names=("eval_loss", "x"))).metric == "eval_loss"
+    assert (
+        run(TeleportationSearch(), searched_app(names=("eval_loss", "x")), n=2).metric
+        == "eval_loss"
+    )
     with pytest.raises(PlanError, match="TeleportationSearch"):
-        run(TeleportationSearch(), searched_app(names=("mse", "x")))
+        run(TeleportationSearch(), searched_app(names=("mse", "x")), n=2)

@@ -155,7 +155,7 @@ def test_after_a_lost_model_no_other_one_is_missing(monkeypatch, first_base):
         return Missing(id, "damaged", "lost") if (reader, id) == (0, ModelId(2, 1, 1)) else answer
 
     fetching(monkeypatch, change)
-    result, given = run(Gossip(codec=INT4, **QUIET))
+    result, given = run(Gossip(codec=INT4, **QUIET), rounds=5)
     assert [(one.round, one.reader, one.holder) for one in result.missing_models] == [(2, 0, 1)]
     check(result, given)
     spare = [] if first_base == "intact" else [(3, 0, 2)]
@@ -268,7 +268,7 @@ def test_in_parts_both_phases_send_updates_for_any_length_of_segments():
 def test_in_parts_updates_give_the_dense_reference():
     """Each node rounds each part of its update, and the average of each part is rounded again."""
     with peers(NODES) as hosts:
-        result, given = run(Gossip(codec=INT4, **QUIET), LARGE, **over_grpc(hosts))
+        result, given = run(Gossip(codec=INT4, **QUIET), LARGE, 3, **over_grpc(hosts))
     places = np.arange(NODES)
 
     def rounded(h, z, round, numbers):
@@ -282,7 +282,7 @@ def test_in_parts_updates_give_the_dense_reference():
         z = given[node, round]
         return rounded(local_update(z, node, round), z, round, (1 + places) * NODES + node)
 
-    z = dense(result.plan, start(LARGE), train, ROUNDS, set())
+    z = dense(result.plan, start(LARGE), train, 3, set())
     np.testing.assert_allclose(final(result), z.mean(axis=0), rtol=0, atol=1e-12)
 
 
@@ -320,7 +320,7 @@ def test_a_layer_that_was_frozen_before_the_updates_began_costs_next_to_nothing(
 @pytest.mark.parametrize("case", ["crash", "idle nodes", "momentum"])
 def test_in_parts_the_model_stays_close_to_that_without_a_codec(case):
     def crash(node, round):
-        if (case, node, round) == ("crash", 1, 3):
+        if (case, node, round) == ("crash", 1, 2):
             raise Crash("killed")
 
     def deployed(codec):
@@ -329,12 +329,12 @@ def test_in_parts_the_model_stays_close_to_that_without_a_codec(case):
         if case == "idle nodes":
             strategy = Teleportation(3, "complete", **options)
         with peers(NODES) as hosts:
-            return run(strategy, LARGE, 8, before=crash, **over_grpc(hosts))
+            return run(strategy, LARGE, before=crash, **over_grpc(hosts))
 
     (coded, given), (plain, _) = deployed(INT8), deployed("none")
     assert {one.holder for one in coded.missing_models} == ({1} if case == "crash" else set())
     assert "no-base" not in {one.kind for one in coded.missing_models}
-    assert (1, 8) in given or case == "idle nodes"
+    assert (1, ROUNDS) in given or case == "idle nodes"
     np.testing.assert_allclose(final(coded), final(plain), rtol=0, atol=0.05)
     assert traffic(coded) < 0.7 * traffic(plain)
 
@@ -344,9 +344,9 @@ def test_a_resumed_run_gives_the_same_bits(tmp_path):
     options = {"codec": INT4, **QUIET}
     with peers(NODES) as hosts:
         grid = over_grpc(hosts)
-        straight, _ = run(Gossip(**options), LARGE, **grid)
-        run(Gossip(checkpoint=tmp_path / "saved", **options), LARGE, 3, **grid)
-        resumed, _ = run(Gossip(resume=tmp_path / "saved", **options), LARGE, **grid)
+        straight, _ = run(Gossip(**options), LARGE, 4, **grid)
+        run(Gossip(checkpoint=tmp_path / "saved", **options), LARGE, 2, **grid)
+        resumed, _ = run(Gossip(resume=tmp_path / "saved", **options), LARGE, 4, **grid)
     assert not resumed.missing_models
     np.testing.assert_array_equal(final(resumed), final(straight))
 

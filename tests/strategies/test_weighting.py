@@ -116,7 +116,7 @@ def test_large_weights_do_not_overflow_and_counters_stay():
 
 @pytest.mark.parametrize("runtime", ["sequential", "peers"])
 def test_without_any_examples_the_model_stays(runtime):
-    result = run(Gossip(**WEIGHTED), (0, 0, 0), size=LARGE, runtime=runtime)
+    result = run(Gossip(**WEIGHTED), (0, 0, 0), size=LARGE, runtime=runtime, rounds=2)
     assert not result.failures and not final(result).any()
 
 
@@ -161,7 +161,7 @@ def test_the_final_model_is_the_mean_of_all_slots_and_reaches_the_server_once():
 )
 def test_uneven_sizes_are_warned_of_once(options, sizes, count, caplog):
     with caplog.at_level(logging.WARNING, "flwr"):
-        run(Gossip(**options), sizes)
+        run(Gossip(**options), sizes, rounds=2)
     assert caplog.text.count("from 10 to 31 examples") == count
     assert caplog.text.count("write weighting='examples'") == count
 

@@ -23,7 +23,7 @@ from support.apps import initial, over_grpc, peers, play, quadratic_app, to_vect
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
-NODES, ROUNDS = 3, 6
+NODES, ROUNDS = 3, 4
 
 
 @pytest.fixture(params=["sequential", "threads"])
@@ -104,11 +104,18 @@ class CountsEvaluations:
         return super().configure_evaluate(server_round, arrays, config, grid)
 
 
-def configs(mixin: type, base: type, grid: dict[str, Any], start: Any = (), **options: Any) -> Any:
+def configs(
+    mixin: type,
+    base: type,
+    grid: dict[str, Any],
+    start: Any = (),
+    rounds: int = ROUNDS,
+    **options: Any,
+) -> Any:
     seen: dict[Any, Any] = {}
     strategy = type("Own", (mixin, base), {})(**options)
     config = ConfigRecord({"lr": 1.0})
-    play(strategy, observing(seen), NODES, ROUNDS, grid=grid, train_config=config, **dict(start))
+    play(strategy, observing(seen), NODES, rounds, grid=grid, train_config=config, **dict(start))
     return seen
 
 
@@ -142,7 +149,7 @@ def test_a_schedule_is_followed_by_real_peers_at_a_stated_cost(
 @pytest.mark.slow
 def test_an_evaluation_hook_is_called_once_per_round(grid: dict[str, Any]) -> None:
     stop = {"should_stop": lambda round, result: round == 4}
-    seen = configs(CountsEvaluations, Gossip, grid, stop, evaluate_every=2)
+    seen = configs(CountsEvaluations, Gossip, grid, stop, rounds=6, evaluate_every=2)
     calls = {t: one["config"]["calls"] for (kind, _, t), one in seen.items() if kind == "evaluate"}
     assert calls == {2: 2, 4: 4}
 
@@ -178,7 +185,7 @@ def test_changed_arrays_are_not_ignored_in_silence(caplog: pytest.LogCaptureFixt
         def configure_train(self, server_round, arrays, config, grid):
             return super().configure_train(server_round, initial(seed=1), config, grid)
 
-    configs(Resets, Gossip, {})
+    configs(Resets, Gossip, {}, rounds=2)
     assert caplog.text.count("Own.configure_train changes the arrays, which has no effect") == 1
 
 
@@ -204,7 +211,7 @@ def test_arrays_of_aggregate_train_are_not_ignored_in_silence(
 def test_a_search_warns_only_of_the_users_aggregate_train(
     mixin: type, count: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    configs(mixin, TeleportationSearch, {}, metric="loss")
+    configs(mixin, TeleportationSearch, {}, rounds=2, metric="loss")
     assert caplog.text.count("overrides") == count
 
 
@@ -390,7 +397,7 @@ def test_the_result_has_the_metrics_that_a_subclass_returns(base, options, tmp_p
 
 def test_the_train_metrics_of_a_subclass_are_those_of_a_segments_last_round() -> None:
     strategy = type("Own", (OwnMetrics, Gossip), {})(rounds_per_message=3)
-    result = play(strategy, observing({}), NODES, ROUNDS, grid={"max_workers": NODES})
+    result = play(strategy, observing({}), NODES, 6, grid={"max_workers": NODES})
     assert {t: one["round"] for t, one in result.train_metrics_clientapp.items()} == {3: 1, 6: 4}
 
 

@@ -16,7 +16,7 @@ NODES = 12
 
 
 def sampled(strategy=None, **options):
-    strategy = strategy or FedAvg(fraction_train=0.25)
+    strategy = strategy or FedAvg(fraction_train=0.25, fraction_evaluate=0.0)
     return Teleportation("sampled", strategy=strategy, weighting="equal", folder="", **options)
 
 
@@ -31,9 +31,9 @@ def trainings(strategy, rounds=4):
     "arguments", [{}, {"fraction_train": 0.8}, {"fraction_train": 0.1, "min_train_nodes": 5}]
 )
 def test_as_many_nodes_train_as_with_flower(arguments, caplog):
-    count = len(trainings(sampled(FedAvg(**arguments))))
+    count = len(trainings(sampled(FedAvg(**arguments)), rounds=2))
     assert not warnings_in(caplog)
-    assert count == len(trainings(FedAvg(**arguments)))
+    assert count == len(trainings(FedAvg(**arguments), rounds=2))
 
 
 @pytest.mark.slow
@@ -51,7 +51,9 @@ def test_each_run_draws_a_seed_that_repeats_it(caplog):
 
 @pytest.mark.slow
 def test_a_seed_of_zero_counts_as_given():
-    assert trainings(sampled(seed=0)) == trainings(Teleportation(3, folder=""))
+    assert trainings(sampled(seed=0)) == trainings(
+        Teleportation(3, folder="", fraction_evaluate=0.0)
+    )
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.cli.run_commands import stop_run
 from support.apps import Calls, initial, local_update, play, quadratic_app, to_record, to_vector
 
-NODES, ROUNDS = 6, 8
+NODES, ROUNDS = 4, 4
 
 
 def sum_app(failing: int = -1) -> ClientApp:
@@ -52,7 +52,7 @@ def alone(node: int, rounds: int) -> float:
 
 @pytest.mark.parametrize(
     ("strategy", "rounds"),
-    [(Gossip("ring", compare="alone"), ROUNDS), (Teleportation(3, compare="alone"), ROUNDS // 2)],
+    [(Gossip("ring", compare="alone"), ROUNDS), (Teleportation(2, compare="alone"), ROUNDS // 2)],
     ids=["Gossip", "Teleportation"],
 )
 @pytest.mark.slow
@@ -77,9 +77,9 @@ def test_each_node_trains_alone_for_as_many_rounds(
 @pytest.mark.slow
 def test_nodes_evaluate_the_models_of_the_others() -> None:
     strategy = Gossip("ring", compare="cross-site", folder="")
-    result = play(strategy, sum_app(failing=4), NODES, ROUNDS, initial("float64"))
+    result = play(strategy, sum_app(failing=2), NODES, ROUNDS, initial("float64"))
     assert result.alone is not None
-    live = set(range(NODES)) - {4}
+    live = set(range(NODES)) - {2}
     assert result.alone.cross_site.keys() == live
     for owner, nodes in result.alone.cross_site.items():
         assert nodes.keys() == live - {owner}

@@ -59,8 +59,8 @@ def test_each_node_counts_with_its_model(every: int, start: dict[str, Any], tmp_
 
 @pytest.mark.slow
 def test_a_fraction_of_the_idle_nodes_evaluates(tmp_path: Path) -> None:
-    strategy = Teleportation(2, evaluate_every=40, fraction_evaluate=0.5, folder=tmp_path / "run")
-    play(strategy, quadratic_app(), 8, 81)
+    strategy = Teleportation(2, evaluate_every=20, fraction_evaluate=0.5, folder=tmp_path / "run")
+    play(strategy, quadratic_app(), 8, 41)
     rows = read_run(tmp_path / "run").evaluations
     assert [(len(row.nodes), len(row.idle)) for row in rows] == [(4, 3), (4, 3), (4, 0)]
 

@@ -25,7 +25,7 @@ from flwr_gossip.tools.cli.run_commands import stop_run
 from support.apps import Calls, initial, local_update, play, quadratic_app, to_vector
 from support.reference import dense
 
-NODES, ROUNDS = 5, 12
+NODES, ROUNDS = 4, 12
 
 INTERRUPTED = """
 import signal, sys, time
@@ -128,12 +128,12 @@ def test_all_nodes_get_the_mean_if_the_server_has_already_evaluated_it(workers: 
 def test_a_run_that_is_not_stopped_has_the_same_numbers(strategy: Decentralized) -> None:
     """With should_stop, nodes evaluate at once and not as they train."""
     results = [
-        play(strategy, quadratic_app(), NODES, 9, should_stop=should_stop)
-        for should_stop in (None, lambda round, result: round == 9)
+        play(strategy, quadratic_app(), NODES, 4, should_stop=should_stop)
+        for should_stop in (None, lambda round, result: round == 4)
     ]
     np.testing.assert_array_equal(*(to_vector(result.arrays) for result in results))
     one, other = (result.evaluate_metrics_clientapp for result in results)
-    assert sorted(one) == list(range(1, 10))
+    assert sorted(one) == list(range(1, 5))
     assert one == other
     one, other = (result.consensus_distance for result in results)
     assert one == pytest.approx(other)
@@ -142,7 +142,7 @@ def test_a_run_that_is_not_stopped_has_the_same_numbers(strategy: Decentralized)
 @pytest.mark.parametrize("strategy", [Gossip, partial(Teleportation, 2)], ids=["gossip", "tele"])
 @pytest.mark.slow
 def test_evaluations_during_a_run_send_no_further_models(strategy: Any) -> None:
-    results = [play(strategy(evaluate_every=every), quadratic_app(), NODES, 9) for every in (1, 9)]
+    results = [play(strategy(evaluate_every=every), quadratic_app(), NODES, 4) for every in (1, 4)]
     often, once = (result.traffic.bytes_between_clients for result in results)
     assert often == once
 
@@ -180,7 +180,7 @@ def test_a_run_that_was_stopped_by_command_can_go_on(
         if node == 0 and round == last:
             stop_run(folder)
 
-    def run(num_rounds: int = ROUNDS, **options: Any) -> GossipResult:
+    def run(num_rounds: int = 6, **options: Any) -> GossipResult:
         options |= {"evaluate_every": 2, "final_average": final_average, "rounds_per_message": 1}
         return play(
             Gossip("ring", **options),

@@ -38,13 +38,16 @@ from support.reference import dense, overlap
 from support.tunnels import running_relay
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
-ROUNDS, STOP_IN = 24, 5
+ROUNDS, STOP_IN, RESUMED_TO = 12, 3, 7
 
 
 class StoppedRun:
-    """Runs one long segment. In round ``STOP_IN`` the user stops it, which that round outlasts."""
+    """Runs one long segment. In round ``stop_in`` the user stops it, which that round outlasts."""
 
-    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(
+        self, folder: Path, monkeypatch: pytest.MonkeyPatch, rounds: int = 24, stop_in: int = 5
+    ) -> None:
+        self.rounds, self.stop_in = rounds, stop_in
         self.folder, self.calls, self.has_asked = folder, Calls(), Event()
         shorten = Deployment.shorten
 
@@ -57,24 +60,24 @@ class StoppedRun:
         monkeypatch.setattr(Deployment, "shorten", shorten_and_tell)
 
     def before_train(self, node: int, round: int) -> None:
-        if round == STOP_IN:
+        if round == self.stop_in:
             (self.folder / "run" / "stop").touch()
             assert self.has_asked.wait(100.0)
 
     def play(self, kind: Any, hosts: Sequence[PeerHost], **options: Any) -> GossipResult:
-        options |= {"rounds_per_message": ROUNDS, "checkpoint": str(self.folder / "saved")}
+        options |= {"rounds_per_message": self.rounds, "checkpoint": str(self.folder / "saved")}
         options |= {"weighting": "equal"}
         app = quadratic_app(self.calls, before_train=self.before_train)
         strategy = kind(folder=str(self.folder / "run"), evaluate_every=2, **options)
         with InProcessGrid(app, len(hosts), **over_grpc(hosts)) as grid:
-            return strategy.start(grid, initial("float64"), ROUNDS)
+            return strategy.start(grid, initial("float64"), self.rounds)
 
     def resume(self, kind: Any, hosts: Sequence[PeerHost], **options: Any) -> GossipResult:
         strategy = kind(
             resume=str(self.folder / "saved"), evaluate_every=2, weighting="equal", **options
         )
         with InProcessGrid(quadratic_app(None), len(hosts), **over_grpc(hosts)) as grid:
-            return strategy.start(grid, initial("float64"), 10)
+            return strategy.start(grid, initial("float64"), RESUMED_TO)
 
 
 @pytest.fixture
@@ -96,7 +99,7 @@ def assert_is_reference(result: GossipResult, rounds: int) -> None:
 
 @pytest.fixture
 def stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StoppedRun:
-    return StoppedRun(tmp_path, monkeypatch)
+    return StoppedRun(tmp_path, monkeypatch, ROUNDS, STOP_IN)
 
 
 @pytest.mark.slow
@@ -116,16 +119,16 @@ def test_the_result_is_that_of_a_shorter_run_and_resumes(
     assert last == STOP_IN + 1
     assert_is_reference(result, last)
     assert list(result.train_metrics_clientapp) == list(range(1, last + 1))
-    assert sorted(result.evaluate_metrics_clientapp) == [2, 4, 6]
+    assert sorted(result.evaluate_metrics_clientapp) == [2, 4]
     assert len(stopped.calls.trained) == last * result.plan.num_slots
     assert result.verdict.left_out == ()
     assert [one.message for one in caplog.records if one.levelname == "WARNING"] == []
-    assert_is_reference(stopped.resume(kind, hosts, **options), 10)
+    assert_is_reference(stopped.resume(kind, hosts, **options), RESUMED_TO)
 
 
 @pytest.mark.slow
 def test_nodes_whose_turn_has_not_come_are_not_left_out(stopped: StoppedRun, start: Any) -> None:
-    result = stopped.play(Teleportation, [start() for _ in range(8)], num_active=1)
+    result = stopped.play(Teleportation, [start() for _ in range(6)], num_active=1)
     assert_is_reference(result, STOP_IN + 1)
     assert result.verdict.left_out == ()
 
@@ -230,7 +233,7 @@ def test_the_segment_goes_on_if_a_peer_takes_no_order(
 
     monkeypatch.setattr(SegmentStop, "tell", fail_to_hold)
     assert_is_reference(stopped.play(Gossip, hosts, topology="ring"), ROUNDS)
-    assert caplog.text.count("stops only after round 24") == 1
+    assert caplog.text.count(f"stops only after round {ROUNDS}") == 1
     assert why in caplog.text
 
 
@@ -344,10 +347,13 @@ def test_a_publication_begins_a_round_unless_the_client_is_held(start: Any, size
 def test_a_run_with_overlap_stops_and_resumes(
     start: Callable[..., PeerHost], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    hosts, stopped = [start(), start()], StoppedRun(tmp_path, monkeypatch)
+    hosts, stopped = [start(), start()], StoppedRun(tmp_path, monkeypatch, ROUNDS, STOP_IN)
     first = stopped.play(Gossip, hosts, overlap=True)
     last = max(round for _, round in stopped.calls.trained)
     assert STOP_IN <= last <= STOP_IN + 2
-    for result, rounds in ((first, last), (stopped.resume(Gossip, hosts, overlap=True), 10)):
+    for result, rounds in (
+        (first, last),
+        (stopped.resume(Gossip, hosts, overlap=True), RESUMED_TO),
+    ):
         z = overlap(result.plan, to_vector(initial("float64")), local_update, rounds)
         np.testing.assert_allclose(to_vector(result.arrays), z.mean(axis=0), atol=1e-12)

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from contextlib import contextmanager
+from functools import cache
 
 import numpy as np
 import pytest
@@ -103,6 +104,11 @@ CASES = {
 }
 
 
+@cache
+def numbers_if_kept(case, rounds):
+    return numbers(run(CASES[case](unreturned="keep"), app_of(backbone), {}, rounds))
+
+
 def on_peers(*values):
     return *values, True
 
@@ -116,10 +122,9 @@ def on_peers(*values):
     ],
 )
 def test_clients_that_need_the_arrays_get_them(case, deployed, caplog):
-    right = run(CASES[case](unreturned="keep"), app_of(backbone), {})
     with sites(deployed) as where:
         found = run(CASES[case](), app_of(backbone), where)
-    assert numbers(found) == pytest.approx(numbers(right))
+    assert numbers(found) == pytest.approx(numbers_if_kept(case, ROUNDS))
     assert not (found.failures or found.missing_models or str(found.verdict))
     assert caplog.text.count(NEEDED) == 1
 
@@ -134,8 +139,7 @@ def test_so_they_do_in_the_last_round_and_after_a_resume(case, rounds, deployed,
         begun = run(CASES[case](checkpoint=tmp_path), app, where, rounds)
         found = run(CASES[case](resume=tmp_path), app, where)
     for result, last in ((begun, rounds), (found, ROUNDS)):
-        right = run(CASES[case](unreturned="keep"), app, {}, last)
-        assert numbers(result) == pytest.approx(numbers(right))
+        assert numbers(result) == pytest.approx(numbers_if_kept(case, last))
         assert not str(result.verdict)
     assert caplog.text.count(NEEDED) == 1
 
@@ -149,7 +153,7 @@ def test_a_resumed_run_may_be_the_one_that_finds_it_out(case, deployed, tmp_path
     with sites(deployed) as where:
         run(CASES[case](checkpoint=tmp_path), app, where, 1)
         found = run(CASES[case](resume=tmp_path), app, where)
-    assert numbers(found) == pytest.approx(numbers(run(CASES[case](unreturned="keep"), app, {})))
+    assert numbers(found) == pytest.approx(numbers_if_kept(case, ROUNDS))
 
 
 @pytest.mark.slow

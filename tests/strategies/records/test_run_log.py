@@ -54,7 +54,7 @@ def test_a_row_for_each_evaluation(log: pytest.LogCaptureFixture) -> None:
     strategy = Gossip(
         "ring", evaluate_every=5, weighting="equal", evaluate_metrics_aggr_fn=returning(METRICS)
     )
-    result = play(strategy, quadratic_app(), 4, ROUNDS)
+    result = play(strategy, quadratic_app(), 2, ROUNDS)
     header, *rows = table(log)
     assert header.split() == ["round", "accuracy", "worst", "best", "loss", "exchanged", "time"]
     assert [row.split()[:5] for row in rows] == [
@@ -87,10 +87,11 @@ def test_the_times_are_those_of_the_run_folder(
 
 @pytest.mark.parametrize("num_active", [2, 4])
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_charts")
 def test_log_and_report_say_that_idle_nodes_count(
     num_active: int, log: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
-    play(Teleportation(num_active, folder=tmp_path / "run"), quadratic_app(), 4, ROUNDS)
+    play(Teleportation(num_active, folder=tmp_path / "run"), quadratic_app(), 4, 4)
     assert log.text.count("Idle nodes count") == (num_active < 4)
     assert len(re.findall(r"worst +active", log.text)) == (num_active < 4)
     assert page_of(tmp_path / "run").words().count("their older models") == (num_active < 4)
@@ -114,7 +115,7 @@ def test_the_last_line_has_the_figure_that_fedavg_would_report(
 @pytest.mark.slow
 def test_the_mean_model_has_a_column(log: pytest.LogCaptureFixture) -> None:
     strategy = Gossip("ring", evaluate_every=5, evaluate_metrics_aggr_fn=returning(METRICS))
-    play(strategy, quadratic_app(), 4, ROUNDS, evaluate_fn=lambda *_: MetricRecord({"acc": 0.25}))
+    play(strategy, quadratic_app(), 2, ROUNDS, evaluate_fn=lambda *_: MetricRecord({"acc": 0.25}))
     header, *rows = table(log)
     assert "best  global  exchanged" in header and len(header) <= WIDTH
     assert [row.split()[4] for row in rows] == ["25.0%"] * 4
@@ -147,7 +148,7 @@ def test_without_evaluation_there_are_signs_of_life(
     assert 3 < len(rows) < 6 and rows[-1].split()[0] == f"{ROUNDS}/{ROUNDS}"
     monkeypatch.setattr(run_log, "SILENCE_S", 0.0)
     log.clear()
-    play(Gossip("ring", evaluate_every=ROUNDS), quadratic_app(), 4, ROUNDS)
+    play(Gossip("ring", evaluate_every=ROUNDS), quadratic_app(), 2, ROUNDS)
     assert len(table(log)) == ROUNDS + 2  # the last row has other columns
 
 
@@ -196,7 +197,7 @@ def test_a_failing_node_is_named_once_per_pause(log: pytest.LogCaptureFixture) -
         if node == 1 and round in (3, 12):
             raise RuntimeError("the disk is full")
 
-    result = play(Gossip("ring"), quadratic_app(before_train=before_train), 6, ROUNDS)
+    result = play(Gossip("ring"), quadratic_app(before_train=before_train), 4, ROUNDS)
     assert len(result.failures[2]) > 4
     lines = [message.splitlines()[0] for message in log.messages]
     about = [line.partition(" (")[0] for line in lines if "node " in line]

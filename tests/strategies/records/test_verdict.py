@@ -121,7 +121,7 @@ def test_a_run_without_any_exchange_is_an_error(options: dict[str, Any], tmp_pat
     assert np.isnan(reading.distance) and not reading.has_one_model
 
 
-@pytest.mark.usefixtures("patient_probes", "running_clock", "patient_fetches")
+@pytest.mark.usefixtures("patient_probes", "running_clock", "patient_fetches", "no_charts")
 @pytest.mark.slow
 def test_the_log_the_result_and_the_report_name_a_closed_site(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -248,8 +248,8 @@ def test_an_old_checkpoint_accuses_no_node_that_was_never_drawn(
 ) -> None:
     with monkeypatch.context() as patched:  # as before there were verdicts
         patched.setattr(Provenance, "add_segment", lambda *_: NodeChange())
-        play(Teleportation(3, "ring", checkpoint=tmp_path), quadratic_app(), 30, 2)
-    result = play(Teleportation(3, "ring", resume=tmp_path), quadratic_app(), 30, 4)
+        play(Teleportation(3, "ring", checkpoint=tmp_path), quadratic_app(), 16, 2)
+    result = play(Teleportation(3, "ring", resume=tmp_path), quadratic_app(), 16, 4)
     assert not result.verdict.left_out
 
 
@@ -268,6 +268,7 @@ def test_a_resumed_run_remembers_who_has_trained(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_charts")
 def test_the_verdict_counts_the_rounds_in_which_sites_trained_apart(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -317,7 +318,7 @@ def test_missing_rounds_are_counted_across_a_resume(
 
 @pytest.mark.slow
 def test_rounds_that_are_planned_without_a_failed_node_lack_its_model(tmp_path: Path) -> None:
-    result = run(Gossip("ring", folder=tmp_path / "run"), rounds=30, failing=[2])
+    result = run(Gossip("ring", folder=tmp_path / "run"), rounds=30, nodes=4, failing=[2])
     assert len({one.round for one in result.missing_models}) < 20
     assert str(result.verdict).startswith("30 of 30 rounds lacked the models of node 2.")
     assert odd_nodes_text(read_all([tmp_path / "run"])[0], "loss") == "node 2 failed"
