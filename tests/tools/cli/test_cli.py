@@ -19,6 +19,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import trustme
+from flwr.common.config import parse_config_args
 from typer.main import get_command
 from typer.testing import CliRunner
 
@@ -34,9 +35,7 @@ ENDS_S = 250.0
 # A stand-in for flower-supernode: prints its node-config, then does what the test asks for.
 FAKE = """
 import os, signal, subprocess, sys, time
-from flwr.common.config import parse_config_args
-config = parse_config_args([sys.argv[sys.argv.index("--node-config") + 1]])
-print("config", config["gossip-peer"], os.getpid(), flush=True)
+print("config", os.getpid(), sys.argv[sys.argv.index("--node-config") + 1], flush=True)
 todo = sys.argv[1]
 if todo == "exit": sys.exit(7)
 if todo == "crash": os.kill(os.getpid(), signal.SIGKILL)
@@ -224,7 +223,8 @@ def start_fake(start: Start, todo: str) -> tuple[subprocess.Popen[str], str, int
     """Start a launcher around a fake; return it, the peer's local address and the fake's pid."""
     process = start(sys.executable, "-c", RUN_FAKE, FAKE, todo)
     local = ready(process)[2]
-    word, told, pid = line(process).split()
+    word, pid, config = line(process).rstrip().split(maxsplit=2)
+    told = parse_config_args([config])["gossip-peer"]
     assert (word, told) == ("config", local)
     return process, local, int(pid)
 

@@ -46,6 +46,7 @@ def get(port: int, path: str, host: str = "127.0.0.1") -> tuple[int, str]:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_charts")
 def test_the_page_waits_for_a_run_and_shows_it(port: int, tmp_path: Path) -> None:
     assert 'fetch("report")' in get(port, "/")[1]
     assert get(port, "/report") == (200, "Waiting: there is no run &lt;yet&gt;")

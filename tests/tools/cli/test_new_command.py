@@ -49,6 +49,7 @@ def test_a_report_compares_the_two_runs(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["class", "random", "numpy", "flwr-gossip"])
+@pytest.mark.usefixtures("small_copy")
 def test_the_package_hides_no_other_module(name: str) -> None:
     run_command(["new", name])
     project = tomllib.loads(Path(name, "pyproject.toml").read_text())

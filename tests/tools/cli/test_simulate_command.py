@@ -20,6 +20,7 @@ from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.tools.cli import simulate as simulate_command
 from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.cli.network_flags import NetworkFlags
+from support.simulated_apps import run_command
 
 ROOT = Path(__file__).parents[3]
 QUICKSTART = str(ROOT / "examples" / "quickstart")
@@ -88,11 +89,20 @@ def test_the_quickstart_trains_on_the_nodes_asked_for(tmp_path: Path) -> None:
 @pytest.mark.parametrize("way", ["Ctrl-C", "flwr-gossip stop"])
 @pytest.mark.slow  # needs torch
 def test_a_training_that_is_stopped_leaves_its_model(
-    way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    way: str,
+    tmp_path: Path,
+    tmp_path_factory: pytest.TempPathFactory,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
-    config = "num-nodes=4 num-active=2 local-updates=10000000"
-    command = [sys.executable, "-c", PROGRAM, "simulate", QUICKSTART, "--nodes", "4", "--quiet"]
+    project, config = QUICKSTART, "num-nodes=4 num-active=2 local-updates=10000000"
+    if way != "Ctrl-C":  # an app that needs no torch
+        monkeypatch.chdir(tmp_path_factory.mktemp("project"))
+        project, config = "mine", "num-server-rounds=5000000"
+        run_command(["new", project, "--strategy", "teleportation"])
+        with Path("mine/mine/server_app.py").open("a") as file:
+            file.write("    print(result.evaluate_metrics_clientapp)\n")
+    command = [sys.executable, "-c", PROGRAM, "simulate", project, "--nodes", "4", "--quiet"]
     with subprocess.Popen(
         [*command, "--run-config", config],
         stdout=subprocess.PIPE,

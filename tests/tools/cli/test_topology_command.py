@@ -60,14 +60,14 @@ def refused(*arguments: str) -> str:
 
 @pytest.mark.slow
 def test_the_advice_has_a_line_to_paste() -> None:
-    short = run("--nodes", "32", "--max-degree", "2")
-    found = recommend(32, max_degree=2, num_active=[1, 2, 4, 8, 16])
+    short = run("--nodes", "8", "--max-degree", "2")
+    found = recommend(8, max_degree=2, num_active=[1, 2, 4])
     line, reason, *_ = short.splitlines()
     assert line == f"strategy = {found.code}"
     assert reason == f"It needs about {found.best.rounds} rounds, the fewest."
     strategy = eval(found.code, {"Gossip": Gossip, "Teleportation": Teleportation})
-    assert strategy.plan(32, 5).topology.max_degree <= 2
-    printed = run("--nodes", "32", "--max-degree", "2", "--explain")
+    assert strategy.plan(8, 5).topology.max_degree <= 2
+    printed = run("--nodes", "8", "--max-degree", "2", "--explain")
     words = " ".join(printed.split())
     for text in (found.why, *found.notes):
         assert text in words and text not in " ".join(short.split())

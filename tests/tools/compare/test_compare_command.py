@@ -2,15 +2,17 @@
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import time
-from contextlib import closing, contextmanager
+from contextlib import chdir, closing, contextmanager
 from functools import partial
 from math import inf
 from pathlib import Path
-from unittest.mock import Mock
+from types import SimpleNamespace
+from unittest.mock import Mock, patch
 
 import pytest
 from safetensors.numpy import load_file
@@ -26,6 +28,7 @@ from flwr_gossip.tools.compare.trials import Trials
 from flwr_gossip.tools.compare.values import CONVERTED, OWN, Entrant, Goal, Mixing, Trial
 from flwr_gossip.tools.compare.wording import code_of
 from flwr_gossip.tools.convert.planning import plan_conversion
+from support.simulated_apps import run_app_in_process
 from support.source_tree import ROOT
 from support.styled_projects import styled_project
 
@@ -37,7 +40,13 @@ NODES = 6
 DEADLINE_S = 250.0
 SLOW_SERVER = NetworkFlags("home", server_mbits=2.0)  # so that the way of the mean to it shows
 AVERAGED = Mixing(topology="one-peer-exponential", average_every=2)
-ONE_WORKER = partial(LocalRunner, width=1)
+PRELOADED = [  # each trial would import them again
+    "numpy.random",
+    "flwr_gossip.addons.serverless.server.strategy",
+    "flwr_gossip.server_free.peers.in_process_peer",
+    "flwr_gossip.strategies.runtimes.simulated_time.run_clock",
+    "flwr_gossip.strategies.runtimes.simulated_time.runtimes",
+]
 
 PROJECT = """\
 [project]
@@ -100,8 +109,23 @@ def compare(project, *flags):
     return CliRunner().invoke(app, words)
 
 
+@pytest.fixture(scope="module")
+def trials_of(tmp_path_factory):
+    """Return :func:`trials_on` with one worker for all projects; it forks for each trial."""
+    folder = tmp_path_factory.mktemp("worker")
+
+    def shared(copy, libraries):
+        for old in list(folder.iterdir()):  # the folder itself is the worker's working directory
+            shutil.rmtree(old) if old.is_dir() else old.unlink()
+        shutil.copytree(copy, folder, dirs_exist_ok=True)
+        return SimpleNamespace(width=1, run=runner.run, close=lambda: None)
+
+    with closing(LocalRunner(folder, PRELOADED, width=1)) as runner:
+        yield partial(trials_on, shared)
+
+
 @contextmanager
-def trials_of(project, scratch, server=None, network=SLOW_SERVER, make_runner=ONE_WORKER):
+def trials_on(make_runner, project, scratch, server=None, network=SLOW_SERVER):
     """Yield a function that runs one trial of a project."""
     (scratch / "copy").mkdir()
     flags = AppFlags(NODES, [], [], server, [])
@@ -117,13 +141,13 @@ def trials_of(project, scratch, server=None, network=SLOW_SERVER, make_runner=ON
 
 
 def simulated(project):
-    words = ["simulate", ".", "--nodes", str(NODES), "--network", "home", "--server-mbits", "2"]
-    environment = os.environ | {"FLWR_GOSSIP_RUNS": "runs"}
-    subprocess.run([*COMMAND, *words], cwd=project, env=environment, check=True, timeout=DEADLINE_S)
+    with chdir(project), patch.dict(os.environ, FLWR_GOSSIP_RUNS="runs"):
+        run_app_in_process(project, NODES, "", "--network", "home", "--server-mbits", "2")
     return read_run(next((project / "runs").iterdir()))
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_charts")
 def test_the_command_answers_changes_no_file_and_goes_on_after_ctrl_c(tmp_path):
     project, out = write_app(tmp_path / "pull"), tmp_path / "out"
     before = files_in(project)
@@ -156,14 +180,16 @@ def test_the_command_answers_changes_no_file_and_goes_on_after_ctrl_c(tmp_path):
 
 
 @pytest.mark.slow  # needs Ray
-def test_a_trial_on_ray_has_the_result_and_the_files_of_a_local_one(tmp_path, monkeypatch):
+def test_a_trial_on_ray_has_the_result_and_the_files_of_a_local_one(
+    trials_of, tmp_path, monkeypatch
+):
     monkeypatch.setenv("RAY_ADDRESS", "local")  # not the cluster of another test
-    project = write_app(tmp_path / "pull")
+    project = write_app(tmp_path / "pull", rounds=2)
     (tmp_path / "ray").mkdir()
     with trials_of(project, tmp_path) as run:
         local = run(CONVERTED)
     try:
-        with trials_of(project, tmp_path / "ray", make_runner=RayRunner) as run:
+        with trials_on(RayRunner, project, tmp_path / "ray") as run:
             remote = run(CONVERTED)
     finally:
         sys.modules["ray"].shutdown()
@@ -174,8 +200,8 @@ def test_a_trial_on_ray_has_the_result_and_the_files_of_a_local_one(tmp_path, mo
 
 
 @pytest.mark.slow
-def test_a_trial_has_the_losses_and_the_times_of_flowers_own_run(tmp_path):
-    project = write_app(tmp_path / "pull")
+def test_a_trial_has_the_losses_and_the_times_of_flowers_own_run(trials_of, tmp_path):
+    project = write_app(tmp_path / "pull", rounds=3)
     with trials_of(project, tmp_path) as run:
         own, converted = run(OWN), run(CONVERTED)
 
@@ -197,7 +223,7 @@ def test_a_trial_has_the_losses_and_the_times_of_flowers_own_run(tmp_path):
     ],
 )
 def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(
-    tmp_path, name, entrant
+    trials_of, tmp_path, name, entrant
 ):
     goal = Goal("loss", 0.15, is_loss=True)
     with trials_of(write_app(tmp_path / "pull"), tmp_path) as run:
@@ -227,7 +253,7 @@ def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(
         ),
     ],
 )
-def test_a_converted_project_also_runs_with_a_server(tmp_path, code, written):
+def test_a_converted_project_also_runs_with_a_server(trials_of, tmp_path, code, written):
     with trials_of(write_app(tmp_path / "pull", [code], is_converted=True), tmp_path) as run:
         own, converted = run(OWN), run(CONVERTED)
 
@@ -239,7 +265,7 @@ def test_a_converted_project_also_runs_with_a_server(tmp_path, code, written):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["keyboard", "sensors", "clinics"])
-def test_the_old_api_and_scripts_run_with_and_without_a_server(tmp_path, name):
+def test_the_old_api_and_scripts_run_with_and_without_a_server(trials_of, tmp_path, name):
     project = ROOT / "benchmarks" / "compare_apps" / name
     server = f"calibrate.py --num-clients {NODES}" if name == "sensors" else None
     with trials_of(project, tmp_path, server, NetworkFlags("home", server_mbits=inf)) as run:
@@ -259,7 +285,9 @@ def test_the_old_api_and_scripts_run_with_and_without_a_server(tmp_path, name):
     ("style", "written"),
     [("server_fn", "Teleportation(2)"), ("start_simulation", "Teleportation(strategy=strategy)")],
 )
-def test_code_pasted_into_the_old_api_gives_the_run_of_the_trial(tmp_path, style, written):
+def test_code_pasted_into_the_old_api_gives_the_run_of_the_trial(
+    trials_of, tmp_path, style, written
+):
     def with_lines(name, *lines):
         config = "config = fl.server.ServerConfig"
         folder = styled_project(tmp_path / name, style, (config, "\n".join([*lines, config])))
@@ -280,7 +308,9 @@ def test_code_pasted_into_the_old_api_gives_the_run_of_the_trial(tmp_path, style
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "active"), [("Gossip", NODES), ("Teleportation", None)])
-def test_a_converted_project_keeps_its_period_and_gets_a_fixed_seed(tmp_path, name, active):
+def test_a_converted_project_keeps_its_period_and_gets_a_fixed_seed(
+    trials_of, tmp_path, name, active
+):
     code = ["strategy.fraction_train = 0.5", "import random; random.seed()"]
     project = write_app(tmp_path / "pull", code, rounds=12)
     plan_conversion(project, strategy=name).apply()
@@ -294,15 +324,15 @@ def test_a_converted_project_keeps_its_period_and_gets_a_fixed_seed(tmp_path, na
 
 
 @pytest.mark.slow
-def test_a_search_is_left_out_with_the_reason(tmp_path):
+def test_a_search_is_left_out_with_the_reason(trials_of, tmp_path):
     code = ["from flwr_gossip import Teleportation", "strategy = Teleportation('auto')"]
-    with trials_of(write_app(tmp_path / "pull", code, is_converted=True), tmp_path) as run:
+    with trials_of(write_app(tmp_path / "pull", code, 1, is_converted=True), tmp_path) as run:
         assert run(OWN).error == ""
         assert "give num_active a number" in run(CONVERTED).error
 
 
 @pytest.mark.slow
-def test_a_device_that_trains_alone_does_not_arrive(tmp_path):
+def test_a_device_that_trains_alone_does_not_arrive(trials_of, tmp_path):
     rows = ["node,from_s,to_s", "0,0,inf", *(f"{node},600,inf" for node in range(1, NODES))]
     (tmp_path / "online.csv").write_text("\n".join(rows))
     network = NetworkFlags("home", availability=tmp_path / "online.csv")
@@ -315,7 +345,7 @@ def test_a_device_that_trains_alone_does_not_arrive(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_model_is_judged_and_not_a_record_beside_it(tmp_path):
+def test_the_model_is_judged_and_not_a_record_beside_it(trials_of, tmp_path):
     code = [
         "plain = strategy.configure_train",
         "zeros = {'control': ArrayRecord([np.zeros(20_000)])}",
@@ -323,7 +353,7 @@ def test_the_model_is_judged_and_not_a_record_beside_it(tmp_path):
         "    Message(RecordDict(zeros | dict(one.content)), one.metadata.dst_node_id, 'train')",
         "    for one in plain(*given)]",
     ]
-    with trials_of(write_app(tmp_path / "pull", code), tmp_path) as run:
+    with trials_of(write_app(tmp_path / "pull", code, rounds=3), tmp_path) as run:
         losses = [point.metrics["loss"] for point in run(OWN).curve]
 
     assert losses[:3] == pytest.approx([1.0, 0.64, 0.41], abs=0.01)
@@ -333,7 +363,7 @@ def test_the_model_is_judged_and_not_a_record_beside_it(tmp_path):
 def test_an_error_of_the_app_names_its_line_and_its_output(tmp_path):
     project = write_app(tmp_path / "pull", ["print('loading'); 1 / 0"])
 
-    result = compare(project, "--out", tmp_path / "out")
+    result = compare(project, "--out", tmp_path / "out", "--workers", 1)
 
     assert result.exit_code == 2
     assert "ZeroDivisionError: division by zero (pull.py, line 24)" in result.stderr

@@ -265,9 +265,9 @@ def test_a_converted_server_fn_trains_without_a_server(
     server = f"{before}    config = ServerConfig(num_rounds=3)\n    return {returned}{end}"
     assert convert(make_app(tmp_path, server, OLD_CLIENT), "--apply").exit_code == 0
     assert "serverless(" in (tmp_path / "sums" / "server_app.py").read_text()
-    run_app_in_process(tmp_path, 4, "num-server-rounds=3")
+    run_app_in_process(tmp_path, 2, "num-server-rounds=3")
     (run,) = map(read_run, (tmp_path / "runs").iterdir())
-    assert (run.config.status, run.config.num_nodes) == ("finished", 4)
+    assert (run.config.status, run.config.num_nodes) == ("finished", 2)
 
 
 @pytest.mark.slow

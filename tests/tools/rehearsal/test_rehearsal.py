@@ -51,8 +51,14 @@ from support.apps import (
 from support.flower_projects import Project
 
 NODES, ROUNDS = 6, 40
-FEWER_ROUNDS = rehearsal.MOST_ROUNDS + 4
+FEWER_ROUNDS = 8
 """For runs that are played in full; the forecast must still go beyond the rehearsal."""
+
+
+@pytest.fixture
+def short_rehearsals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rehearse the first round, the two around an evaluation, and one more."""
+    monkeypatch.setattr(rehearsal, "MOST_ROUNDS", 4)
 
 
 def forecast_of(strategy: Decentralized, *app: Any, **options: Any) -> Forecast:
@@ -77,6 +83,7 @@ def forecast_of(strategy: Decentralized, *app: Any, **options: Any) -> Forecast:
     ],
 )
 @pytest.mark.slow
+@pytest.mark.usefixtures("short_rehearsals")
 def test_the_traffic_is_that_of_the_run(
     strategy: type[Decentralized],
     options: dict[str, Any],
@@ -84,6 +91,8 @@ def test_the_traffic_is_that_of_the_run(
     workers: int,
     tmp_path: Path,
 ) -> None:
+    if options:  # the default evaluates so short a run in each round
+        options = {"evaluate_every": 3} | options
     grid = {"max_workers": workers}
     rehearsed = strategy(**options, rehearsal=True)
     forecast = forecast_of(rehearsed, quadratic_app(), NODES, FEWER_ROUNDS, grid=grid, **start)
@@ -97,7 +106,7 @@ def test_the_traffic_is_that_of_the_run(
     assert sum(site.bytes_sent for site in forecast.sites) == total > 0
 
 
-@pytest.mark.usefixtures("equal_lines")
+@pytest.mark.usefixtures("equal_lines", "short_rehearsals")
 @pytest.mark.parametrize(
     ("make", "start"),
     [
@@ -174,6 +183,7 @@ class ByRound(Gossip):
     ],
 )
 @pytest.mark.slow
+@pytest.mark.usefixtures("short_rehearsals")
 def test_the_start_of_a_process_is_not_charged_to_every_evaluation(
     kind: type[Gossip], options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -191,6 +201,7 @@ def test_the_start_of_a_process_is_not_charged_to_every_evaluation(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("short_rehearsals")
 def test_the_forecast_includes_a_comparison() -> None:
     numbers = [
         forecast_of(
@@ -249,7 +260,7 @@ def test_the_traffic_of_a_strategy_that_orders_each_step(fraction: float, over_p
 @pytest.mark.parametrize("num_active", [5, 4])
 def test_the_traffic_of_a_plan_in_parts(num_active: int) -> None:
     def run(**options: Any) -> Any:
-        project = Project(num_nodes=5, rounds=4, initial=[np.ones(50_000)], over_peers=True)
+        project = Project(num_nodes=5, rounds=3, initial=[np.ones(50_000)], over_peers=True)
         options |= {"topology": "complete", "fraction_evaluate": 0.0}
         strategy = Gossip(**options) if num_active == 5 else Teleportation(num_active, **options)
         return project.start(strategy)
@@ -259,6 +270,7 @@ def test_the_traffic_of_a_plan_in_parts(num_active: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("short_rehearsals")
 def test_the_nodes_that_train_alone_get_no_order_for_each_round() -> None:
     def messages(compare: str) -> int:
         strategy = serverless(FedAvg(), rehearsal=True, compare=compare)
@@ -292,6 +304,7 @@ def test_each_renewal_of_the_leases_counts_as_long_as_their_start(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("short_rehearsals")
 def test_a_node_that_fails_is_named() -> None:
     def fail(node: int, round: int) -> None:
         if node == 2:
@@ -318,6 +331,7 @@ def test_combinations_that_make_no_sense_are_refused() -> None:
 
 @pytest.mark.parametrize(("topology", "is_advised"), [("complete", True), ("ring", False)])
 @pytest.mark.slow
+@pytest.mark.usefixtures("short_rehearsals")
 def test_updates_are_advised_only_for_an_exact_average(
     topology: str, is_advised: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

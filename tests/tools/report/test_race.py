@@ -291,6 +291,7 @@ def test_the_page_has_the_answer_the_costs_the_devices_and_the_network(tmp_path:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_charts")
 def test_a_page_with_draws_and_an_answer_of_the_caller(tmp_path: Path) -> None:
     runs = draws(tmp_path, "FedAvg", {0: 20, 1: 40, 2: 50}) + draws(tmp_path, "Gossip", {0: 10})
     answer = ["Keep <b>it</b>", "One & two.", "    Gossip('ring')"]

@@ -35,6 +35,7 @@ def reading_of(folder, rows, nodes=4):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_charts")
 def test_the_first_screen_mentions_the_events_and_the_list_has_their_times(eventful):
     tree = parsed(page([eventful]))
     (verdict,) = (one for one in tree.all("div") if "verdict" in one.attributes.get("class", ""))
