@@ -250,32 +250,22 @@ def test_importing_the_package_imports_nothing_heavy() -> None:
 
 
 HEAVY = {"matplotlib", "networkx", "pandas", "ray", "scipy", "tensorboardX", "torch"}
-
-
-@pytest.mark.parametrize(
-    "ours",
-    [
-        "from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch",
-        "from flwr_gossip.clients import gossip_mod",
-        "from flwr_gossip.server_free import topologies",
-        "from flwr_gossip.server_free.simulation import InProcessGrid",
-        "import flwr_gossip.tools.cli.app",
-    ],
-)
-@pytest.mark.slow
-def test_importing_what_users_import_imports_nothing_heavy_beyond_flower(ours: str) -> None:
-    code = (
-        "import sys, flwr.app, flwr.clientapp, flwr.serverapp; flower = set(sys.modules);"
-        f"{ours}; print(*sorted({HEAVY!r} & (sys.modules.keys() - flower)))"
-    )
-    assert run_python(code) == ""
+LIGHT_IMPORTS = [
+    "import flwr.app, flwr.clientapp, flwr.serverapp",
+    "from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch",
+    "from flwr_gossip.clients import gossip_mod",
+    "from flwr_gossip.server_free import topologies",
+    "from flwr_gossip.server_free.simulation import InProcessGrid",
+    "import flwr_gossip.tools.cli.app",
+]
 
 
 @pytest.mark.slow
-def test_flower_itself_imports_nothing_heavy() -> None:
-    """Otherwise the test above would not notice that we import the same module."""
-    code = "import sys, flwr.app, flwr.clientapp, flwr.serverapp; print(*sys.modules)"
-    assert not HEAVY & set(run_python(code).split())
+def test_importing_what_users_import_imports_nothing_heavy() -> None:
+    check = f"print(sorted({HEAVY!r} & sys.modules.keys()))"
+    code = "import sys\n" + "\n".join(f"{line}; {check}" for line in LIGHT_IMPORTS)
+    loaded = dict(zip(LIGHT_IMPORTS, run_python(code).splitlines(), strict=True))
+    assert loaded == dict.fromkeys(LIGHT_IMPORTS, "[]")
 
 
 def run_python(code: str) -> str:

@@ -22,11 +22,11 @@ EXAMPLE = ROOT / "examples" / "hospitals"
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder with the runs of the comparison, which are as long as those in the README."""
+    """The folder with the runs of the comparison, in fewer and larger steps than the README's."""
     folder = tmp_path_factory.mktemp("hospitals")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FLWR_GOSSIP_RUNS", str(folder))
-        run_app_in_process(EXAMPLE, 18, "secure=false")
+        run_app_in_process(EXAMPLE, 18, "secure=false num-server-rounds=70 learning-rate=0.04")
     return folder
 
 

@@ -30,6 +30,9 @@ from support.local_flower import RunOutput, SuperLink, run_app
 from support.reference import Train, dense, evaluated
 
 APP = Path(__file__).parent / "app"
+ONE_ACTOR = {"init-args-num-cpus": 1}
+"""For simulations whose clients need not run at the same time. Each actor imports the whole app."""
+
 SHARED_NODES = 3  # of the fixture ``deployment``
 CLOSE = {"rtol": 1e-5, "atol": 1e-5}
 

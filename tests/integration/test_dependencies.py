@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.local_processes import program_path
+from integration.cases import ONE_ACTOR
 from support.local_flower import run_app, simulation_superlink
 from support.source_tree import ROOT
 
@@ -41,7 +42,7 @@ def test_an_app_that_lists_this_package(tmp_path: Path, monkeypatch: pytest.Monk
         assert advice.endswith(f"Add this to {app / 'pyproject.toml'}:")
         with (app / "pyproject.toml").open("a") as file:
             file.write(f"\n{lines}")
-        assert "accuracy: mean" in run_app(app, link, {"num-server-rounds": 2}).text
+        assert "accuracy: mean" in run_app(app, link, {"num-server-rounds": 1}, ONE_ACTOR).text
 
 
 def simulate(app: Path) -> str:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from integration.cases import ONE_ACTOR
 from support.local_flower import SuperLink, program_path, run_app
 from support.source_tree import ROOT
 
@@ -52,7 +53,7 @@ def played(link: SuperLink) -> Played:
         "evaluations": 2,
         "result-file": str(file),
     }
-    run = run_app(QUICKSTART, link, config, timeout_s=400)
+    run = run_app(QUICKSTART, link, config, ONE_ACTOR, timeout_s=400)
     print(run.text)
     found = {summary["strategy"]: summary for summary in json.loads(file.read_text())}
     return Played(found, run.text)
@@ -115,7 +116,7 @@ def test_a_forgotten_mod_is_named_in_one_line(link: SuperLink, tmp_path: Path) -
     shutil.copytree(ROOT / "examples" / "convert_existing" / "with_numpy", app)
     client = app / "digits_numpy" / "client_app.py"
     client.write_text(client.read_text().replace("mods=[gossip_mod]", ""))
-    run = run_app(app, link, timeout_s=400, check=False)
+    run = run_app(app, link, None, ONE_ACTOR, timeout_s=400, check=False)
     print(run.text)
     assert run.status == "finished:failed"
     errors = [line for line in run.text.splitlines() if line.startswith("flwr_gossip.")]

@@ -43,16 +43,19 @@ def outcomes(folder: Path) -> dict[str, str]:
     return json.loads((folder / "outcomes.json").read_text())
 
 
+@pytest.mark.slow
 def test_a_run_in_one_process_gives_the_same_model(outcomes: dict[str, str], folder: Path) -> None:
     assert outcomes["run"] == play(Gossip("ring"), quadratic_app(), 4, 3).digest
     assert read_run(folder / "run").config.status == "finished"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["simulate", "report", "watch", "models", "topology", "stop"])
 def test_commands_without_a_peer_work(command: str, outcomes: dict[str, str]) -> None:
     assert outcomes[command].startswith("exit code 0"), outcomes[command]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "use", ["deployment", "peer", "supernode", "client", "Flower's simulation", "checkpoint"]
 )

@@ -19,6 +19,9 @@ if of_flower or "/ray/" in sys.argv[0]:
     gc.set_threshold(100_000)
     atexit.register(gc.freeze)
 
+if of_flower:
+    sys.modules["httpx._main"] = None  # its optional command, a tenth of Flower's imports
+
 if program in ("flwr-clientapp", "fork_server.py"):
     # Its package also imports the SuperNode's command, and with it a database that no client uses.
     sys.modules["flwr.supernode.cli.flower_supernode"] = SimpleNamespace(flower_supernode=None)

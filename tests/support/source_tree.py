@@ -41,9 +41,9 @@ def tracked_files() -> list[str]:
 @cache
 def module_name(path: str) -> str:
     """Return the dotted name of the module in ``path``, relative to the root."""
-    packages = {Path(folder): package for package, folder in package_dirs().items()}
+    packages = {folder: package for package, folder in package_dirs().items()}
     file = Path(path)
-    return f"{packages[file.parent]}.{file.stem}".removesuffix(".__init__")
+    return f"{packages[file.parent.as_posix()]}.{file.stem}".removesuffix(".__init__")
 
 
 def source_files() -> list[str]:
