@@ -30,7 +30,7 @@ BENCHMARKS := codecs compare_choice edge_scale exact_average faults hostile \
 # tests/conftest.py groups and orders them.
 WORKERS = 4
 test: WORKERS = logical --maxprocesses 3
-PYTEST = -m pytest -q --durations=10 -n $(WORKERS) --dist loadgroup --no-loadscope-reorder
+PYTEST = -m pytest -q -n $(WORKERS) --dist loadgroup --no-loadscope-reorder
 
 # The tests start hundreds of processes, and each would compile the same modules again.
 unexport PYTHONDONTWRITEBYTECODE

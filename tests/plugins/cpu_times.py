@@ -2,7 +2,7 @@
 
 ``pytest --cpu-times=FILE`` appends to the file, and ``python tests/plugins/cpu_times.py FILE``
 prints the sums by folder, and the most expensive cases. A shared fixture counts for the first test
-that uses it.
+that uses it. Other processes are sampled, only on Linux, which misses the last moments of each.
 """
 
 import json
@@ -16,7 +16,7 @@ from threading import Event, Thread
 
 import pytest
 
-SAMPLE_S = 0.5
+SAMPLE_S = 0.25
 NUM_CASES = 20
 TEST_VARIABLE = "CPU_TIME_OF"
 
@@ -34,22 +34,18 @@ def pytest_configure(config):
 
 
 class Stopwatch:
-    """Adds to each report the seconds of this process, and of the children that it waited for."""
+    """Adds the seconds of the test's own process to each report, and marks its children."""
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item):
         os.environ[TEST_VARIABLE] = short_name(item.nodeid)
-        self.before = self.read()
+        self.before = time.process_time()
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self):
         report = yield
-        report.cpu_s = [now - before for now, before in zip(self.read(), self.before, strict=True)]
+        report.cpu_s = time.process_time() - self.before
         return report
-
-    def read(self):
-        times = os.times()
-        return time.process_time(), times.children_user + times.children_system
 
 
 class Recorder:
@@ -57,16 +53,17 @@ class Recorder:
 
     def __init__(self, file):
         self.file = file
-        self.own_s, self.waited_s, self.sampled_s = Counter(), Counter(), Counter()
+        self.own_s, self.sampled_s = Counter(), Counter()
         self.ended = Event()
         self.sampler = Thread(target=self.sample, daemon=True)
         self.sampler.start()
 
     def sample(self):
+        earlier = process_ids()
         known = {}  # process id -> its test, and its seconds so far
         while not self.ended.wait(SAMPLE_S):
             living = {}
-            for pid, parent, seconds in processes():
+            for pid, parent, seconds in processes(process_ids() - earlier):
                 test, before = known.get(pid, ("", 0.0))
                 if seconds > before:
                     # Ray's workers overwrite their environment with their title.
@@ -77,18 +74,14 @@ class Recorder:
 
     def pytest_runtest_logreport(self, report):
         if report.when == "teardown":
-            test, (own_s, waited_s) = short_name(report.nodeid), report.cpu_s
-            self.own_s[test] += own_s
-            self.waited_s[test] += waited_s
+            self.own_s[short_name(report.nodeid)] += report.cpu_s
 
     def pytest_sessionfinish(self):
         self.ended.set()
         self.sampler.join()
         with self.file.open("a") as file:
             for test, own_s in self.own_s.items():
-                # Both are lower bounds: the samples miss the last moments of each process.
-                children_s = max(self.waited_s[test], self.sampled_s[test])
-                print(json.dumps([test, round(own_s + children_s, 3)]), file=file)
+                print(json.dumps([test, round(own_s + self.sampled_s[test], 3)]), file=file)
 
 
 def short_name(nodeid):
@@ -97,13 +90,18 @@ def short_name(nodeid):
     return (name if at and "]" not in group else nodeid)[:300]
 
 
-def processes():
+def process_ids():
+    names = os.listdir("/proc") if os.path.isdir("/proc") else []
+    return {int(name) for name in names if name.isdigit()}
+
+
+def processes(pids):
     """Yield the id, the parent's id and the CPU seconds of each process."""
-    for folder in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has ended
-            fields = (folder / "stat").read_bytes().rpartition(b")")[2].split()
+    for pid in pids:
+        with suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:  # it may have ended
+            fields = file.read().rpartition(b")")[2].split()
             ticks = int(fields[11]) + int(fields[12])
-            yield int(folder.name), int(fields[1]), ticks / os.sysconf("SC_CLK_TCK")
+            yield pid, int(fields[1]), ticks / os.sysconf("SC_CLK_TCK")
 
 
 def started_by(pid):
