@@ -35,8 +35,8 @@ from flwr_gossip import Gossip, Teleportation, gossip_mod
 from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.runs import MODEL, Run, read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.tools.report import read_all, write_report
 from harness import demo_app, demo_fedavg
+from harness.demo_commands import run_here
 from harness.demo_peers import Peer, fetches_served, peers
 from harness.local_processes import LocalError
 
@@ -80,7 +80,7 @@ def main() -> None:
     output.print(table(outcomes))
     say(output, NOTES)
     page = folder / "report.html"
-    write_report(read_all([outcome.run.folder for outcome in outcomes]), page)
+    run_here(["report", f"--out={page}", *(str(outcome.run.folder) for outcome in outcomes)])
     say(output, f"\nThe report, for your browser: {page.resolve()}")
 
 

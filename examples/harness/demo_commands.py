@@ -12,17 +12,20 @@ import os
 import signal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from dataclasses import dataclass
+from importlib.metadata import distribution
+from io import StringIO
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from threading import Thread
 
-from flwr_gossip.tools.cli.app import app
-from harness.local_processes import HOME_VARIABLE, private_folder, wait_until
+from harness.local_processes import HOME_VARIABLE, LocalError, private_folder, wait_until
 
 START_METHOD = "fork" if sys.platform == "linux" else "spawn"
 STOP_S = 30.0
+
+_command_line = distribution("flwr-gossip").entry_points["flwr-gossip"].load()
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +55,14 @@ def started(
             _stop([command.process for command in commands])
 
 
+def run_here(arguments: Sequence[str]) -> None:
+    """Run a command in this process, and show only its errors."""
+    with redirect_stdout(StringIO()):
+        code = _command_line(list(arguments), standalone_mode=False)
+    if code:
+        raise LocalError(f"flwr-gossip {arguments[0]} ended with code {code}")
+
+
 def _stop(processes: Sequence[BaseProcess]) -> None:
     for process in processes:  # all at once, since each takes a moment to end
         process.terminate()
@@ -69,7 +80,7 @@ def _run(arguments: Sequence[str], log: Path, variables: Mapping[str, str]) -> N
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
     Thread(target=_end_with_demo, daemon=True).start()
-    app(list(arguments), prog_name="flwr-gossip")
+    _command_line(list(arguments), prog_name="flwr-gossip")
 
 
 def _end_with_demo() -> None:

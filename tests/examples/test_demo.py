@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +15,8 @@ import pytest
 
 from flwr_gossip.server_free.runs import read_run
 from harness import demo_app
+from harness.local_processes import processes_of
+from support.patience import wait_until
 from support.source_tree import ROOT
 
 NODES, ACTIVE, UPDATES = 4, 2, 32
@@ -78,6 +81,23 @@ def test_the_demo_shows_where_the_models_go(tmp_path: Path) -> None:
             assert len(nodes.nodes) == NODES
             assert nodes.metrics["accuracy"] == pytest.approx(server.metrics["accuracy"])
     assert all(name in report.read_text() for name in ("Gossip", "Teleportation", "FedAvg"))
+
+
+KILLED_DEMO = """
+import os, signal
+from harness.demo_peers import peers
+with peers(2):
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_the_peers_end_if_the_demo_is_killed(tmp_path):
+    variables = os.environ | {"FLWR_HOME": str(tmp_path)}
+    done = subprocess.run([sys.executable, "-c", KILLED_DEMO], cwd=ROOT / "examples", env=variables)
+    assert done.returncode == -signal.SIGKILL
+    wait_until(lambda: not processes_of(tmp_path))
 
 
 @pytest.mark.slow
