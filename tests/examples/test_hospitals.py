@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import tomllib
 from pathlib import Path
 
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from flwr_gossip import Gossip
 from flwr_gossip.tools.report import read_all
 from flwr_gossip.tools.report.sites import GAINED, overall, sites
 from flwr_gossip.tools.report.verdicts import remarks, verdict
 from hospitals import task
+from support.reference import dense, exact_diffusion
 from support.simulated_apps import run_app_in_process
 from support.source_tree import ROOT
 
@@ -45,6 +48,28 @@ def test_the_hospitals_gain_on_average(runs: Path) -> None:
     assert remarks([together, alone], "c-index") == [
         "Each of the 18 sites had too few test examples for a separate verdict."
     ]
+
+
+@pytest.mark.slow
+def test_the_formulas_give_the_readmes_comparison_with_the_apps_own_settings():
+    config = tomllib.loads((EXAMPLE / "pyproject.toml").read_text())["tool"]["flwr"]["app"][
+        "config"
+    ]
+    rounds, shape = config["num-server-rounds"], (task.FOLDS + 1, len(task.FEATURES))
+    patients, zeros = [task.load_patients(node) for node in range(18)], np.zeros(shape).ravel()
+
+    def train(z, node, round):
+        return task.train(z.reshape(shape), patients[node], config["learning-rate"])[0].ravel()
+
+    def c_index(models):
+        pairs = zip(models, patients, strict=True)
+        return np.mean([task.test(z.reshape(shape), own)["c-index"] for z, own in pairs])
+
+    plan = Gossip(algorithm="exact-diffusion").plan(18, rounds)
+    together = exact_diffusion(plan, zeros, train, rounds, plan.algorithm.keep)
+    together[:] = together.mean(axis=0)  # the final average
+    alone = dense(Gossip("alone").plan(18, rounds), zeros, train, rounds)
+    assert (c_index(together), c_index(alone)) == pytest.approx((0.665, 0.544), abs=0.001)
 
 
 def mean_of_steps(rounds: int) -> np.ndarray:
