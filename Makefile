@@ -46,7 +46,7 @@ help:
 	@echo "make demo         train with Gossip and Teleportation over gRPC, and compare with FedAvg"
 	@echo "make deploy-demo  train on a real SuperLink and 4 SuperNodes; installs PyTorch"
 	@echo "make test         run the quick tests, in two to six minutes"
-	@echo "make test-all     run all tests, in 25 to 65 minutes; installs PyTorch and Ray"
+	@echo "make test-all     run all tests, in 30 to 75 minutes; installs PyTorch and Ray"
 	@echo "make test-flower  test with another release of Flower (VERSION=1.38.0)"
 	@echo "make lint         check the code with ruff and mypy"
 	@echo "make format       format the code and fix simple problems"
@@ -69,7 +69,7 @@ test: $(TEST_STAMP)
 	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -m "not slow" $(ARGS)
 
 test-all:
-	@echo "All tests take 25 to 65 minutes on two cores. The first time, they download PyTorch, Ray"
+	@echo "All tests take 30 to 75 minutes on two cores. The first time, they download PyTorch, Ray"
 	@echo "and other packages (3.1 GB on Linux), and a language model of 350 MB."
 	@$(MAKE) --no-print-directory --silent install
 	@OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) $(ARGS)
