@@ -1,7 +1,7 @@
-"""Runs commands of ``flwr-gossip`` in the background, each in a process of its own.
+"""Runs commands of ``flwr-gossip`` for the demo, without repeating its imports.
 
-On Linux, these are forks of the demo. Otherwise, repeating its imports would take them longer than
-the training does. So start them before this process has threads or uses gRPC.
+On Linux, commands in the background are forks of the demo, which saves each over a second. A fork
+is safe only before this process has threads or uses gRPC, so start them first.
 """
 
 from __future__ import annotations

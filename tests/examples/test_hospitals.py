@@ -52,9 +52,8 @@ def test_the_hospitals_gain_on_average(runs: Path) -> None:
 
 @pytest.mark.slow
 def test_the_formulas_give_the_readmes_comparison_with_the_apps_own_settings():
-    config = tomllib.loads((EXAMPLE / "pyproject.toml").read_text())["tool"]["flwr"]["app"][
-        "config"
-    ]
+    project = tomllib.loads((EXAMPLE / "pyproject.toml").read_text())
+    config = project["tool"]["flwr"]["app"]["config"]
     rounds, shape = config["num-server-rounds"], (task.FOLDS + 1, len(task.FEATURES))
     patients, zeros = [task.load_patients(node) for node in range(18)], np.zeros(shape).ravel()
 

@@ -68,7 +68,7 @@ def run_suite(folder, source, *options):
     variables = {"PYTHONPATH": str(ROOT / "tests"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [sys.executable, "-m", "pytest", "-q", *options]
     return subprocess.run(
-        command, cwd=folder, env=os.environ | variables, capture_output=True, text=True
+        command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, timeout=250
     )
 
 

@@ -30,8 +30,6 @@ from flwr_gossip.strategies.loop.segment_metrics import SegmentMetrics
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
 from support.apps import Crash, CrashingApp, initial, local_update, over_grpc, to_record, to_vector
 
-PATIENCE_S = 100.0
-
 
 class Killed(BaseException):
     """Ends the ServerApp, which does nothing more."""

@@ -27,8 +27,6 @@ from support.patience import wait_until
 from support.proxies import free_port
 
 KEY = b"k" * 32
-LONGEST_S = 120.0
-"""For what takes a moment, on a machine that may be busy."""
 MODEL = {"w": np.arange(3.0), "head": np.empty(0)}
 """The second layer is private, so it is empty in the models that nodes exchange."""
 LATE = 2

@@ -113,7 +113,7 @@ def test_one_node_cannot_report_all_others_dead(monkeypatch: pytest.MonkeyPatch)
             if has_reported.is_set() and next(polls) == 3:
                 others_may_reply.set()
                 # All in one poll: after one reply, the other two are no majority any more.
-                wait(list(self._pending.values()))
+                wait(list(self._pending.values()), TIMEOUT_S)
             replies = list(super().pull_messages(message_ids))
             for reply in replies:
                 record = fields_of(reply.content)

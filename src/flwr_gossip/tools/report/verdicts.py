@@ -127,7 +127,7 @@ def nodes_below(nodes: Mapping[int, Mapping[str, Any]], metric: str) -> list[int
         if is_finite(size := own.get("num-examples", own.get("num_examples"))) and size >= 1
         if is_finite(own.get(metric)) and 0 <= own[metric] <= 1
     ]
-    # With one model and a common test set, all nodes have the same score.
+    # Equal scores, as with a common test set, need no test and so no slow import.
     if is_loss(metric) or len({share for _, _, share in known}) < 2:
         return []
     from scipy.stats import hypergeom  # takes a second
