@@ -8,7 +8,10 @@ A node's share of the training is the weight of its updates in the final model. 
 the nodes whose ``shares`` differ from their ``intended_shares`` by more than a tenth.
 
 A node is not left out if any of its rounds is in the final model, however early. Nor is one that
-Teleportation never drew, or one without examples under ``weighting="examples"``.
+was never asked to train, or one without examples under ``weighting="examples"``.
+
+A node that was never asked is named as well, unless sampling explains that: Teleportation has never
+drawn it, or a uniform sample of the same sizes could well have missed so many nodes.
 
 If no model is exchanged, the run warns after its first segment, and no site saves a model.
 Rehearsals give no verdict on the final model. The vectorized simulation has no ``older_round``, no
@@ -54,6 +57,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     left_out : tuple of int
         The nodes that were asked to train, but none of whose training is in the final model.
         Nodes without examples are not among them if models are weighted by examples.
+    never_trained : tuple of int
+        The nodes that were never asked to train, unless sampling explains that.
     without_final_model : tuple of int
         The nodes that did not get the final model, and evaluated or saved another one. If a
         project's strategy or ``wait_for`` orders the rounds, also the sites that were to save it
@@ -101,6 +106,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     skipped_rounds: tuple[int, ...] = ()
     few_trainers: tuple[int, ...] = ()
     absent_sites: tuple[str, ...] = ()
+    never_trained: tuple[int, ...] = ()
     _names: tuple[tuple[int, str], ...] = msgspec.field(default=(), name="names")
 
     @property
@@ -131,6 +137,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.left_out:
             nodes = node_list(self.left_out)
             texts.append(f"The training of {nodes} never reached the final model.")
+        if self.never_trained:
+            texts.append(f"{capitalized(node_list(self.never_trained))} never trained.")
         if text := self._shares_text():
             texts.append(text)
         if self.older_round:
