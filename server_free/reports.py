@@ -151,6 +151,8 @@ class MixFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         Round -> count-sketch of the mixed model, as requested.
     averaged : list of int
         The slots whose models are in the mean that the node returns.
+    lacking : list of int
+        The slots whose models are not in the ordered mean that the node has computed or fetched.
     mean_parts : MeanParts
         Where others can get that mean in parts, if they can.
     mixer_metrics : dict of int to dict
@@ -164,6 +166,7 @@ class MixFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     clipped: list[int] = []
     sketches: dict[int, bytes] = {}
     averaged: list[int] = []
+    lacking: list[int] = []
     mean_parts: MeanParts = ()
     mixer_metrics: dict[Count, MixerMetrics] = {}
     findings: dict[Finding, list[str]] = {}

@@ -102,13 +102,15 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         The form in which the user's functions get a model, as far as the ServerApp knows it.
     ordered : ModelOrder, optional
         The model to train, evaluate or return, in place of the one that the plan would mix.
+    awaits_vote : bool
+        Whether a node neither trains nor evaluates that model if it lacks some of its terms.
     evaluators : tuple of int
         The nodes that sum their metrics, in the evaluation of a secure run.
     stored_rounds : tuple of int
         The rounds whose offered models the next training starts from, instead of mixing again.
         These can be the last round of this order, and the one before its first.
     unstored : frozenset of int
-        The slots whose offered models the first round must not start from.
+        The slots whose offered models the first round or an evaluation must not take.
     """
 
     training: str
@@ -123,6 +125,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     wishes: Wishes = Wishes()
     layout: ArrayLayout = ArrayLayout()
     ordered: ModelOrder | None = None
+    awaits_vote: bool = False
     evaluators: tuple[int, ...] = ()
     stored_rounds: tuple[int, ...] = ()
     unstored: frozenset[int] = frozenset()

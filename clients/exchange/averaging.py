@@ -42,6 +42,8 @@ class Mixed(Struct, frozen=True):
     """The models of other rounds that were used."""
     missing: Sequence[MissingModel] = ()
     """The models that did not arrive."""
+    lacking: Sequence[int] = ()
+    """The slots whose models are not in an ordered mean, also if another node has computed it."""
     is_average: bool = True
     """False if none did, so that ``model`` is a replacement."""
     heard: Heard = NOTHING_HEARD

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from ...server_free.arrays.layouts import Names
-from ...server_free.messages import OUTVOTED, MissingModel
+from ...server_free.messages import MissingModel
 from ...server_free.plans import Plan
 from ...server_free.reports import Report
 from ...server_free.requests import SegmentRequest
@@ -16,7 +16,7 @@ from ...server_free.runs.rows import Metrics
 from ..nodes.large_records import warn_of_large_records
 from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
-from ..planning.mean_model import is_reusable, stored_averages
+from ..planning.mean_model import is_reusable
 from ..records.chronicle import absences
 from ..runtimes.runtime import Runtime
 from ..seams import AddOn
@@ -32,6 +32,7 @@ from ..values.outcome import (
 )
 from ..values.spec import RunSpec
 from ..values.state import RunState
+from .agreement import check_one_mean, with_outvoted
 from .observed_arrays import ObservedArrays
 
 
@@ -70,7 +71,9 @@ class Accounting:
         )
         missing: Sequence[MissingModel] = answers.missing
         if missing and self.runtime.deployed and is_reusable(spec, state.plan, answers.last):
-            missing = _with_outvoted(spec, state.plan, answers)
+            missing = with_outvoted(spec, state.plan, answers)
+        if self.runtime.deployed and not (spec.settings.secure or spec.settings.max_staleness):
+            check_one_mean(spec, state, order, answers, self.warned)
         for addon in self.addons:
             outcome += addon.read(state, order, answers)
             missing = addon.explain(state, missing, outcome)
@@ -118,18 +121,6 @@ class Accounting:
                 self.entered.add(key)
                 new.append(one)
         return tuple(new)
-
-
-def _with_outvoted(spec: RunSpec, plan: Plan, answers: Answers) -> list[MissingModel]:
-    """Return the missing models, with a mark on those of the averages that nobody goes on from."""
-    last, stored = answers.last, stored_averages(spec, plan, answers.last)
-    finished = {node for node, one in answers.reports.items() if last in one.sketches}
-    missing = stored.by_slot(answers.missing, finished)
-    outvoted = missing.keys() - (stored.agreeing(missing) or missing)
-    return [
-        replace(one, used=OUTVOTED) if one.round == last and one.reader_slot in outvoted else one
-        for one in answers.missing
-    ]
 
 
 def without_reason(missing: MissingModel) -> MissingModel:

@@ -186,7 +186,7 @@ def _by_strategy(
     """
     chosen = np.zeros(len(turn.nodes))
     chosen[list(weights)] = list(weights.values())
-    arrived = chosen * ~np.isin(turn.nodes, [one.holder for one in missing])
+    arrived = chosen * ~np.isin(turn.nodes, [one.holder for one in missing if one.used != OUTVOTED])
     if turn.has_trained.any() and not chosen.any():  # it has discarded the round
         return chosen, chosen
     replied = planned[turn.has_trained].sum() or 1.0

@@ -167,6 +167,8 @@ class EvaluationOrder(
     digest: str = ""
     """That of the mean model, if the nodes get this one instead of the models of their slots."""
     mean_parts: MeanParts = ()
+    unstored: frozenset[int] = frozenset()
+    """The slots whose stored averages a node must not take in the place of one that it misses."""
     is_signed: bool = False
     """True if that mean is the final model, which the nodes pass on."""
     save_as: str = ""

@@ -37,13 +37,14 @@ class OrderedExchange:
     def model(self, round: int, trains: bool, closes: bool, compute: Compute) -> Mixed:
         """Return the model for the work after ``round``; raises ``PeerError`` if it is lost."""
         order, upload = self.ordered
-        is_keeper = self.link.context.node in order.keepers
+        node = self.link.context.node
+        is_keeper = node in order.keepers
         last = round + trains  # of the order
         mixed = self._fetched(last, with_records=trains or is_keeper)
         if mixed is None:
             mixed = self._computed(compute, Company.HOLDERS if closes else Company.NEXT_HOLDERS)
         mixed = structs.replace(mixed, model={**mixed.model, **upload}, next_round=round + 1)
-        if is_keeper:
+        if is_keeper or (mixed.lacking and node in order.averagers):  # it may win the vote
             self._store(mixed, order.upload or order.model.number, last)
         return mixed
 
@@ -62,6 +63,8 @@ class OrderedExchange:
             id = ModelId(round, model.number, holder, Kind.ORDERED)
             answer = self._whole(id, timeouts, with_records)
             if isinstance(answer, Mixed):
+                if answer.lacking and model.holders:  # that node has had to compute it anew
+                    continue
                 return answer
             self.log.warning(f"gossip: no model from node {holder}: {brief(answer.reason, 300)}")
         return None
@@ -75,7 +78,9 @@ class OrderedExchange:
             beside = self.fetcher.beside(replace(id, kind=Kind.BESIDE), main.model)
         if isinstance(beside, Missing):
             return beside
-        return Mixed({**main.model, **beside}, next_round=0, notes=Notes(start=main.notes.start))
+        notes = Notes(start=main.notes.start, missing_slots=main.notes.missing_slots)
+        lacking = sorted(self.ordered.order.model.counted.intersection(notes.missing_slots or ()))
+        return Mixed({**main.model, **beside}, next_round=0, lacking=lacking, notes=notes)
 
     def _computed(self, compute: Compute, company: Company) -> Mixed:
         order, node = self.ordered.order, self.link.context.node
@@ -95,11 +100,15 @@ class OrderedExchange:
             slot = own if own is not None and own in timely else min(timely)
             mixed = compute(slot, model.round, Company.ALONE)
         missing = {one.slot: one for one in mixed.missing if one.round == model.round}
-        if mixed.is_average and model.weights.keys() <= missing.keys():
+        if mixed.is_average and (model.counted or model.weights.keys()) <= missing.keys():
             # The result would consist of the replies that the strategy has dropped.
-            reason = missing[min(model.weights)].reason
+            reason = missing[min(model.counted or model.weights)].reason
             raise PeerError(f"none of the models that the strategy averages has arrived: {reason}")
-        return mixed
+        lacking = tuple(sorted(model.counted & missing.keys()))
+        if self.options.secure or not lacking:
+            return mixed
+        notes = structs.replace(mixed.notes, missing_slots=lacking)
+        return structs.replace(mixed, lacking=lacking, notes=notes)
 
     def _store(self, mixed: Mixed, number: int, round: int) -> None:
         main = {name: one for name, one in mixed.model.items() if travels_alone(name)}
@@ -112,5 +121,9 @@ class OrderedExchange:
             return
         if beside:  # first, since its readers do not wait for it
             self.link.publish(replace(id, kind=Kind.BESIDE), beside, (), keep=True)
-        notes = Notes(start=mixed.notes.start, has_records=bool(beside))
+        notes = Notes(
+            start=mixed.notes.start,
+            has_records=bool(beside),
+            missing_slots=mixed.notes.missing_slots,
+        )
         self.link.publish(id, notes.attached_to(main, ()), (), keep=True)
