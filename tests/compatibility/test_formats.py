@@ -51,11 +51,8 @@ NEWER = "was written by a newer release of flwr-gossip.* format 99, .* Upgrade f
 FREE = {"settings", "hyperparameters", "metrics", "train", "nodes", "record", "privacy"}
 """Fields whose content is up to the app, the options or the installed packages."""
 
-IGNORABLE = {
-    "run folder": {"verdict.absent_sites", "traffic", "cells"},  # they are only shown
-    "store": {"tickets"},  # without them, a restarted peer does not offer its final model at relays
-}
-"""New fields without which the last release still reads a format rightly."""
+IGNORABLE = {}
+"""Format -> new fields without which the last release still reads a format rightly."""
 
 
 def paths_in(value, path=""):
