@@ -1,4 +1,6 @@
-"""Refuses a user's algorithm in which one node's result depends on another node's row.
+"""Warns of a user's algorithm in which one node's result depends on another node's row.
+
+That is usually a mistake, but a central baseline or an attacker does it on purpose.
 
 The algorithm is tried in a forked process, because a further call in this one would advance its
 generators and counters, wherever it keeps them, and so change the run. Only on Linux is it safe to
@@ -12,18 +14,19 @@ import os
 import signal
 import sys
 from contextlib import suppress
+from logging import WARNING
 
 import numpy as np
 import torch
 
 from ...algorithms import Algorithm
-from ...errors import PlanError
+from ...support.logs import log
 
 _MIXES = 42  # an exit code
 
 
 def check_rows(algorithm: Algorithm, model: torch.Tensor) -> None:
-    """Raise ``PlanError`` if the algorithm mixes up the nodes; ``model`` has the shape (width,)."""
+    """Warn if the algorithm mixes up the nodes; ``model`` has the shape (width,)."""
     if sys.platform != "linux" or algorithm.__module__.startswith("flwr_gossip."):
         return
     import resource
@@ -42,12 +45,13 @@ def check_rows(algorithm: Algorithm, model: torch.Tensor) -> None:
             finally:
                 os._exit(0)
         if os.WEXITSTATUS(os.waitpid(child, 0)[1]) == _MIXES:
-            raise PlanError(
-                f"algorithm {type(algorithm).__name__} mixes up the nodes: what one publishes "
-                "depends on another's update. In the vectorized simulation, it gets one torch "
-                "matrix with a row for each active node. Rank and reduce within each row, as in "
+            text = (
+                "Algorithm %s mixes up the nodes: what one publishes depends on another's update, "
+                "which real nodes cannot see. Here it gets one torch matrix with a row for each "
+                "active node. Unless you intend that, rank and reduce within each row, as in "
                 "x.topk(k, dim=1) or x.norm(dim=1, keepdim=True), and do not flatten it."
             )
+            log(WARNING, text, type(algorithm).__name__)
 
 
 def _mixes(algorithm: Algorithm, model: torch.Tensor) -> bool:

@@ -1,9 +1,10 @@
-"""An algorithm that mixes up the nodes is refused, and the check leaves no trace on any other."""
+"""An algorithm that mixes up the nodes gets a warning, and the check changes no result."""
 
 from __future__ import annotations
 
 import itertools
 import random
+import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -15,8 +16,8 @@ import torch
 
 from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free.algorithms import Algorithm, State
-from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.simulation import NodeData, simulate
+from support.logs import warnings_in
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs fork")]
 
@@ -41,14 +42,18 @@ def top_of_all(x: Any) -> Any:
 
 
 @pytest.mark.parametrize("change", [top_of_all, lambda x: x / (1 + np.linalg.norm(x.numpy()))])
-def test_work_across_the_nodes_is_refused(change: Any) -> None:
-    with pytest.raises(PlanError, match=r"Own mixes up the nodes.*topk\(k, dim=1\)"):
-        train(change)
+def test_work_across_the_nodes_runs_after_a_warning(change: Any, caplog, monkeypatch) -> None:
+    checked = train(change)
+    (warning,) = warnings_in(caplog)
+    assert re.search(r"Own mixes up the nodes.*topk\(k, dim=1\)", warning)
+    monkeypatch.setattr(sys.modules[simulate.__module__], "check_rows", lambda *_: None)
+    assert torch.equal(checked, train(change))
 
 
-def test_work_within_a_node_is_allowed() -> None:
+def test_work_within_a_node_gets_no_warning(caplog) -> None:
     train(lambda x: x * (x.abs() >= x.abs().topk(4, dim=1).values[:, -1:]))
     train(top_of_all, num_active=1)
+    assert "mixes up" not in caplog.text
 
 
 @pytest.mark.parametrize("kind", ["torch", "generator", "coin", "counter", "file"])
