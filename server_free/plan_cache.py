@@ -63,3 +63,7 @@ class _PlanCache(Generic[Term]):
     readers: BoundedCache[tuple[int, ...]] = field(default_factory=BoundedCache)
     members: BoundedCache[_Members] = field(default_factory=BoundedCache)
     is_complete: bool | None = None
+
+    def __reduce__(self) -> tuple[type, tuple[()]]:
+        # A pickle gets an empty cache: the topologies in this one have local functions.
+        return _PlanCache, ()

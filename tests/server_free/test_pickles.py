@@ -1,0 +1,76 @@
+"""Topologies and plans can be pickled, although they have local functions."""
+
+import pickle
+from dataclasses import replace
+
+import networkx as nx
+import numpy as np
+import pytest
+
+from flwr_gossip import Gossip, Teleportation
+from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.searches import Search
+from flwr_gossip.server_free.topologies import from_spec
+
+NODES = 8
+ARGUMENTS = {"K": "2", "P": "0.7,seed=3", "RxC": "2x4", "G": "3", "D": "3,seed=1", "K,P": "2,0.5"}
+
+
+def copy_of(value):
+    return pickle.loads(pickle.dumps(value))  # noqa: S301
+
+
+def rows(topology):
+    nodes = range(topology.num_nodes)
+    return [(topology.weights(n, t), topology.readers(n, t)) for t in (1, 2, 3) for n in nodes]
+
+
+def alone(node, phase):
+    return {node: 1.0}
+
+
+@pytest.mark.parametrize("form", [*topologies.SPECS, "lazy:ring"])
+def test_a_built_in_topology(form, tmp_path):
+    name, colon, arguments = form.partition(":")
+    file = tmp_path / "edges.txt"
+    file.write_text("".join(f"{node} {node + 1}\n" for node in range(NODES - 1)))
+    spec = name + colon + (ARGUMENTS | {"FILE": str(file)}).get(arguments, arguments)
+    topology = from_spec(spec, 32 if "davis" in spec else NODES)
+    file.unlink()
+    assert copy_of(topology) == topology
+    assert rows(copy_of(topology)) == rows(topology)
+
+
+def test_a_users_graph_keeps_its_weights_and_names():
+    named = topologies.from_networkx(nx.path_graph(["c", "a", "b"]))
+    for topology in (named, topologies.from_matrix(np.array([[0.9, 0.1], [0.5, 0.5]]))):
+        assert rows(copy_of(topology)) == rows(topology)
+    assert copy_of(named)._names == ("a", "b", "c")
+
+
+def test_a_users_rows_are_never_replaced_by_those_of_the_spec():
+    own = replace(topologies.ring(4), row_of=alone, readers_of=None, modes_of=None)
+    assert rows(copy_of(own)) == rows(own)
+    with pytest.raises((AttributeError, pickle.PicklingError), match="local"):
+        pickle.dumps(topologies.lazy(own))
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: Gossip("ring").plan(NODES, 4).with_live(2, range(1, NODES)),
+        lambda: Gossip("ring").plan(NODES, 4).with_newcomers([2]).with_live(2, range(NODES + 1)),
+        lambda: Gossip("directed-ring", algorithm="push-sum").plan(NODES, 4),
+        lambda: Gossip("ring", algorithm="exact-diffusion").plan(NODES, 4),
+        lambda: Teleportation(4, "ring", average_every=2).plan(NODES, 4),
+        lambda: Search(NODES).passes(4)[0].plan,
+    ],
+)
+def test_a_plan_that_has_been_used(make):
+    def rounds(plan):
+        return [plan.row(slot, round) for round in (1, 2, 3, 4) for slot in range(4)]
+
+    plan = make()
+    used = rounds(plan)
+    assert copy_of(plan) == plan
+    assert rounds(copy_of(plan)) == used
