@@ -181,6 +181,18 @@ def test_skipped_code_is_named_before_the_first_round(case, named, caplog):
     assert named in caplog.text.partition("[ROUND 1/")[0]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("options", "advice"), [({}, SKIPS), ({"evaluate_every": 1}, "Delete it")])
+def test_a_resumed_run_advises_an_edit_only_after_its_end(options, advice, tmp_path, caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    for rounds, option in [(3, "checkpoint"), (6, "resume")]:
+        case = Case(rounds=rounds)
+        run(case, case.strategy(**options, **{option: tmp_path}))
+    new, resumed = (line for line in caplog.messages if advice in line)
+    assert "after this run has ended" not in new
+    assert "after this run has ended" in resumed
+
+
 def test_a_rule_for_stopping_is_named_too(caplog):
     run(Case(rounds=2, at_server=False), should_stop=lambda *_: False)
     assert f"{SKIPS} in should_stop," in caplog.text
