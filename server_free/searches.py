@@ -10,14 +10,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from itertools import accumulate
+from logging import WARNING
 
 from .algorithms import DSGD, Algorithm
 from .errors import PlanError
 from .plans import Plan
+from .runs.metric_names import metric_kind
 from .schedules import Teleport, check_seed
+from .support.logs import log
 from .support.validation import check_int
 from .topologies import from_spec
-from .topologies.specs import SIDE_BY_SIDE
+from .topologies.specs import SIDE_BY_SIDE, maker_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +98,7 @@ class Search:
         comes last, so it is the one affected. Raises ``PlanError`` if the topology does not allow
         a candidate's number of slots.
         """
+        maker_of(self.topology)  # an unknown spec has its own advice
         passes = []
         for group in self.groups:
             firsts = accumulate(group, initial=0)
@@ -102,6 +106,23 @@ class Search:
             slots = sum(group)
             spec = f"{SIDE_BY_SIDE}:{'+'.join(map(str, group))},{self.topology}"
             schedule = Teleport(self.num_nodes, slots, seed=self.seed)
-            plan = Plan(from_spec(spec, slots), schedule, num_rounds, algorithm=self.algorithm)
+            try:
+                topology = from_spec(spec, slots)
+            except PlanError as error:  # its advice would be for a single candidate
+                raise PlanError(
+                    f"topology is {self.topology!r}, which does not exist for each of {group} "
+                    "active nodes. Leave it out, or give one for any number, such as 'ring'."
+                ) from error
+            plan = Plan(topology, schedule, num_rounds, algorithm=self.algorithm)
             passes.append(Pass(plan, candidates))
         return tuple(passes)
+
+
+def warn_of_direction(metric: str, maximize: bool) -> None:
+    """Warn if a search is about to minimize a metric that is named like an accuracy."""
+    if not maximize and metric_kind(metric) == 0:
+        text = (
+            "The search minimizes %r, so the candidate with the lowest value wins. If larger is "
+            "better, as for an accuracy, add maximize=True."
+        )
+        log(WARNING, text, metric)

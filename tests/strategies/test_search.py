@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -10,10 +11,12 @@ import numpy as np
 import pytest
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.searches import Search
+from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import SearchResult, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.strategy import Decentralized
 from support.apps import (
@@ -24,9 +27,11 @@ from support.apps import (
     local_update,
     peers,
     play,
+    quadratic_app,
     to_record,
     to_vector,
 )
+from support.logs import warnings_in
 from support.reference import dense
 
 N, ROUNDS = 9, 3
@@ -40,10 +45,14 @@ def distance(z: Vector, node: int) -> float:
 
 def searched_app(
     lr: list[float] | None = None,
-    names: tuple[str, str] = ("loss", "gain"),
+    names: tuple[str, ...] = ("loss", "gain"),
     judge: Callable[[Vector, int], float] = distance,
 ) -> ClientApp:
-    """Return an app that trains with ``local_update`` and evaluates ``judge``."""
+    """Return an app that trains with ``local_update`` and evaluates ``judge``.
+
+    The second of the ``names`` has the negative of that loss, and an empty name is left out.
+    Without any names, the app has no evaluate function.
+    """
     app = ClientApp(mods=[gossip_mod])
 
     @app.train()
@@ -58,13 +67,15 @@ def searched_app(
         content = {"arrays": to_record(h, "float64"), "metrics": metrics}
         return Message(RecordDict(content), reply_to=msg)
 
-    @app.evaluate()
     def evaluate(msg: Message, ctxt: Context) -> Message:
         node = int(ctxt.node_config["partition-id"])
         value = judge(to_vector(msg.content["arrays"]), node)
-        metrics = MetricRecord({names[0]: value, names[1]: -value, "num-examples": 1})
-        return Message(RecordDict({"metrics": metrics}), reply_to=msg)
+        values = {names[0]: value, names[1]: -value, "num-examples": 1}
+        values.pop("", None)
+        return Message(RecordDict({"metrics": MetricRecord(values)}), reply_to=msg)
 
+    if names:
+        app.evaluate()(evaluate)
     return app
 
 
@@ -240,7 +251,7 @@ def test_traffic_is_that_of_all_passes() -> None:
         (lambda: TeleportationSearch(fraction_evaluate=0.0), {}, "a search needs a metric"),
         (lambda: Teleportation("most"), {}, "num_active is 'most', allowed is 1..n.*or 'auto'"),
         (lambda: TeleportationSearch("hypercubes"), {}, "'hypercubes' is unknown"),
-        (lambda: TeleportationSearch("torus:2x2"), {}, "has 4 nodes, but num_nodes is 1"),
+        (lambda: TeleportationSearch("torus:2x2"), {}, r"not exist for each of \(1, 2, 4\)"),
     ],
 )
 def test_bad_input(make: Callable[[], Decentralized], start: dict, says: str) -> None:
@@ -267,3 +278,152 @@ def test_usual_names_of_a_loss_are_found() -> None:
     )
     with pytest.raises(PlanError, match="TeleportationSearch"):
         run(TeleportationSearch(), searched_app(names=("mse", "x")), n=2)
+
+
+# --- the best candidate wins, also after following an error's advice ---------------------------
+
+FEW = 3
+"""Nodes for the candidates 1 and 2, in one pass."""
+
+
+def assert_is_best(result: SearchResult, n: int = FEW, **search: str) -> None:
+    known = expected(n, **search)
+    assert len({loss for loss, _ in known.values()}) == len(known)
+    best = min(known, key=lambda k: known[k][0])
+    assert result.num_active == best
+    np.testing.assert_allclose(to_vector(result.arrays), known[best][1], atol=1e-12)
+
+
+def test_without_a_loss_the_accuracy_is_maximized_in_all_passes(caplog) -> None:
+    caplog.set_level("INFO", "flwr")
+    result = run(Teleportation("auto"), searched_app(names=("", "accuracy")), n=4)
+    assert_is_best(result, n=4)
+    assert result.metric == "accuracy"
+    assert caplog.text.count("The search maximizes 'accuracy'") == 1
+    assert f"nodes: {result.num_active} (highest accuracy)" in caplog.text
+    assert not warnings_in(caplog)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("names", "decides"),
+    [
+        (("val_loss", "accuracy"), "val_loss"),
+        (("train_acc", "validation_acc"), "validation_acc"),
+        (("accepted", "testAccuracy"), "testAccuracy"),
+        (("acc_loss", "top1-accuracy"), "top1-accuracy"),
+        (("accuracy_std", "accuracy"), "accuracy"),
+    ],
+)
+def test_the_default_metric_among_several(names: tuple[str, str], decides: str) -> None:
+    result = run(Teleportation("auto"), searched_app(names=names), n=FEW)
+    assert result.metric == decides
+    assert_is_best(result)
+
+
+@pytest.mark.slow
+def test_the_accuracy_also_decides_at_the_server_and_for_a_kept_strategy() -> None:
+    def judge(round: int, arrays: ArrayRecord) -> MetricRecord:
+        return MetricRecord({"acc": -sum(distance(to_vector(arrays), i) for i in range(FEW))})
+
+    assert_is_best(run(Teleportation("auto", fraction_evaluate=0), n=FEW, evaluate_fn=judge))
+    kept = Teleportation("auto", strategy=FedAvg())
+    result = run(kept, searched_app(names=("", "accuracy")), n=FEW)
+    assert result.num_active == run(Teleportation("auto"), n=FEW).num_active
+
+
+@pytest.mark.slow
+def test_a_strategy_forgets_the_metric_of_its_last_search() -> None:
+    strategy = Teleportation("auto")
+    for names in [("", "accuracy"), ("loss", "")]:
+        assert_is_best(run(strategy, searched_app(names=names), n=FEW))
+
+
+@pytest.mark.parametrize("metric", ["accuracy", "val_f1"])
+def test_minimizing_an_accuracy_warns_before_any_training(metric: str, caplog) -> None:
+    def note(msg: Message, ctxt: Context, call_next: Callable) -> Message:
+        said.append(warnings_in(caplog))
+        return call_next(msg, ctxt)
+
+    said: list[list[str]] = []
+    app = quadratic_app(train_mods=[note])
+    search = TeleportationSearch(metric=metric, fraction_evaluate=0)
+    play(search, app, 2, 1, evaluate_fn=lambda *_: MetricRecord({metric: 0.5}))
+    (warning,) = said[0]
+    assert re.search(f"minimizes '{metric}'.* add maximize=True", warning)
+    assert warnings_in(caplog) == [warning]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("given", "names"),
+    [
+        ({}, ("", "f1")),
+        ({}, ("mse", "")),
+        ({"metric": "acuracy"}, ("", "accuracy")),
+        ({"metric": "accuracy", "maximize": True}, ("loss", "")),
+    ],
+)
+def test_the_advice_on_the_metric_finds_the_best(given: dict, names: tuple, caplog) -> None:
+    app = searched_app(names=names)
+    with pytest.raises(PlanError) as raised:
+        run(TeleportationSearch(**given), app, n=FEW)
+    advice = re.search(r"TeleportationSearch\(metric='(.*)', maximize=(\w+)\)", str(raised.value))
+    caplog.clear()
+    followed = TeleportationSearch(metric=advice[1], maximize=advice[2] == "True")
+    assert_is_best(run(followed, app, n=FEW))
+    assert not warnings_in(caplog)
+
+
+def mean_loss(round: int, arrays: ArrayRecord) -> MetricRecord:
+    return MetricRecord({"loss": sum(distance(to_vector(arrays), i) for i in range(FEW))})
+
+
+def searched(names=("loss", "accuracy"), rounds=ROUNDS, start=None, **options) -> SearchResult:
+    strategy, app = TeleportationSearch(**options), searched_app(names=names)
+    return play(strategy, app, FEW, rounds, initial("float64"), **start or {})
+
+
+AT_SERVER = {"fraction_evaluate": 0, "start": {"evaluate_fn": mean_loss}}
+ADVICE = [  # the mistake, the advice, and the search that follows it
+    ({"maximize": True}, "metric='accuracy'", {"maximize": True, "metric": "accuracy"}),
+    ({"names": ()}, "give the ClientApp an @app.evaluate() function", {}),
+    ({"names": ()}, "evaluate_fn and set fraction_evaluate=0", {"names": (), **AT_SERVER}),
+    ({"fraction_evaluate": 0}, "fraction_evaluate above 0", {"fraction_evaluate": 1.0}),
+    ({"fraction_evaluate": 0}, "give an evaluate_fn", AT_SERVER),
+    ({"names": ("", "")}, "return one, such as 'loss'", {"names": ("loss", "")}),
+    ({"rounds": 0}, "needs 1 or more", {}),
+    ({"start": {"on_round": print}}, "leave on_round out", {}),
+    ({"start": {"should_stop": print}}, "leave should_stop out", {}),
+    ({"start": {"grid": {"network": Network(), "max_seconds": 9}}}, "leave max_seconds out", {}),
+    ({"learning_rates": [0]}, "numbers above 0", {"learning_rates": [1]}),
+    ({"topology": "torus:2x2"}, "such as 'ring'", {"topology": "ring"}),
+    ({"topology": "random-regular:2"}, "Leave it out", {}),
+    ({"resume": "earlier"}, "leave it out", {}),
+    ({"codec": "update:int8"}, "codec='bf16'", {"codec": "bf16"}),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("mistake", "advice", "followed"), ADVICE, ids=[row[1] for row in ADVICE])
+def test_the_advice_of_each_error_finds_the_best(mistake: dict, advice: str, followed: dict):
+    with pytest.raises(PlanError, match=re.escape(advice)):
+        searched(**mistake)
+    result = searched(**followed)
+    assert result.num_active == min(expected(FEW).items(), key=lambda item: item[1][0])[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", [{"secure": True}, {"compare": "alone"}, {"private": ["bias"]}])
+def test_what_a_search_refuses_works_with_a_number(option: dict) -> None:
+    with pytest.raises(PlanError, match=re.escape("Teleportation(num_active=N)")):
+        TeleportationSearch(**option)
+    assert Teleportation(num_active=FEW, **option).plan(FEW, 1).num_slots == FEW
+
+
+def test_auto_names_the_class_that_has_the_options_of_a_search() -> None:
+    options = {"metric": "f1", "maximize": True, "try_all": True, "learning_rates": (0.1,)}
+    for name, value in options.items():
+        with pytest.raises(TypeError, match=rf"'{name}' \(only TeleportationSearch"):
+            Teleportation("auto", **{name: value})
+    assert options.items() <= vars(TeleportationSearch(**options)).items()

@@ -18,8 +18,9 @@ from torch import nn
 
 from ...errors import PlanError
 from ...plans import Plan
+from ...runs.metric_names import metric_kind
 from ...schedules import Schedule
-from ...searches import Search
+from ...searches import Search, warn_of_direction
 from ...support.validation import check_int, check_number
 from ...topologies import from_spec
 from .batched import BatchedModel, LossFunction
@@ -93,6 +94,7 @@ def simulate_search(
         be used: it is the name of a metric that Flower clients report, and there are none here.
     maximize : bool, optional
         Whether larger values are better; this needs a ``metric``. By default the strategy decides.
+        The search warns before it minimizes a metric that is named like an accuracy.
 
     Returns
     -------
@@ -129,8 +131,11 @@ def simulate_search(
         asked = "the largest loss" if wanted == "loss" else f"the strategy's {wanted!r}"
         raise PlanError(
             f"metric is None, which selects the smallest loss, not {asked}: pass metric=a function "
-            "(outputs, targets) -> number."
+            "(outputs, targets) -> number, and maximize=True if larger is better."
         )
+    function = getattr(metric, "func", metric)  # that of a partial
+    called = getattr(function, "__name__", type(function).__name__)
+    warn_of_direction(min(called, wanted, key=metric_kind), maximize)
     batched = BatchedModel(model, loss, settings.get("device"))
     evaluator = Evaluator(batched, "validation_data", validation_data, {"metric": metric or loss})
     shared = {name: settings.get(name) for name in ("evaluate_every", "folder", "peer_timeout")}

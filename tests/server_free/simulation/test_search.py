@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pickle
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -15,6 +17,7 @@ from flwr_gossip.server_free.searches import Search
 from flwr_gossip.server_free.simulation import Network, NodeData, simulate_search
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
+from support.logs import warnings_in
 from support.points import Point, half_square
 from support.reference import dense
 
@@ -111,6 +114,52 @@ def test_one_that_diverges_stops_alone_and_is_not_chosen() -> None:
     )
     assert all(np.isnan(t.value) == (t.learning_rate == 1e6) for t in outcome.trials)
     assert outcome.best.learning_rate == 0.1
+
+
+def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
+    return -half_square(outputs, targets)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "metric"),
+    [
+        (Teleportation("auto"), accuracy),
+        (Search(3), partial(accuracy)),
+        (TeleportationSearch(metric="accuracy"), lambda *pair: accuracy(*pair)),
+    ],
+)
+def test_minimizing_an_accuracy_warns_and_its_advice_works(strategy, metric, caplog) -> None:
+    search = partial(
+        simulate_search,
+        Point(x=np.ones(2)),
+        half_square,
+        quadratics(3, 2)[1],
+        num_rounds=2,
+        learning_rates=[0.1],
+        validation_data=(np.zeros((1, 1)), np.zeros((1, 2))),
+    )
+    by_loss = search(Search(3)).best.num_active
+    assert search(strategy, metric=metric, maximize=True).best.num_active == by_loss
+    assert not warnings_in(caplog)
+    assert search(strategy, metric=metric).best.num_active != by_loss
+    (warning,) = warnings_in(caplog)
+    assert "minimizes 'accuracy'" in warning
+    assert "add maximize=True" in warning
+
+
+def test_an_outcome_can_be_pickled_with_its_results() -> None:
+    outcome = simulate_search(
+        Point(x=np.ones(2)),
+        half_square,
+        quadratics(3, 2)[1],
+        Search(3, "ring"),
+        num_rounds=2,
+        learning_rates=[0.1],
+        validation_data=(np.zeros((1, 1)), np.zeros((1, 2))),
+    )
+    loaded = pickle.loads(pickle.dumps(outcome)).best.result  # noqa: S301
+    assert loaded.plan == outcome.best.result.plan
+    np.testing.assert_equal(loaded.mean_arrays(), outcome.best.result.mean_arrays())
 
 
 def test_larger_can_be_better() -> None:
