@@ -157,7 +157,9 @@ class LocalTrainer(Struct, frozen=True):
             model, returned.beside, frozen_arrays(model, start.model, options.roles)
         )
         checksums = options.roles.watched_checksums(model)
-        return trained, replace(outcome, names=returned.names, checksums=checksums)
+        return trained, replace(
+            outcome, names=returned.names, checksums=checksums, findings=returned.findings
+        )
 
     def _may_count(self, model: Model, start: Start) -> bool:
         """Return whether to publish a model without examples, as a strategy may give it a weight.
@@ -238,4 +240,4 @@ def half_step(
         frozen=trained.frozen,
         local=state.local,
     )
-    return step, findings
+    return step, findings | outcome.findings

@@ -77,6 +77,7 @@ class TrainingOutcome(msgspec.Struct, frozen=True):
     shared: Mapping[str, float] = {}  # the metrics for the user's mixer
     names: Names | None = None  # those in the reply; None unless its model counts
     checksums: Mapping[str, int] = {}
+    findings: Findings = frozenset()
     travelled: Sequence[str] = ()
     secure_sum: SumReport | None = None  # with one, the numbers above are the group's
     # For the case that the first segment begins again; see first_reply.

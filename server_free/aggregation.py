@@ -22,7 +22,8 @@ def aggregate(
 ) -> dict[str, Any]:
     """Return each metric as ``key``, the mean over nodes, and ``key-weighted``, by examples.
 
-    Nodes without examples and values that are NaN are left out, unless there are no others.
+    Nodes without examples and values that are NaN are left out, unless there are no others. If the
+    nodes report a metric with a name such as ``key-weighted`` themselves, it keeps that name.
 
     Parameters
     ----------
@@ -49,12 +50,13 @@ def aggregate(
         weights = [node.get(weighted_by_key) for node in having]
         examples = [float(w) for w in weights if isinstance(w, int | float) and w >= 0]
         if len(examples) == len(values) and sum(examples) > 0:
-            merged[f"{key}-weighted"] = _mean(values, examples)
+            merged.setdefault(f"{key}-weighted", _mean(values, examples))
             if by_examples:
                 merged[key] = _mean(values, examples)
         if spread and not isinstance(values[0], list):
             numbers = [value for value in values if not has_nan(value)] or values
-            merged |= {f"{key}-min": min(numbers), f"{key}-max": max(numbers)}
+            merged.setdefault(f"{key}-min", min(numbers))
+            merged.setdefault(f"{key}-max", max(numbers))
     return merged
 
 

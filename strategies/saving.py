@@ -12,6 +12,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from ..server_free.flower_internals import from_record, is_simulation
+from ..server_free.runs.frames import own_cells
 from ..server_free.runs.life_cycle import Ending, FinalModel, end_row, recorded_run
 from ..server_free.runs.rows import EvaluationRow, RoundRow, Row, ServerEvaluationRow
 from ..server_free.runs.server_config import RUN_FOLDER, server_run_config
@@ -85,8 +86,15 @@ def save_result(
         started="",
     )
 
+    cells = own_cells(result.train_metrics_clientapp, result.evaluate_metrics_clientapp)
+    # Flower's own method returns no metrics only if no node has trained.
+    if getattr(type(strategy), "aggregate_train", None) is FedAvg.aggregate_train:
+        for round in range(1, last + 1) - result.train_metrics_clientapp.keys():
+            cells.setdefault(round, {})["active"] = 0
+
     def ending(error: BaseException | None) -> Ending:
-        return Ending(end_row(last, math.nan, error), model=FinalModel(lambda: model, last))
+        row = end_row(last, math.nan, error, _cells=cells)
+        return Ending(row, model=FinalModel(lambda: model, last))
 
     with recorded_run(wanted, config, ending) as writer:
         if writer is None:

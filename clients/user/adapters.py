@@ -26,7 +26,7 @@ from ...server_free.flower_internals import (
     metrics_of,
     to_record,
 )
-from ...server_free.messages import OLD_METRICS, OLD_RESULT, PlainRecords
+from ...server_free.messages import OLD_METRICS, OLD_RESULT, Findings, PlainRecords
 from ...server_free.requests import RunSetup
 from ..outcomes import Metrics, Noise, TrainReply
 from .records import plain_records, record_of, records_of
@@ -34,11 +34,12 @@ from .trained import completed, fits_in_order
 
 
 class Returned(NamedTuple):
-    """The trained model with the initial names, the records beside it, and the reply's names."""
+    """The trained model with the initial names, the reply's names, and the records beside it."""
 
     model: dict[str, np.ndarray]
-    beside: dict[str, Model]
     names: Names
+    findings: Findings
+    beside: dict[str, Model]
 
 
 def adapter_for(placement: Placement, run: RunSetup) -> Adapter:
@@ -98,8 +99,7 @@ class MessageApiAdapter(Struct, frozen=True):
                 "model: ArrayRecord(model.state_dict())."
             )
         beside = {name: from_record(records[name]) for name in self.travelling if name in records}
-        model, names = completed(trained, given, layout, self.growing)
-        return Returned(model, dict(beside), names)
+        return Returned(*completed(trained, given, layout, self.growing), dict(beside))
 
     def metrics(self, content: RecordDict) -> Metrics:
         """Return the values of all MetricRecords."""
@@ -142,8 +142,7 @@ class ClientFnAdapter(Struct, frozen=True):
         returned = _numbered(fitted)
         if fits_in_order(fitted, given, self.growing):  # a list has no names of its own
             returned = dict(zip(given, fitted, strict=True))
-        model, names = completed(returned, given, layout, self.growing)
-        return Returned(model, {}, names)
+        return Returned(*completed(returned, given, layout, self.growing), {})
 
     def metrics(self, content: RecordDict) -> Metrics:
         """Return num-examples, the loss if it is an evaluation, and all numeric metrics."""

@@ -16,7 +16,7 @@ depend only on the names and shapes in the reply, so nodes with the same code ch
   FedAdam.
 - Another dtype: under plain ``serverless``, integers and bools become float64, as with FedAvg,
   unless they are unchanged or a single whole number in int64. In other runs, fractions in an
-  integer array are an error.
+  integer array are an error. Floats get the initial dtype, with a warning if that is float16.
 - Complex weights are not compressed. Saved models have them as pairs of real numbers in a last
   dimension of size 2, which ``torch.view_as_complex`` reads.
 - Observers may get their length in the first training, as PyTorch's do with a range for each
@@ -39,6 +39,7 @@ from numpy.typing import NDArray
 from ...server_free.arrays.layouts import ArrayLayout, Names
 from ...server_free.arrays.models import Model, Signature, check_dtypes, difference, signature
 from ...server_free.errors import ModelError, ModError
+from ...server_free.messages import Findings
 
 Places = dict[str, str]
 """The name of a returned array -> that of the initial array whose place it takes."""
@@ -59,8 +60,8 @@ class OtherShapes(ModelError):
 
 def completed(
     returned: Model, given: Model, layout: ArrayLayout, growing: Collection[str] = ()
-) -> tuple[dict[str, NDArray[Any]], Names]:
-    """Return the trained model in the form of ``given``, and the names in the reply.
+) -> tuple[dict[str, NDArray[Any]], Names, Findings]:
+    """Return the trained model in the form of ``given``, the names in the reply, and the findings.
 
     Arrays that were not returned are those of ``given``. ``growing`` are the vectors that may have
     any length.
@@ -91,7 +92,12 @@ def completed(
     model = {name: _cast(arrays.get(name, one), one.dtype) for name, one in given.items()}
     names = tuple((outer, places[outer]) for outer in returned)
     is_initial = names == tuple((name, name) for name in given)
-    return model, () if is_initial else names
+    rounded: Findings = frozenset(
+        ("rounded to float16", name)
+        for name, array in arrays.items()
+        if model[name].dtype == np.float16 and array.itemsize > 2
+    )
+    return model, () if is_initial else names, rounded
 
 
 def fits_in_order(arrays: list[NDArray[Any]], given: Model, growing: Collection[str]) -> bool:

@@ -27,7 +27,7 @@ from ...server_free.flower_internals import (
     record_with,
     start_grid,
 )
-from ...server_free.flower_internals.record_contents import WatchedValues
+from ...server_free.flower_internals.record_contents import OWN_BYTES, WatchedValues
 from ...server_free.messages import OLD_METRICS, OLD_RESULT
 from ...server_free.needs_server import SECAGG_WORKFLOW
 from ...server_free.support.logs import listed, log
@@ -39,6 +39,7 @@ from ..results import GossipResult
 from ..settings import Options
 from ..strategy import Decentralized
 from ..values.order import Header
+from ..values.outcome import MetricChange
 from .arrays.stand_ins import Method
 from .driven_run import DrivenRun
 from .facade import Facade
@@ -377,12 +378,16 @@ class _Run:
             (old.FedAvg, "configure_evaluate"): partial(self._drawn, True),
         }
         searches = driven.strategy.searches
+        try:
+            initial = ArrayRecord(old.parameters_to_ndarrays(parameters))
+        except (ValueError, TypeError, EOFError):  # numpy would advise loading them as a pickle
+            raise PlanError(f"the first model's Parameters have {OWN_BYTES}") from None
         driven.open(
             self.grid,
             parameters.tensors,
             methods,
             partial(self._config, "on_fit_config_fn") if searches else None,
-            initial_arrays=ArrayRecord(old.parameters_to_ndarrays(parameters)),
+            initial_arrays=initial,
             num_rounds=num_rounds,
             timeout=self.timeout_s,
             train_config=self._config("on_fit_config_fn", 1),
@@ -449,7 +454,10 @@ class _Run:
         parameters, metrics = self.strategy.aggregate_fit(round, results, failures)
         self.driven.rounds.check_metrics(metrics, evaluating=False)
         self._checkpointer.remember_history(round, "metrics_distributed_fit", metrics)
-        return self._next_model(parameters), metrics
+        model = self._next_model(parameters)
+        means = self.driven.result.train_metrics_clientapp
+        self.driven.run.remember(MetricChange(train_metrics=_with_own(means, round, None, metrics)))
+        return model, metrics
 
     def aggregate_evaluate(self, round: int, results: list[Any], failures: list[Any]) -> Any:
         """Return the strategy's loss and metrics, and end the round."""
@@ -458,6 +466,8 @@ class _Run:
         if found and found[0] is not None:  # else Flower's server drops the metrics too
             self._checkpointer.remember_history(round, "loss_distributed", found[0])
             self._checkpointer.remember_history(round, "metrics_distributed", found[1])
+            means = self.driven.result.evaluate_metrics_clientapp
+            self.driven.run.remember(MetricChange(evaluate_metrics=_with_own(means, round, *found)))
         self.driven.end_round(round)
         return found
 
@@ -603,6 +613,17 @@ def _result(reply: Reply) -> Any:
     if reply.trained is None:
         return evaluated(_OK, loss, count, metrics)
     return trained(_OK, old.Parameters(reply.trained.tensors, _NUMPY), count, metrics)
+
+
+def _with_own(
+    means: dict[int, MetricRecord], round: int, loss: Any, metrics: Any
+) -> dict[int, MetricRecord]:
+    """Return round -> our ``means``, with the strategy's numbers in their place; {} without any.
+
+    The others stay, since these strategies drop all metrics unless they have a function for them.
+    """
+    own = old_evaluation(loss, metrics)
+    return {round: MetricRecord({**means.get(round, {}), **own})} if own else {}
 
 
 def _parameters(arrays: ArrayRecord) -> Any:

@@ -62,7 +62,11 @@ class Accounting:
         reports = {node: one.report for node, one in answers.reports.items()}
         warn_of_large_records(answers, spec.model_bytes, self.warned)
         if isinstance(order, SegmentOrder) and order.has_rounds:
-            outcome.append(ProgressChange(last=answers.last))
+            # Nodes that have died since are only in the count of the rounds that were reached.
+            rounds = range(max(order.first, state.reached + 1), answers.last + 1)
+            new = Counter(round for report in reports.values() for round in report.rounds)
+            counts = {t: state.num_trained.get(t, 0) + new[t] for t in rounds}  # of all its orders
+            outcome += [ProgressChange(last=answers.last), NodeChange(num_trained=counts)]
         outcome.append(ModelChange(names=self._new_names(spec, state, reports)))
         costs = CostChange(
             exchanged=state.exchanged(answers.bytes_fetched),

@@ -73,11 +73,17 @@ _PARTLY_PRUNED = (
     "zero for pruned, so these weights end closer to zero than with FedAvg. If that matters, leave "
     "overlap out."
 )
+_TO_FLOAT16 = (
+    "The training returns these arrays with more precision, but they are rounded to float16, the "
+    "dtype of the initial model: {names}. Unlike with FedAvg, small changes are lost. To keep "
+    "them, give the initial arrays as float32."
+)
 _FINDINGS: dict[Finding, str] = {
     "kept positive": _KEPT_POSITIVE,
     "update kept positive": _UPDATE_KEPT_POSITIVE,
     "made negative": _MADE_NEGATIVE,
     "partly pruned": _PARTLY_PRUNED,
+    "rounded to float16": _TO_FLOAT16,
 }
 _HANDED_OUT = (
     "These arrays were not returned by the training, but are handed out again in every round, "
@@ -109,7 +115,7 @@ class ObservedArrays:
         """Return the layout's names after the reports to one order; None if no node has trained."""
         for report in reports.values():
             for finding, names in report.mixings.findings.items():
-                self._warn(_FINDINGS[finding], names)
+                self._warn(_FINDINGS[finding], names, is_once=finding == "rounded to float16")
         trained = {
             n: one for n, one in reports.items() if one.rounds and one.model.returned is not None
         }

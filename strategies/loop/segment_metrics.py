@@ -9,7 +9,7 @@ from ...server_free.arrays.sketches import estimate
 from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers
 from ..values.order import SegmentOrder
-from ..values.outcome import MetricChange, MixingChange, ProgressChange
+from ..values.outcome import MetricChange, MixingChange, NodeChange, ProgressChange
 from .contract import SegmentStrategy, reads_trainings
 from .evaluating import Evaluated, add_evaluation, evaluated_within
 from .training_run import TrainingRun
@@ -44,6 +44,7 @@ class SegmentMetrics:
     def add_rounds(self, ended: EndedRounds) -> None:
         """Add rounds while the segment is running."""
         run, rounds = self.run, ended.rounds
+        run.apply(NodeChange(num_trained={t: len(ended.trained.get(t, ())) for t in rounds}))
         self.strategy._add_train_metrics(ended.trained)
         due = self._due(rounds)
         for evaluated in evaluated_within(run, rounds, due, ended.evaluated, ended.replies):

@@ -198,6 +198,8 @@ class NodeChange(Change, frozen=True):
     node_evaluations: dict[int, NodeEvaluation | None] = {}
     """None deletes an entry."""
     slow: tuple[int, ...] = ()
+    num_trained: dict[int, int] = {}
+    """Round -> the number of trainings that the nodes have reported for it."""
 
 
 class MetricChange(Change, frozen=True):

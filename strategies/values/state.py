@@ -68,6 +68,7 @@ class RunState:
     updates: Mapping[int, Update] = field(default_factory=dict)
     cuttings: dict[int, Cutting] = field(default_factory=dict)
     statuses: dict[int, NodeStatus] = field(default_factory=dict)
+    num_trained: dict[int, int] = field(default_factory=dict)
 
     @property
     def is_over(self) -> bool:
@@ -176,6 +177,9 @@ class RunState:
         self.first_trained.update(change.first_trained)
         self.statuses.update(change.statuses)
         self.contributions += change.contributions
+        self.num_trained.update(change.num_trained)
+        for round, count in change.num_trained.items():
+            self.result._gossip_recorded.put(round, active=count)
         for node, reason in change.failures:
             self.result.failures.setdefault(node, []).append(reason)
         for node, evaluation in change.node_evaluations.items():

@@ -52,7 +52,8 @@ FREE = {"settings", "hyperparameters", "metrics", "train", "nodes", "record", "p
 """Fields whose content is up to the app, the options or the installed packages."""
 
 IGNORABLE = {
-    "run folder": {"verdict.absent_sites", "traffic", "cells"},  # they are only shown
+    "run folder": {"verdict.absent_sites", "traffic", "cells", "trained"},  # they are only shown
+    "checkpoint": {"num_trained"},  # only frames need it
     "store": {"tickets"},  # without them, a restarted peer does not offer its final model at relays
 }
 """New fields without which the last release still reads a format rightly."""

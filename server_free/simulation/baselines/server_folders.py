@@ -12,18 +12,18 @@ from logging import INFO
 from threading import RLock
 from typing import Any
 
-from flwr.app import ArrayRecord, Message
+from flwr.app import ArrayRecord, Message, MetricRecord
 from flwr.serverapp.strategy import Strategy
 
 from ...arrays.models import Model
-from ...flower_internals import from_record
+from ...flower_internals import from_record, old_evaluation
 from ...runs.life_cycle import Ending, recorded_run
 from ...runs.rows import Metrics, Row
 from ...runs.server_config import model_size, server_run_config
 from ...runs.writer import RunWriter, default_folder
 from ...support.logs import log
 from ..network.description import described
-from .server_log import ServerLog, is_short
+from .server_log import ServerLog, is_short, metrics_in
 from .server_rows import ServerRows
 from .timing import EXAMPLES_KEY, timing_of
 
@@ -54,6 +54,18 @@ class ServerRecorder:
         self._rows.evaluated(server_round, metrics)
         if ends_round:
             self._write(self._rows.complete_round())
+
+    def returned(self, result: object) -> None:
+        """Record the nodes' metrics in a ``Result`` or ``History``, which may hold anything."""
+        if found := list(metrics_in(result).values()):
+            train, test = (
+                {
+                    int(t): one if isinstance(one, MetricRecord) else old_evaluation(None, one)
+                    for t, one in by_round.items()
+                }
+                for by_round in found[:2]
+            )
+            self._rows.returned(train, test)
 
     def measure(self, model: Model) -> None:
         """Record the size of the model, which the old API does not tell at the start."""

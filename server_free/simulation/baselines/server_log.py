@@ -121,7 +121,7 @@ class ServerLog:
 
 def log_last_metrics(result: object) -> None:
     """Log the last value of each metric in a ``Result`` or ``History`` of Flower."""
-    by_round = _series(result)
+    by_round = metrics_in(result)
     parts = []
     for place, rounds in by_round.items():
         last = {name: value for round in sorted(rounds) for name, value in rounds[round].items()}
@@ -132,7 +132,7 @@ def log_last_metrics(result: object) -> None:
         log(INFO, "Last metrics: %s.", "; ".join(parts))
 
 
-def _series(result: Any) -> dict[str, Mapping[int, Mapping[str, Any]]]:
+def metrics_in(result: Any) -> dict[str, Mapping[int, Mapping[str, Any]]]:
     """Return the place where metrics were measured -> round -> these metrics."""
     found: list[Mapping[int, Mapping[str, Any]]]
     if isinstance(result, Result):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from flwr.app import Message, MessageType
@@ -11,6 +11,7 @@ from flwr.app import Message, MessageType
 from ...aggregation import aggregate
 from ...flower_internals import content_bytes, is_old, is_protocol_step, metrics_of, old_metrics_of
 from ...runs.devices import DeviceStates
+from ...runs.frames import Cells, own_cells
 from ...runs.life_cycle import Ending, end_row
 from ...runs.rows import EvaluationRow, Metrics, RoundRow, Row, SegmentRow, ServerEvaluationRow
 from ..network.server_clock import OutOfTime
@@ -74,6 +75,7 @@ class ServerRows:
         self._bytes = 0
         self._round = _Round()
         self._num_trained: list[int] = []  # for each round
+        self._cells: dict[int, Cells] = {}
 
     def sent(self, message: Message) -> list[Row]:
         """Note a message to a node. For the first of a round, return the rows of the one before."""
@@ -115,6 +117,10 @@ class ServerRows:
         row = ServerEvaluationRow(number, self._seconds(), metrics, self._simulated())
         self._round.on_server.append(row)
 
+    def returned(self, train: Mapping[int, Metrics], test: Mapping[int, Metrics]) -> None:
+        """Note the metrics as the strategy has aggregated them, for the run's frame."""
+        self._cells = own_cells(train, test)
+
     def mean_trained(self) -> int:
         """Return the mean number of nodes that were asked to train in a round."""
         return round(sum(self._num_trained) / max(1, len(self._num_trained)))
@@ -140,7 +146,13 @@ class ServerRows:
         if self._states and simulated is not None:
             rows.append(self._states.row(simulated))
         failure = None if isinstance(error, OutOfTime) else error
-        row = end_row(self._round.number, self._seconds(), failure, simulated_seconds=simulated)
+        row = end_row(
+            self._round.number,
+            self._seconds(),
+            failure,
+            simulated_seconds=simulated,
+            _cells=self._cells,
+        )
         return Ending(row, rows, config_changes={"num_slots": self.mean_trained()})
 
     def _seconds(self) -> float:

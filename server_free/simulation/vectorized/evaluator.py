@@ -106,8 +106,9 @@ def spread(of: str, metrics: Mapping[str, Floats]) -> dict[str, float]:
     record = {}
     for name, values in metrics.items():
         record[f"{of}_{name}"] = float(values.mean())
-        record[f"{of}_{name}_min"] = float(values.min())
-        record[f"{of}_{name}_max"] = float(values.max())
+        # A metric of the user that has such a name comes first.
+        record.setdefault(f"{of}_{name}_min", float(values.min()))
+        record.setdefault(f"{of}_{name}_max", float(values.max()))
     return record
 
 

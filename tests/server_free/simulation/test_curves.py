@@ -79,6 +79,15 @@ def test_an_unknown_column_lists_what_there_is() -> None:
         curve_of("A", runs, "time", "acc")
 
 
+@pytest.mark.parametrize("value", [[0, 2], np.zeros(2), "text"])
+def test_a_column_of_lists_is_refused_only_if_it_is_drawn(value: Any) -> None:
+    runs = [[{"round": 1, "acc": 0.5, "active": value}]]
+    assert curve_of("A", runs, "round", "acc").y.tolist() == [0.5]
+    for axis, x, y in (("x", "active", "acc"), ("y", "round", "active")):
+        with pytest.raises(PlanError, match=f"{axis} is 'active', which in 'A' is .* one number"):
+            curve_of("A", runs, x, y)
+
+
 class Result:
     history = history([0.3])
 

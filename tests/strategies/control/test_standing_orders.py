@@ -449,3 +449,15 @@ def test_the_display_counts_the_nodes_that_a_strategy_has_chosen(tmp_path: Path)
     progress = RunProgress(run.config)
     progress.update(Tail(tmp_path / METRICS).read())
     assert dict(progress.lines())["active"] == "1 of 4 nodes"
+
+
+@pytest.mark.slow
+def test_a_round_in_the_middle_of_a_segment_counts_only_the_nodes_that_trained(tmp_path) -> None:
+    def fail_once(node: int, round: int) -> None:
+        if (node, round) == (0, 2):
+            raise OSError("no data")
+        if round == 5:  # so the segment is still running when round 2 gets its row
+            wait_until(lambda: read_run(tmp_path).last_round >= 2)
+
+    train(Gossip("complete", folder=tmp_path, **ONE_SEGMENT), fail_once)
+    assert [row.active for row in read_run(tmp_path).rounds] == [3, 2] + [3] * (ROUNDS - 2)

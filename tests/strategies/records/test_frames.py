@@ -7,14 +7,17 @@ from functools import partial
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, MetricRecord
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.client import ClientApp, NumPyClient
+from flwr.common import ndarrays_to_parameters
+from flwr.server import ServerConfig
 from flwr.server.strategy import FedAvg as OldFedAvg
 from flwr.serverapp.strategy import FedAvg
 from typer.testing import CliRunner
 
 from flwr_gossip import Gossip, InProcessGrid, Network, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.flower_internals import start_grid
 from flwr_gossip.server_free.runs import EvaluationRow, read_run
 from flwr_gossip.server_free.runs.frames import RunTable
 from flwr_gossip.server_free.simulation import plot_histories, plot_overview
@@ -126,6 +129,143 @@ def test_the_folder_has_the_projects_own_aggregates(wrap, active, tmp_path):
     assert "test_f1" not in result.to_pandas()
 
 
+def highest(replies):
+    return {"node": max(metrics["node"] for _, metrics in replies), "text": "no number"}
+
+
+def old_project():
+    return OldFedAvg(
+        fit_metrics_aggregation_fn=lambda replies: {"clients": len(replies)},
+        evaluate_metrics_aggregation_fn=highest,
+        min_available_clients=NODES,
+        initial_parameters=ndarrays_to_parameters([np.zeros(6)]),
+    )
+
+
+def old_app():
+    return ClientApp(lambda context: Client(context).to_client(), mods=[gossip_mod])
+
+
+def run_old(strategy, rounds=ROUNDS, **options):
+    with InProcessGrid(old_app(), NODES, **options) as grid:
+        return start_grid(grid=grid, strategy=strategy, config=ServerConfig(rounds))
+
+
+def check_history(frame, history):
+    assert column(frame, "test_loss") == dict(history.losses_distributed) != {}
+    assert column(frame, "test_node") == dict(history.metrics_distributed["node"])
+    assert column(frame, "train_clients") == dict(history.metrics_distributed_fit["clients"])
+
+
+@pytest.mark.parametrize("wrap", [RING, TELEPORTATION, serverless])
+def test_the_frame_has_the_history_of_the_older_api_also_after_a_resume(wrap, tmp_path):
+    run_old(wrap(strategy=old_project(), folder="", checkpoint=tmp_path / "saved"), 2)
+    strategy = wrap(strategy=old_project(), folder=tmp_path / "run", resume=tmp_path / "saved")
+    history = run_old(strategy)
+    for run in (strategy.gossip_result, read_run(tmp_path / "run")):
+        frame = run.to_pandas()
+        check_history(frame, history)
+        assert list(frame["updates"].dropna()) == list(frame["train_clients"].dropna().cumsum())
+    assert "node-weighted" in strategy.gossip_result.evaluate_metrics_clientapp[ROUNDS]
+
+
+def reporting(metrics=lambda node, round: {}, fails_in=()):
+    app = ClientApp(mods=[gossip_mod])
+
+    def reply(message, context, **records):
+        node, round = context.node_config["partition-id"], message.content["config"]["server-round"]
+        if records and (node, round) in fails_in:
+            raise OSError("no data")
+        own = MetricRecord({"num-examples": 1 + node, **metrics(node, round)})
+        return Message(RecordDict({"metrics": own, **records}), reply_to=message)
+
+    app.train()(lambda msg, context: reply(msg, context, arrays=msg.content["arrays"]))
+    app.evaluate()(lambda msg, context: reply(msg, context))
+    return app
+
+
+class Pausing(FedAvg):
+    def configure_train(self, server_round, *args):
+        return [] if server_round == 2 else super().configure_train(server_round, *args)
+
+
+@pytest.fixture
+def fedavg_folder(tmp_path, monkeypatch):
+    """Return a function that reads the folder of the one run with a server."""
+    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path / "runs"))
+    return lambda: read_run(*tmp_path.glob("runs/*"))
+
+
+def test_a_simulated_fedavg_of_the_older_api_has_its_history(fedavg_folder):
+    history = run_old(old_project(), network=Network.lan())
+    check_history(fedavg_folder().to_pandas(), history)
+
+
+def test_a_fedavg_has_its_own_aggregates_and_counts_past_a_pause(fedavg_folder, tmp_path):
+    own = MetricRecord({"f1": 0.25, "f1-weighted": 0.75})
+    project = Pausing(train_metrics_aggr_fn=lambda *_: own, fraction_evaluate=0.0)
+    with InProcessGrid(reporting(lambda *_: {"f1": 1}), NODES, network=Network.lan()) as grid:
+        result = project.start(grid, ArrayRecord([np.zeros(1)]), 3)
+        saved = read_run(save_result(result, tmp_path / "saved", strategy=project, grid=grid))
+    for run in (fedavg_folder(), saved):
+        check_metrics(run.to_pandas(), train={1: own, 3: own})
+        assert column(run.to_pandas(), "updates") == {1: 4, 2: 4, 3: 8}
+
+
+@pytest.mark.parametrize("options", [{}, {"max_workers": NODES}])
+@pytest.mark.parametrize("wrap", [Gossip, partial(serverless, FedAvg())])
+def test_updates_count_the_trainings_past_an_empty_round_and_a_resume(wrap, options, tmp_path):
+    app = reporting(fails_in={(0, 4), *((node, 2) for node in range(NODES))})
+    run = partial(start, app=app, evaluate_fn=None, **options)
+    first = run(wrap(folder=tmp_path / "first", checkpoint=tmp_path / "saved"), 3)
+    for one in (first, read_run(tmp_path / "first")):
+        assert column(one.to_pandas(), "active") == {1: 4, 2: 0, 3: 4}
+    result = run(wrap(folder=tmp_path / "run", resume=tmp_path / "saved"), 5)
+    for one in (result, read_run(tmp_path / "run")):
+        assert column(one.to_pandas(), "updates") == {1: 4, 2: 4, 3: 8, 4: 11, 5: 15}
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+@pytest.mark.parametrize("joint", ["_", "-"])
+def test_our_columns_overwrite_no_metric_of_the_user(joint, is_first, tmp_path):
+    own = {f"f1{joint}{end}": 9.0 for end in ("weighted", "min", "max", "active")}
+    own |= dict.fromkeys(["round", "updates", "active", "seconds", "num_examples"], 9.0)
+
+    def metrics(node, round):
+        return own | {"f1": node} if is_first else {"f1": node} | own
+
+    result = start(TELEPORTATION(folder=tmp_path / "run"), app=reporting(metrics))
+    for run in (result, read_run(tmp_path / "run")):
+        frame, nodes = run.to_pandas(), run.to_pandas(by_node=True)
+        for name in (name.replace("-", "_") for name in own):
+            found = {*frame[f"train_{name}"].dropna(), *frame[f"test_{name}"].dropna()}
+            assert found | {*nodes[f"test_{name}"]} == {9.0}
+        assert column(frame, "updates") == {1: 2, 2: 4, 3: 6, 4: 8}
+        if joint == "_":
+            band = plot_histories({"run": run}, y="test_f1").axes[0].collections[0]
+            assert band.get_paths()[0].vertices[:, 1].max() == frame["test_f1-max"].max() < NODES
+
+
+def test_a_column_stays_the_users_in_rounds_without_that_metric(tmp_path):
+    calls = iter(range(1, ROUNDS + 1))
+
+    def aggregate(*_):
+        return MetricRecord({"f1_weighted": 9.0} if next(calls) == 3 else {"other": 0.0})
+
+    strategy = serverless(FedAvg(train_metrics_aggr_fn=aggregate), folder=tmp_path / "run")
+    result = start(strategy, app=reporting(lambda *_: {"f1": 0.5}))
+    for run in (result, read_run(tmp_path / "run")):
+        assert column(run.to_pandas(), "train_f1_weighted") == {3: 9.0}
+        assert column(run.to_pandas(), "train_f1-weighted") == dict.fromkeys([1, 2, 3, 4], 0.5)
+
+
+def test_the_vectorized_simulation_overwrites_no_metric_either():
+    from flwr_gossip.server_free.simulation.vectorized.evaluator import spread
+
+    record = spread("test", {"f1_min": np.array([9.0]), "f1": np.array([0.0, 1.0])})
+    assert (record["test_f1_min"], record["test_f1_max"]) == (9.0, 1.0)
+
+
 def test_nodes_come_by_number_whichever_has_replied_first():
     table = RunTable()
     table.take([EvaluationRow(1, 0.0, {}, {2: {"loss": 0.2}, 0: {"loss": 0.5}})])
@@ -151,7 +291,9 @@ def test_a_resumed_run_has_the_earlier_rounds(tmp_path):
     check(own, result)
     check(stored, result)
     assert stored.tail(2).equals(own.tail(2))
-    assert not column(own, "updates")  # a count from the resume on would be too low
+    complete = start(RING(folder="", resume=tmp_path / "saved")).to_pandas()
+    for frame in (own, stored, complete):
+        assert column(frame, "updates") == {1: 4, 2: 8, 3: 12, 4: 16}
 
 
 def test_a_search_has_the_metrics_of_the_best_candidate():
@@ -229,6 +371,16 @@ def test_results_and_folders_are_plotted_without_pandas(tmp_path, monkeypatch):
     assert list(plot_overview(runs, "served_first").axes[1].lines[0].get_xdata()) == [0, 4, 8]
     with pytest.raises(ImportError, match="pip install pandas"):
         a.to_pandas()
+
+
+def test_any_label_is_shown(tmp_path):
+    labels = [0.1, ("ring", 2), None, "_first", "$5 plan, 10% of $50", r"$\eta$ = 0.1"]
+    history = [{"round": 1, "$ per 10% $": 0.5}]
+    runs = dict.fromkeys(labels, history)
+    figure = plot_histories(runs, y="$ per 10% $", title=labels[4], path=tmp_path / "a.svg")
+    texts = figure.axes[0].get_legend().get_texts()
+    assert [text.get_text() for text in texts] == list(map(str, labels))
+    assert [text.get_parse_math() for text in texts[-2:]] == [False, True]
 
 
 def test_rounding_errors_do_not_flatten_the_other_distances():

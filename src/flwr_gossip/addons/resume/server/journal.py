@@ -166,6 +166,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     """Those of the plan since the line before."""
     statuses: dict[int, NodeStatus] = {}
     mixer_metrics: dict[int, dict[int, Mapping[str, Any]]] = {}
+    num_trained: dict[int, int] = {}
 
     @staticmethod
     def of(last: int, outcome: Outcome, plan: str, turns: Turns = ()) -> SavedSegment:
@@ -222,6 +223,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             secure_evaluations=secure.evaluations,
             statuses=nodes.statuses,
             mixer_metrics=mixing.mixer_metrics,
+            num_trained=nodes.num_trained,
         )
 
     def outcome(self) -> Outcome:
@@ -257,6 +259,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
                 contributions=self.contributions,
                 statuses=self.statuses,
                 node_evaluations=self.node_evaluations,
+                num_trained=self.num_trained,
             ),
             MetricChange(
                 train, evaluate, server, unaggregated=self.unaggregated, history=self.history
