@@ -61,6 +61,7 @@ PLACES: dict[str, tuple[str, ...]] = {
     "start_client": _OLD_CLIENT_APP,
     "start_numpy_client": _OLD_CLIENT_APP,
     "start_simulation": ("flwr.simulation",),
+    "run_simulation": ("flwr.simulation", "flwr.simulation.run_simulation"),
     "build_fab_from_files": ("flwr.cli.build",),
     "collect_files": ("flwr.cli.build", "flwr.cli.utils"),
     "FleetHttpClient": ("flwr.supernode.fleet_http_client",),

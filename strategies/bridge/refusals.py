@@ -15,6 +15,11 @@ from ...server_free.needs_server import INSTEAD
 
 READS = "reads the arrays of a single node"
 
+_SIZES = (
+    "If that line only counts bytes, write len(tensor) for each of parameters.tensors, or use "
+    "array.nbytes or record.count_bytes(). Otherwise: "
+)
+
 _LIBRARIES = {"flwr", __name__.partition(".")[0], "numpy", "torch", *sys.stdlib_module_names}
 
 _SEALED_TYPES = ("SealedTensor", "SumOfReplies", "StackOfReplies")
@@ -71,5 +76,5 @@ class Refusals:
                 break
         return PlanError(
             f"{self.name} {deed} in round {max(1, round)}{place}, which needs a server that has "
-            f"all models. {INSTEAD}"
+            f"all models. {_SIZES if deed == READS else ''}{INSTEAD}"
         )

@@ -90,6 +90,12 @@ def client_fn(cid):
 fl.simulation.start_simulation(client_fn=client_fn, num_clients=6, strategy=strategy, config=config)
 """
 
+RUN_SIMULATION = """\
+def client_fn(context):
+    return Client(context.node_config["partition-id"]).to_client()
+fl.simulation.run_simulation(app, fl.client.ClientApp(client_fn), 6)
+"""
+
 
 def app_with(server, client=CLIENT_APP):
     return {"pyproject.toml": PROJECT, "server.py": server, "client.py": client}
@@ -104,6 +110,7 @@ STYLES = {
         "client.py": CLIENT + "fl.client.start_client(client=Client(sys.argv[1]).to_client())\n",
     },
     "start_simulation": {"server.py": SERVER + CLIENT + SIMULATION},
+    "run_simulation": {"server.py": SERVER + CLIENT + SERVER_FN + RUN_SIMULATION},
 }
 
 

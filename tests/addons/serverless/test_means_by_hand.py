@@ -355,7 +355,7 @@ def test_sizes_and_means_are_known(use):
 @pytest.mark.parametrize("use", [io.BytesIO, bytes, lambda one: one.hex()])
 def test_the_bytes_of_a_reply_are_refused(use):
     strategy = with_replies(lambda results: use(results[0][1].parameters.tensors[0]))
-    with pytest.raises(PlanError, match="reads the arrays of a single node"):
+    with pytest.raises(PlanError, match=r"reads the arrays of a single node.* write len\(tensor\)"):
         Project(rounds=1).serve(serverless(strategy))
 
 

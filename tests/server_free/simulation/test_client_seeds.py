@@ -25,9 +25,9 @@ def app_that_calls(function):
     return app
 
 
-def start(grid, wrap=lambda strategy: strategy, rounds=25):
+def start(grid, wrap=lambda strategy: strategy, rounds=25, fraction=0.3):
     random.seed(0)
-    strategy = wrap(FedAvg(fraction_train=0.3, fraction_evaluate=0))
+    strategy = wrap(FedAvg(fraction_train=fraction, fraction_evaluate=0))
     strategy.start(grid, ArrayRecord([np.zeros(1)]), rounds)
 
 
@@ -45,6 +45,13 @@ def test_clients_that_seed_do_not_freeze_the_samples(wrap, step, caplog):
         start(grid, wrap)
     assert len({tuple(sorted(trained[at : at + 3])) for at in range(0, 75, 3)}) > 15
     assert caplog.text.count("random.Random(seed)") == 1
+
+
+@pytest.mark.parametrize("wrap", [lambda one: one, serverless, lambda one: Gossip(strategy=one)])
+def test_seeds_get_no_warning_if_all_nodes_train(wrap, caplog):
+    with InProcessGrid(app_that_calls(random.seed), 3) as grid:
+        start(grid, wrap, rounds=4, fraction=1.0)
+    assert "random.Random(seed)" not in caplog.text
 
 
 def test_one_seed_repeats_the_draws_of_clients(caplog):

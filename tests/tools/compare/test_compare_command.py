@@ -283,7 +283,11 @@ def test_the_old_api_and_scripts_run_with_and_without_a_server(trials_of, tmp_pa
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("style", "written"),
-    [("server_fn", "Teleportation(2)"), ("start_simulation", "Teleportation(strategy=strategy)")],
+    [
+        ("server_fn", "Teleportation(2)"),
+        ("start_simulation", "Teleportation(strategy=strategy)"),
+        ("run_simulation", "Teleportation(strategy=strategy)"),
+    ],
 )
 def test_code_pasted_into_the_old_api_gives_the_run_of_the_trial(
     trials_of, tmp_path, style, written

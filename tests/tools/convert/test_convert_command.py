@@ -646,7 +646,6 @@ if __name__ == "__main__":
     for strategy in strategies:
         run_simulation(fl.server.ServerApp(strategy=«strategy»), client)
     run_simulation(fl.server.ServerApp(strategy=«last»), client)
-    fl.server.start_server(strategy=last)
 """
     make_app(tmp_path, "def server_fn(context): ...")
     (tmp_path / "go.py").write_text(FLOWER + script.replace("«", "").replace("»", ""))

@@ -43,7 +43,8 @@ class Conversion:
     num_nodes: int | None = None  # if the project expects a certain number
     count_source: str = ""  # a sentence on where that number comes from
     node_configs: list[str] = field(default_factory=list)  # for `simulate --node-config`
-    is_loose: bool = False  # True if scripts start the app, and no pyproject.toml does
+    is_loose: bool = False  # True if neither a pyproject.toml nor a script starts the app
+    has_own_apps: bool = False  # True if the script gives its apps to run_simulation
     is_secure: bool = False  # True if the project uses secure aggregation
     own_project: str = ""  # pyproject.toml before this package is added and limits are raised
     outdated: list[str] = field(default_factory=list)  # places that fail with the installed Flower

@@ -1,6 +1,6 @@
 """Finds the number of nodes that a project states.
 
-It comes from ``start_simulation``, the scripts' commands, ``num-supernodes``, a setting such as
+It comes from a simulation's call, the scripts' commands, ``num-supernodes``, a setting such as
 ``num-clients``, or the strategy's ``min_available_nodes``. A note says which, or that nothing
 states it.
 """
@@ -133,10 +133,10 @@ def _uncommented(text: str) -> dict[str, Any]:
 
 
 def _simulated(code: ConfiguredCode) -> Iterator[Count]:
-    """Yield the numbers of clients that calls of ``start_simulation`` ask for."""
-    for call in code.calls(r"flwr\.(\w+\.)+start_simulation"):
-        for name in ("clients_ids", "num_clients"):
-            argument = argument_of(call, name)
+    """Yield the numbers of clients that ``start_simulation`` and ``run_simulation`` ask for."""
+    for call in code.calls(r"flwr\.(\w+\.)+(start|run)_simulation"):
+        for name in ("num_supernodes", "clients_ids", "num_clients"):
+            argument = argument_of(call, name, 2)  # only the first can be given by position
             count = argument and _count(code, argument, name)
             if count:
                 yield count

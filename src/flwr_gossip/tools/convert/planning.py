@@ -3,10 +3,8 @@
 The project is parsed, never imported. The changes are small edits of its text, so that formatting
 and comments stay as they are.
 
-``ServerAppComponents``, ``ServerApp``, ``Server`` and ``LegacyContext`` get
-``strategy=serverless(strategy)``, or ``serverless(FedAvg())`` if they have none. With a wrapper,
-``serverless`` goes around the outermost strategy. Apps that only ``run_simulation`` starts get the
-same changes. ``secagg.py`` has those for secure aggregation, and ``choice.py`` for ``--strategy``.
+``app_edits.py`` has the changes to a ServerApp and a ClientApp, and ``choice.py`` those for
+``--strategy``. A project that scripts start also gets an app around them (``scripts/``).
 
 - If the components in pyproject.toml do not exist, it converts the scripts that start a server, or
   else the project's only ServerApp and ClientApp.
@@ -18,12 +16,9 @@ same changes. ``secagg.py`` has those for secure aggregation, and ``choice.py`` 
 
 from __future__ import annotations
 
-import ast
-import re
 import tomllib
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -33,41 +28,28 @@ from ...server_free.errors import PlanError
 from ...server_free.files import read_text
 from ...server_free.schedules import SMALLEST_GROUP
 from ...server_free.support.shells import for_shell
+from .app_edits import app_modules, change_apps
 from .choice import choose
 from .components import component_files, defined_apps, is_stale, settle_components, why_stale
 from .conversion import Conversion
 from .node_count import documented_counts, federation_counts, settle_count
-from .obstacles import SCRIPTS, judge, strategy_places, uses
+from .obstacles import judge
 from .outside_values import note_environment, settle_node_config
 from .packaging.dependency import table_at, table_in
 from .scripts.script_apps import plan_scripts, plan_stored
 from .scripts.script_project import APP, plan_repair
 from .scripts.script_roles import find_scripts
-from .secagg import SecAgg, find_secagg
 from .source.configured_code import ConfiguredCode
-from .source.modules import argument_of, importers, project_files, read_modules, sources, unpacks
-from .source.project_code import Code, is_none
+from .source.modules import importers, project_files, read_modules, sources
 from .source.project_settings import file_settings, flattened, hydra_settings
 
-_NO_STRATEGY = (
-    "This ServerApp starts no strategy of Flower. A protocol of its own needs the server. If it "
-    "only averages the nodes' models, write serverless(FedAvg()).start(grid, initial_arrays, "
-    "num_rounds) instead; see docs/serverless.md."
-)
-_OWN_LOOP = (
-    "The ServerApp sends its own messages here, and starts no strategy of Flower. If these rounds "
-    "only compute the weighted mean of the nodes' models, replace them with "
-    "serverless(FedAvg()).start(grid, initial_arrays, num_rounds); see docs/serverless.md. "
-    "Any other use of the models needs the server."
-)
-_NO_CLIENT = "No module of the app calls ClientApp(...). Write ClientApp(mods=[gossip_mod]) there."
 _IN_SRC = (
     "`flwr run` does not look in src/, and does not install the app itself. Install the app on "
     "each machine, or move its package next to pyproject.toml. `simulate` needs neither."
 )
-_STILL_A_SERVER = (
-    "start_server and start_simulation do not use the converted app, so this script still sends "
-    "all models to a server. To convert it, name it with --server SCRIPT."
+_NOT_STARTED = (
+    "No pyproject.toml names this app. Run it as before, with flwr-gossip installed. For "
+    "`simulate`, write a script that calls run_simulation, and convert again."
 )
 _BESIDE = "Scripts that belong to no app also start a server. To convert those instead, give {}."
 _INSTEAD = (
@@ -78,7 +60,6 @@ _TOO_FEW = (
     "Secure aggregation does not support {} nodes, since the sum would reveal each node's update. "
     "Divide the data for three or more."
 )
-_HIDDEN = "The source does not show the argument {0}. Write {0}=... in this call."
 
 
 def plan_conversion(
@@ -108,7 +89,9 @@ def _plan_project(folder: Path, server: str | None, clients: Sequence[str]) -> C
         files = [f for f in project_files(folder, file.name) if b"flwr" in f.read_bytes()]
         apps = [one for one in files if _components(one) is not None]
         if not apps:
-            is_script = server or clients or _only_scripts_start(folder)
+            # Many scripts also define an app, but start their strategy without it. Changing only
+            # that app would leave their run as it was.
+            is_script = server or clients or _server_scripts(folder)
             loose = None if is_script else _plan_loose_apps(folder)
             return loose or plan_scripts(folder, server, clients)
         return _plan_below(folder, apps, server, clients)
@@ -148,11 +131,13 @@ def _plan_stated(file: Path, server: str | None, clients: Sequence[str]) -> Conv
         if server or clients:
             return plan_scripts(file.parent, server, clients)
         stored = plan_stored(file.parent, _run_config(file))
-        return replace(plan_repair(file.parent), num_nodes=stored.num_nodes, code=stored.code)
+        if stored.has_own_apps:  # they are checked and edited again, like those of any project
+            return plan_repair(stored)
+        return plan_repair(Conversion(file.parent, num_nodes=stored.num_nodes, code=stored.code))
     if not is_stale(file.parent, components.get("serverapp")):
         return _plan_app_or_scripts(file, components, server, clients)
     stale = f"`flwr run` cannot start this app: {why_stale(file.parent, components, 'serverapp')}"
-    if server or clients or _only_scripts_start(file.parent):
+    if server or clients or _server_scripts(file.parent):
         conversion = plan_scripts(file.parent, server, clients)
         advice = f"{stale} So the project's scripts become the app."
         for reference in defined_apps(file.parent, "ServerApp")[:1]:
@@ -218,7 +203,7 @@ def _plan_app(file: Path, stated: dict[str, Any]) -> Conversion:
         conversion.num_nodes = len(conversion.node_configs)
     else:
         conversion.num_nodes, conversion.count_source = settle_count(configured, counts, 8)
-    _change_apps(code, conversion, components["serverapp"], components["clientapp"])
+    change_apps(code, conversion, components["serverapp"], components["clientapp"])
     conversion.write_project(tomlkit.dumps(document))
     return conversion
 
@@ -238,18 +223,6 @@ def _run_config(file: Path) -> dict[str, Any]:
     return config if isinstance(config, dict) else {}
 
 
-def _only_scripts_start(folder: Path) -> bool:
-    """Return True if a script starts a server, and nothing would start a ServerApp.
-
-    Many scripts also define an app, but start their strategy without it. Changing only that app
-    would leave their run as it was.
-    """
-    texts = sources(folder).values()
-    if any(re.search(rb"\brun_simulation( as |\s*\()", text) and b"flwr" in text for text in texts):
-        return False
-    return bool(_server_scripts(folder))
-
-
 def _server_scripts(folder: Path) -> list[Path]:
     with suppress(PlanError):  # a script with a syntax error starts nothing
         return [path for path, roles in find_scripts(folder).items() if roles - {"client"}]
@@ -257,10 +230,9 @@ def _server_scripts(folder: Path) -> list[Path]:
 
 
 def _plan_loose_apps(folder: Path, besides: Path | None = None) -> Conversion | None:
-    """Return the changes for apps that no pyproject.toml names, as for ``run_simulation``."""
+    """Return the changes for apps that neither a pyproject.toml nor a script starts."""
     texts = sources(folder)
-    paths = [path for path, text in texts.items() if re.search(rb"(Server|Client)App\(", text)]
-    paths = [path for path in paths if b"flwr" in texts[path]]
+    paths = app_modules(texts)
     if not any(b"ServerApp(" in texts[path] for path in paths):
         return None
     roots = (folder, folder / "src")
@@ -276,110 +248,6 @@ def _plan_loose_apps(folder: Path, besides: Path | None = None) -> Conversion | 
     conversion = Conversion(folder, is_loose=True)
     found = list(modules.values())
     settings = file_settings(found, folder) | hydra_settings(found, folder)
-    _change_apps(judge(found, conversion, settings, is_app=True), conversion, ".", ".")
-    advice = "No pyproject.toml names this app. Run it as before, with flwr-gossip installed."
-    conversion.notes[advice] += map(conversion.name, paths)
-    for path in _server_scripts(folder):
-        conversion.warnings[_STILL_A_SERVER].append(conversion.name(path))
+    change_apps(judge(found, conversion, settings, is_app=True), conversion, ".", ".")
+    conversion.notes[_NOT_STARTED] += map(conversion.name, paths)
     return conversion
-
-
-def _change_apps(code: Code, conversion: Conversion, server: str, client: str) -> None:
-    """Plan the edits of a ServerApp and a ClientApp, which have these names in messages."""
-    found = find_secagg(code, strategy_places(code), is_app=True)
-    secagg = found if isinstance(found, SecAgg) else None
-    if not uses(code, r"flwr_gossip\.strategies\..*"):
-        scripts = code.calls(SCRIPTS)  # serverless(...) works only in an app
-        places = [place for place in strategy_places(code) if place[0] not in scripts]
-        if not places and not conversion.obstacles:
-            loops = [code.place(one) for one in _own_rounds(code)]
-            conversion.obstacles[_OWN_LOOP if loops else _NO_STRATEGY] += loops or [server]
-        for call, strategy in places:
-            _wrap_strategy(code, call, strategy, ", secure=True" if secagg else "", conversion)
-    clients = code.calls(r"flwr\.(\w+\.)+ClientApp")
-    if not clients and not conversion.obstacles:
-        conversion.obstacles[_NO_CLIENT].append(client)
-    if secagg:
-        secagg.edit(code, conversion)  # this also adds gossip_mod
-    else:
-        for call in clients:
-            _add_mod(code, call, conversion)
-    conversion.write_code(code)
-
-
-def _own_rounds(code: Code) -> list[ast.AST]:
-    """Return the outermost loop around each call that sends messages, or else the call."""
-    found: list[ast.AST] = []
-    for node in code.live:
-        match node:
-            case ast.Call(ast.Attribute(attr="send_and_receive" | "push_messages")):
-                loops = [one for one in code.around(node) if isinstance(one, ast.For | ast.While)]
-                found.append(loops[-1] if loops else node)
-    return found
-
-
-def _is_hidden(code: Code, call: ast.Call, name: str, conversion: Conversion) -> bool:
-    """Return True, and add an obstacle, if ``*`` or ``**`` may pass the argument ``name``."""
-    if is_hidden := unpacks(call):
-        conversion.obstacles[_HIDDEN.format(name)].append(code.place(call))
-    return is_hidden
-
-
-def _wrap_strategy(
-    code: Code, call: ast.Call, strategy: ast.expr | None, options: str, conversion: Conversion
-) -> None:
-    """Put ``serverless`` around the strategy of a call, or around FedAvg if it has none.
-
-    ``options`` is the text of its further arguments.
-    """
-    module = code.module[call]
-    module.add_import("from flwr_gossip.strategies import serverless", call)
-    is_started = isinstance(call.func, ast.Attribute) and call.func.attr == "start"
-    if strategy and (is_started or not any(map(is_none, code.values(strategy)))):
-        module.wrap(strategy, "serverless(", f"{options})")
-        return
-    default = module.import_fedavg("server", call)
-    if strategy is None:
-        if not _is_hidden(code, call, "strategy", conversion):
-            module.add_argument(call, f"strategy=serverless({default}(){options})")
-    elif is_none(strategy):
-        module.replace(*module.span(strategy), f"serverless({default}(){options})")
-    else:
-        left, right = _brackets(strategy)
-        module.wrap(strategy, f"serverless({left}", f"{right} or {default}(){options})")
-
-
-def _add_mod(code: Code, call: ast.Call, conversion: Conversion) -> None:
-    """Make ``gossip_mod`` the first mod of a ClientApp."""
-    module = code.module[call]
-    mods = argument_of(call, "mods", 1)
-    for use in uses(code, r"flwr_gossip\.clients\.(mod\.)?gossip_mod"):
-        listed, *around = code.around(use)
-        decorators = [one for outer in around for one in getattr(outer, "decorator_list", ())]
-        is_late = listed is mods and isinstance(mods, ast.List) and mods.elts[0] is not use
-        if not isinstance(listed, ast.List) or not (is_late or set(decorators) & set(around)):
-            return
-        # It has no effect after another mod, or as a mod of a single function.
-        other = code.module[use]
-        if len(listed.elts) == 1:
-            other.replace(*other.span(listed), "[]")
-        else:
-            other.remove_item(listed.elts, use)  # type: ignore[arg-type]
-    module.add_import("from flwr_gossip.clients import gossip_mod", call)
-    if mods is None:
-        if not _is_hidden(code, call, "mods", conversion):
-            module.add_argument(call, "mods=[gossip_mod]")
-    elif isinstance(mods, ast.List) and mods.elts:
-        start = module.span(mods)[0] + 1
-        space = module.space_before(mods.elts[0])
-        module.replace(start, start, f"{space}gossip_mod," if "\n" in space else "gossip_mod, ")
-    elif isinstance(mods, ast.List) or is_none(mods):
-        module.replace(*module.span(mods), "[gossip_mod]")
-    else:
-        left, right = _brackets(mods)
-        module.wrap(mods, f"[gossip_mod, *({left}", f"{right} or [])]")
-
-
-def _brackets(node: ast.expr) -> tuple[str, str]:
-    """Return the brackets that an expression needs before ``or``."""
-    return ("(", ")") if isinstance(node, ast.IfExp | ast.NamedExpr) else ("", "")

@@ -10,14 +10,11 @@ import ast
 import re
 from collections.abc import Iterable
 
-from ...server_free.needs_server import INSTEAD
 from .source.project_code import Code
 
 ADVICE = (
-    "This code seems to handle the models of single nodes, whose numbers will not reach the "
-    "server. It may compute their weighted mean, and use their shapes and sizes. Anything else, "
-    "such as a median, a norm or saving them, stops the run at that line. If the number is only "
-    f"for the log, let the client report it as a metric. Otherwise: {INSTEAD}"
+    "This code seems to handle the models of single nodes. Their weighted mean, shapes and len() "
+    "work; any other use, such as a median, stops the run at that line."
 )
 
 _BEFORE_REPLIES = r"__init__|_get_initial_parameters|initialize_parameters|configure_\w+"

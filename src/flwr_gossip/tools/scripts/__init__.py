@@ -1,4 +1,4 @@
-"""Runs unchanged scripts that call ``start_server``, ``start_client`` or ``start_simulation``.
+"""Runs scripts that call ``start_server``, ``start_client``, or one of Flower's two simulations.
 
 The app runs each script as ``__main__`` and takes over Flower's call. The server's script gets its
 ``History`` and goes on. ``working-dir`` in the run config is the working directory, relative to the
@@ -26,6 +26,9 @@ strategy that has a server.
 
 The clients of one process take turns, so more ``--workers`` are not faster. The number of nodes
 must equal ``num_clients``.
+
+All that holds for ``start_simulation`` also does for ``run_simulation`` and its ``num_supernodes``.
+But such a script has apps of its own, in which ``convert`` wraps the strategy.
 """
 
 from .apps import Scripts

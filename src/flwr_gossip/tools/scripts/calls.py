@@ -1,9 +1,10 @@
-"""The arguments of a script's call of a ``start_*`` function, in the forms of Flower 0.19 to 1.x.
+"""The arguments of a script's call of Flower, in the forms of Flower 0.19 to 1.x.
 
 Each argument is applied, refused, or named in the log as one that is not used.
 
 - Applied: ``server``, ``config``, ``strategy``, ``client_manager``, ``client``, ``client_fn``,
-  ``num_clients``, ``clients_ids``, and ``on_actor_init_fn`` in ``actor_kwargs``.
+  ``num_clients``, ``clients_ids``, and ``on_actor_init_fn`` in ``actor_kwargs``. Of
+  ``run_simulation``: ``server_app``, ``client_app`` and ``num_supernodes``, and no others.
 - Applied, from Flower 0.x: arguments by position, ``config`` as a dict, ``num_rounds``,
   ``get_parameters`` without ``config``, and a list as ``initial_parameters``.
 - Not used: addresses, message sizes, transports, retries, ``client_resources`` and Ray's other
@@ -22,6 +23,8 @@ from logging import INFO, WARNING
 from typing import Any
 
 from flwr.app import Context
+from flwr.clientapp import ClientApp
+from flwr.serverapp import ServerApp
 
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import old
@@ -30,7 +33,8 @@ from ...server_free.support.tracebacks import place_of
 from ...server_free.support.validation import check_int
 
 _CLIENT = ("server_address", "client", "grpc_max_message_length", "root_certificates")
-# Flower 0.x took these by position too.
+_BACKEND = ("backend_name", "backend_config", "enable_tf_gpu_growth", "verbose_logging")
+# Flower takes these by position too, or did so in 0.x.
 _IN_ORDER = {
     "start_server": (
         *("server_address", "server", "config", "strategy", "client_manager"),
@@ -39,6 +43,7 @@ _IN_ORDER = {
     "start_client": _CLIENT,
     "start_numpy_client": _CLIENT,
     "start_simulation": (),
+    "run_simulation": ("server_app", "client_app", "num_supernodes", *_BACKEND),
 }
 _BY_NAME = {
     "start_server": (),
@@ -52,12 +57,15 @@ _BY_NAME = {
         *("server", "config", "strategy", "client_manager", "ray_init_args", "keep_initialised"),
         *("actor_type", "actor_kwargs", "actor_scheduling"),
     ),
+    "run_simulation": (),
 }
+_COUNTS = {"start_simulation": "num_clients", "run_simulation": "num_supernodes"}
 _SECURITY = ("certificates", "root_certificates", "authentication_keys")
 _UNUSED = (
     *("server_address", "grpc_max_message_length", "insecure", "transport", "rest", "max_retries"),
     *("max_wait_time", "client_resources", "ray_init_args", "keep_initialised", "actor_scheduling"),
     "force_final_distributed_eval",
+    *_BACKEND,
 )
 # The arguments with which Flower calls a strategy: how many come by position, and all names.
 _STRATEGY_CALLS = {
@@ -111,12 +119,17 @@ class StartCall:
             )
         return config
 
+    @property
+    def count_name(self) -> str:
+        """The argument with the number of simulated clients; "" if the call is no simulation."""
+        return _COUNTS.get(self.name, "")
+
     @cached_property
     def ids(self) -> list[Any]:
         """The id of each simulated client, in the order of the nodes."""
-        count = self.given.get("num_clients")
+        count = self.given.get(self.count_name)
         if "clients_ids" not in self.given:
-            return [str(index) for index in range(check_int("num_clients", count))]
+            return [str(index) for index in range(check_int(self.count_name, count))]
         ids = list(self.given["clients_ids"])
         if not ids or len(set(ids)) < len(ids) or count not in (None, len(ids)):
             raise PlanError(
@@ -179,7 +192,11 @@ class StartCall:
 
     def _check(self) -> None:
         given = self.given
-        if self.name != "start_server":
+        if self.name == "run_simulation":
+            for key, kind in (("server_app", ServerApp), ("client_app", ClientApp)):
+                if not isinstance(given.get(key), kind):
+                    raise PlanError(f"run_simulation needs a {kind.__name__} as {key}.")
+        elif self.name != "start_server":
             if ("client" in given) == ("client_fn" in given):
                 either = "" if self.name == "start_simulation" else "either client or "
                 raise PlanError(f"{self.name} needs {either}client_fn.")
@@ -204,7 +221,7 @@ class StartCall:
 
 
 def check_argument(function: str, key: str) -> None:
-    """Raise ``PlanError`` if no Flower has an argument of this name in a ``start_*`` function."""
+    """Raise ``PlanError`` if no Flower has an argument of this name in this function."""
     if key not in (*_IN_ORDER[function], *_BY_NAME[function]):
         advice = "Add them in serverless_app.py" if key == "mods" else "Remove it"
         raise PlanError(f"{function} got {key}, which Flower does not take there. {advice}.")

@@ -4,6 +4,7 @@
 - With ``start_simulation``, the node config has ``partition-id`` and ``num-partitions`` as text,
   and ``context.node_id`` is the node's id. A strategy's client proxies have ``partition_id``. Their
   ``cid`` is the id that ``client_fn(cid)`` gets, or else ``context.node_id`` as text.
+- With ``run_simulation``, the node config has these two as numbers.
 
 ``context.run_config`` is empty, and ``context.state`` lasts for the run. With ``flwr run``, the ids
 of ``start_simulation`` cost one more message to each node.
@@ -34,11 +35,14 @@ _ANSWER_S = 3600.0  # a SuperNode may first install the app's dependencies
 
 
 def context_for(call: StartCall, context: Context) -> Context:
-    """Return the context of a ``client_fn``. It shares its state with the node's ``context``."""
-    if call.name != "start_simulation":
+    """Return the context of a script's client. It shares its state with the node's ``context``."""
+    if not call.count_name:
         return Context(0, -1, {}, context.state, {})
     ids = call.ids
     index = _checked(context.node_config.get(_PARTITION), len(ids), "this node")
+    if call.name == "run_simulation":
+        numbers: dict[str, Any] = {_PARTITION: index, "num-partitions": len(ids)}
+        return Context(context.run_id, context.node_id, numbers, context.state, {})
     config = {_PARTITION: ids[index], "num-partitions": str(len(ids))}
     return Context(0, context.node_id, config, context.state, {})
 

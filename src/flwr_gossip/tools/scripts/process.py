@@ -24,7 +24,7 @@ from .folders import Folders, causes, compiled, is_own
 from .randomness import GlobalGenerators
 
 Start = Callable[..., Any]
-"""Replaces Flower's ``start_*`` functions; it gets a function's name, and then its arguments."""
+"""Replaces ``start_server`` and the like; it gets a function's name, and then its arguments."""
 
 _MISUSE = 2  # the exit code of argparse and click for wrong arguments
 # They keep one configuration in a process, so each script imports its own copy.
@@ -241,7 +241,7 @@ def _is_of_project(file: str, folders: Folders) -> bool:
 def copied(function: Any) -> Iterator[Any]:
     """Return ``function`` for a block in which it works on copies of the script's variables.
 
-    ``start_simulation`` sends each call a copy of the closures and of the script's globals. Without
+    Flower's simulation sends each call a copy of the closures and of the script's globals. Without
     that, one client would go on with the optimizer or the counters of another.
     """
     memo: dict[int, Any] = {}
@@ -250,7 +250,9 @@ def copied(function: Any) -> Iterator[Any]:
     def copy(value: Any) -> Any:
         visit(value)
         with suppress(Exception):  # modules and open files are shared
-            return deepcopy(value, memo)
+            # gossip_mod puts its own observers among an app's mods, and reads them afterwards.
+            if not getattr(value, "__module__", "").startswith("flwr_gossip."):
+                return deepcopy(value, memo)
         return value
 
     def replace(key: Any, value: Any, write: Callable[[Any], None]) -> None:

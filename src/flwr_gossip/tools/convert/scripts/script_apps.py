@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any
 
 from ....server_free.errors import PlanError
-from ....server_free.files import read_text
 from ....server_free.support.shells import for_shell, keep_backslashes, split_command
+from ..app_edits import app_modules, change_apps
 from ..conversion import Conversion
 from ..node_count import Count, minimum, settle_count
-from ..obstacles import judge
+from ..obstacles import SCRIPTS, judge
 from ..outside_values import note_environment
 from ..source.configured_code import ConfiguredCode
 from ..source.modules import Module, name_in, project_files, sources
@@ -39,6 +39,7 @@ from .script_commands import (
 )
 from .script_project import APP, plan_project
 from .script_roles import (
+    SIMULATIONS,
     Roles,
     at_same_port,
     families,
@@ -66,6 +67,17 @@ scripts = Scripts(__file__)
 server_app = scripts.server_app(wrap)
 client_app = scripts.client_app(mods=[gossip_mod])
 '''
+_OWN_APPS_TEXT = '''\
+"""Runs the apps that this project's script gives to Flower. Its command is in pyproject.toml."""
+
+from flwr_gossip.clients import Scripts
+
+server_app, client_app = Scripts(__file__).own_apps()
+'''
+_STILL_A_SERVER = (
+    "start_server and start_simulation do not use the converted app, so this script still sends "
+    "all models to a server if it calls them."
+)
 _RESTARTS = (
     "`flwr-gossip simulate` keeps each client for the whole run. With `flwr run`, a node runs this "
     "script again in each new process (on a SuperNode, about every ten minutes), so the client "
@@ -73,8 +85,8 @@ _RESTARTS = (
     "in the scripts are not used."
 )
 _SIDE_EFFECTS = (
-    "The number of nodes must equal num_clients. With `flwr run`, each node also runs this script "
-    "up to start_simulation, including what it writes or uploads before that."
+    "The number of nodes must equal the script's. With `flwr run`, each node also runs this script "
+    "up to its call of Flower, including what it writes or uploads before that."
 )
 _MAX_SERVERS = 6  # whose clients are looked at before the user has chosen one
 
@@ -89,16 +101,17 @@ def plan_scripts(folder: Path, server: str | None, clients: Sequence[str]) -> Co
     if not config:
         return conversion
     file = folder / f"{APP}.py"
-    if file.exists() and "Scripts(" not in read_text(file):
+    if not file.exists():
+        conversion.write(file, _OWN_APPS_TEXT if conversion.has_own_apps else _APP_TEXT)
+    text = conversion.text(file)
+    if "Scripts(" not in text or (".own_apps(" in text) != conversion.has_own_apps:
         conversion.obstacles["The app needs this file name. Rename the file."].append(file.name)
-    elif not file.exists():
-        conversion.write(file, _APP_TEXT)
     plan_project(conversion, config, modules)
     return conversion
 
 
 def plan_stored(folder: Path, config: Mapping[str, Any]) -> Conversion:
-    """Return a plan for the commands in the run config of converted scripts, only to be read."""
+    """Return a plan for the commands in the run config of converted scripts."""
     server = f"python {config.get('server-command', '')}"
     commands = str(config.get("client-command", "")).split(" ; ")
     scratch = Conversion(folder)
@@ -173,20 +186,32 @@ def _plan_commands(
     settings = script_settings(for_server.commands[0], folder)
     config = {"server-command": for_server.joined}
     for_clients = Decision()
-    is_pair = bool(clients) or "simulation" not in roles.get(main, ())
+    simulations = SIMULATIONS.intersection(roles.get(main, ()))
+    is_pair = bool(clients) or not simulations
     is_pair |= for_server.commands[0].role == "server"
     if is_pair:
         for_clients, entries = _plan_clients(project, for_server, named_clients, conversion)
         config |= entries
     else:
         conversion.notes[_SIDE_EFFECTS].append(script.name)
+        conversion.has_own_apps = "simulation" not in simulations
     if "server-target" not in config:
         note_server_children(script, conversion)
     commands = [*for_server.commands, *for_clients.commands]
     paths = [one.script.path for one in commands]
-    modules = script_modules([*paths, *strategy_files(settings, [main.parent, folder])], folder)
-    configured = ConfiguredCode(judge(modules, conversion, settings), settings)
-    conversion.write_code(configured)
+    files = [*paths, *strategy_files(settings, [main.parent, folder])]
+    shows_apps = "ServerApp(" in script.text and "ClientApp(" in script.text
+    if conversion.has_own_apps and not shows_apps:
+        files += app_modules(sources(folder))  # the script may change sys.path to import them
+    modules = script_modules(files, folder)
+    code = judge(modules, conversion, settings, is_app=conversion.has_own_apps)
+    configured = ConfiguredCode(code, settings)
+    if conversion.has_own_apps:
+        change_apps(code, conversion, script.name, script.name)
+        for call in code.calls(SCRIPTS):
+            conversion.warnings[_STILL_A_SERVER].append(conversion.name(code.module[call].path))
+    else:
+        conversion.write_code(configured)
     variables = re.findall(r"(\w+)=", f"{for_server.joined} {for_clients.joined}")
     note_environment(configured, conversion, variables)
     others = [
@@ -298,7 +323,7 @@ def _choose_server(
 def _question_that_chooses(project: _Project, server: Path) -> str:
     """Return the question about a server's clients, if its answer would also choose the server."""
     own = at_same_port(server, own_clients(server, project.roles), project.ports)
-    if not own or "simulation" in project.roles[server]:
+    if not own or SIMULATIONS & project.roles[server]:
         return ""
     for client in own:
         if likeliest_servers(project.roles, project.runs, [client], project.ports) != [server]:

@@ -21,16 +21,19 @@ from .subcommands import subcommand_of
 _STARTS = {
     "start_server": "server",
     "start_simulation": "simulation",
+    "run_simulation": "apps",
     "start_client": "client",
     "start_numpy_client": "client",
 }
+SIMULATIONS = {"simulation", "apps"}
+"""The roles of a script that starts its server together with its clients."""
 _NUMBER = re.compile(r"[_-]?(\d+|(?<=[_-])[A-Za-z]\b|(?<=[a-z])[A-Z]\b)")
 # The word before a number that counts sites, and not versions or experiments.
 _NUMBERED = re.compile(rf"(?i).*({SITE})(s/)?|(.*[/_-])?[a-uw-z]")
 _RETIRED = re.compile(r"(?i)_*(archived?|archives|backups?|deprecated|legacy|obsolete|old)_*")
 
 Roles = Mapping[Path, set[str]]
-"""Script -> what it starts: "server", "simulation" or "client"."""
+"""Script -> what it starts: "server", "simulation", "apps" or "client"."""
 Ports = Callable[[Path], set[str]]
 
 
@@ -49,7 +52,7 @@ def find_scripts(folder: Path) -> dict[Path, set[str]]:
         except PlanError as error:  # a script that cannot run may have a sibling that can
             errors.append(error)
     started = set().union(*found.values())
-    if errors and "simulation" not in started and started != {"server", "client"}:
+    if errors and not started & SIMULATIONS and started != {"server", "client"}:
         raise errors[0]
     return {path: roles for path, roles in found.items() if roles}
 
@@ -170,10 +173,11 @@ def likeliest_servers(
             bool(wanted_ports and wanted_ports & ports(path)),
             -sum(bool(_RETIRED.fullmatch(name)) for name in path.parts),
             is_shown or not own >= {"server", "client"},  # else it may only launch the others
-            is_shown or "simulation" in own or bool(own_clients(path, roles)),
+            is_shown or bool(own & SIMULATIONS or own_clients(path, roles)),
             path in in_programs,
             path in launched,
             -len(path.parts),
+            "apps" in own,
             {"main": 2, "server": 1}.get(path.stem.lower(), 0),
             roles.get(_twin(path)) == {"client"},
         ]
