@@ -5,6 +5,7 @@ import tomllib
 
 import pytest
 from flwr.app import Context, RecordDict
+from flwr.cli.config_utils import load_and_validate
 
 from flwr_gossip.clients import Scripts
 from flwr_gossip.server_free.errors import PlanError
@@ -125,6 +126,12 @@ def test_the_apps_train_as_in_flowers_simulation(tmp_path, call, options):
     assert run(tmp_path, **options) == [pytest.approx(RESULT)]
 
 
+def test_flower_finds_the_components(tmp_path):
+    converted(tmp_path)
+    config, *_ = load_and_validate(tmp_path / "pyproject.toml")
+    assert config["tool"]["flwr"]["app"]["components"]["clientapp"] == "serverless_app:client_app"
+
+
 def test_nodes_can_wait_for_each_other_in_threads(tmp_path):
     study = STUDY.replace("= FedAvg()", "= Gossip('complete', weighting='examples')")
     converted(tmp_path, study=f"from flwr_gossip import Gossip\n{study}")
@@ -140,7 +147,8 @@ def test_a_second_call_begins_with_empty_states(tmp_path):
 
 def test_the_noise_of_a_scripts_mod_is_counted(tmp_path):
     study = STUDY.replace("@app.train()", "@app.train(mods=[LocalDpMod(1.0, 1.0, 0.5, 1e-5)])")
-    study = study.replace("type(result).__name__", "result.privacy[0].epsilon")
+    study = study.replace("type(result).__name__", "max(result.privacy[2].epsilon.values())")
+    study = study.replace("step * node", "step")  # the mod cannot clip an update of zero
     converted(tmp_path, study=f"from flwr.clientapp.mod import LocalDpMod\n{study}")
     assert 0 < run(tmp_path)[0]["kind"] < 10
 

@@ -73,6 +73,8 @@ _OWN_APPS_TEXT = '''\
 from flwr_gossip.clients import Scripts
 
 server_app, client_app = Scripts(__file__).own_apps()
+
+__all__ = ["client_app", "server_app"]  # `flwr run` looks for the names here
 '''
 _STILL_A_SERVER = (
     "start_server and start_simulation do not use the converted app, so this script still sends "
