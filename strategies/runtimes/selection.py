@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -14,7 +13,7 @@ from ...server_free.errors import PlanError, RosterError
 from ...server_free.peers.client.auto import NO_PEER
 from ...server_free.plans import Plan
 from ...server_free.support.logs import size_text
-from ...server_free.support.platforms import check_peers_can_run, machine_bytes
+from ...server_free.support.platforms import check_peers_can_run, machine_bytes, this_process
 from ..nodes.joining import check_keys
 from ..nodes.roster import Roster
 from ..values.order import Policy
@@ -64,8 +63,8 @@ def _kind_of(roster: Roster) -> str:
         return "sharded"
     replies = [member.join_reply for member in roster.members]
     deployed = any(reply.peer for reply in replies)
-    here, process = socket.gethostname(), os.getpid()
-    in_process = all((reply.host, reply.process) == (here, process) for reply in replies)
+    here = socket.gethostname()
+    in_process = all(reply.process == this_process() for reply in replies)
     for node, reply in enumerate(replies):
         if not reply.peer and (deployed or not (in_process or reply.simulated)):
             raise RosterError(f"{roster.name(node)} {NO_PEER}")

@@ -63,7 +63,7 @@ def main() -> None:
     def in_flowers_simulation() -> str:
         with (
             patch("flwr_gossip.clients.mod._in_ray_worker", return_value=True),
-            patch("flwr_gossip.strategies.runtimes.selection.os", getpid=lambda: 0),
+            patch("flwr_gossip.strategies.runtimes.selection.this_process", return_value=0),
         ):
             return train({})
 

@@ -56,8 +56,9 @@ _EXPIRED = "Error: Message Unavailable - The message has expired before its repl
 
 _UNCALLED = (
     "The ServerApp cannot call the peer of {name}: {why}. Flower's messages carry its tasks "
-    "instead, which takes several seconds for each. Check that peer's --advertise. Let the "
-    "ServerApp's machine reach that port, or start 'flwr-gossip relay' and give the strategy "
+    "instead, which takes several seconds for each. Meanwhile the sites cannot pause in an outage, "
+    "and may train apart. Check that peer's --advertise. Let the ServerApp's machine reach that "
+    "port, or start 'flwr-gossip relay' and give the strategy "
     'relay="HOST:PORT".'
 )
 

@@ -7,10 +7,6 @@ of the user runs.
 
 from __future__ import annotations
 
-import os
-import secrets
-from functools import cache
-
 import msgspec
 from flwr.app import ConfigRecord, RecordDict
 
@@ -30,7 +26,7 @@ class Bookmark(msgspec.Struct, frozen=True):
     context: RunContext
     peer: str
     """The local address of the own peer; "" if nothing more is to be saved."""
-    process: str
+    process: int
     warning: str = ""
     """A problem with the saved states that the next report on a segment is to name."""
 
@@ -42,16 +38,6 @@ class Bookmark(msgspec.Struct, frozen=True):
             context.run_no,
             context.node,
         )
-
-
-def this_process() -> str:
-    """Return a name that no other process has, not even one with this id after a reboot."""
-    return _name_of(os.getpid())
-
-
-@cache
-def _name_of(process: int) -> str:
-    return f"{process}-{secrets.token_hex(8)}"
 
 
 def take_bookmark(state: RecordDict) -> Bookmark | None:

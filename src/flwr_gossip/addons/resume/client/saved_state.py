@@ -24,7 +24,8 @@ from ....server_free.peers.types import RunContext
 from ....server_free.requests import EvaluationRequest, SegmentRequest
 from ....server_free.support.logs import log
 from ..section import NAME, SiteSection
-from .bookmark import Bookmark, put_bookmark, take_bookmark, this_process
+from .bookmark import Bookmark, put_bookmark, take_bookmark
+from ....server_free.support.platforms import this_process
 from .saved_rounds import SavedRounds
 from .snapshot import Snapshot
 from .state_keeper import StateKeeper
