@@ -319,11 +319,11 @@ def test_two_mistakes_are_told_apart(log: pytest.LogCaptureFixture) -> None:
 
     with pytest.raises(GossipError):
         play(Gossip("ring"), app_of(train), 6, 1)
-    first, second, same, same_too = lines(log, "failed: round 1|the same on")
+    first, second = lines(log, "failed: round 1|the same on")
     assert "IndexError" in first and "return [][0]" in first
-    assert same.startswith("the same on nodes 1 and 2: round 1: IndexError")
+    assert first.startswith("nodes 0 to 2 failed: round 1: IndexError")
     assert "JSONDecodeError" in second and 'json.loads("{x")' in second
-    assert same_too.startswith("the same on nodes 4 and 5: round 1: JSONDecodeError")
+    assert second.startswith("nodes 3 to 5 failed: round 1: JSONDecodeError")
 
 
 def test_one_node_without_evaluate_does_not_end_the_evaluations_of_others() -> None:

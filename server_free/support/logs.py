@@ -166,9 +166,16 @@ class WaitLog:
 
 
 class RateLimitedLog:
-    """Writes at most ``LINES`` warnings in ``PER_S`` seconds; safe to use from several threads."""
+    """Writes at most ``LINES`` warnings in ``PER_S`` seconds; safe to use from several threads.
 
-    def __init__(self) -> None:
+    Parameters
+    ----------
+    level : int (default: WARNING)
+        The level of its lines. It is DEBUG for the details of what the ServerApp sums up.
+    """
+
+    def __init__(self, level: int = logging.WARNING) -> None:
+        self._level = level
         self._began = time.monotonic()
         self._written = 0
         self._left_out = 0
@@ -187,4 +194,4 @@ class RateLimitedLog:
             if self._left_out:
                 text = f"{text} ({self._left_out} lines like this were dropped before)"
                 self._left_out = 0
-        log(logging.WARNING, "%s", text)
+        log(self._level, "%s", text)

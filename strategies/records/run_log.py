@@ -4,7 +4,7 @@ The table has the accuracy, or else another metric. In Teleportation, "active" r
 node: it is the mean without idle nodes. "global" is what ``evaluate_fn`` returns, and replaces
 the loss. Traffic and time are measured when a round ends; without leases, they are interpolated
 within its segment. On a simulated network, both are those of its clock. The last lines have the
-result, the traffic, all failures and the command for the report. To log more, use
+result, the traffic, the failures by cause and the command for the report. To log more, use
 ``start(on_round=...)``.
 
 In ``flwr-gossip simulate``, such a table replaces Flower's routine lines, for every strategy.
@@ -16,6 +16,7 @@ from __future__ import annotations
 import time
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from logging import INFO, WARNING
 from pathlib import Path
 from typing import Any
@@ -37,7 +38,8 @@ from ...server_free.runs.log_table import (
     time_cell,
     training_cells,
 )
-from ...server_free.support.logs import counted, log, size_text
+from ...server_free.support.causes import by_cause, summary
+from ...server_free.support.logs import brief, counted, log, node_list, size_text
 from ...server_free.support.names import current_names, naming
 from ...server_free.support.shells import shell_line
 from ..results import GossipResult, SearchResult, lateness, storable
@@ -49,6 +51,8 @@ SILENCE_S = 60.0
 """Longest time without a row in seconds, if the nodes report more often."""
 
 _FEWEST_ROWS = 4
+_MOST_CAUSES = 5
+_MAX_REASON = 200
 
 
 def log_averages(plan: Plan) -> None:
@@ -101,7 +105,7 @@ class RunLog:
         text = f"{counted(self.num_rounds, 'round')}, a model of {size}"
         if every and self.num_rounds:
             self._evaluates_early = every < self.num_rounds
-            rounds = [*range(every, self.num_rounds, every), self.num_rounds]
+            rounds = [*range(every, self.num_rounds, every)[:4], self.num_rounds]
             shown = rounds if len(rounds) < 5 else [*rounds[:3], "...", self.num_rounds]
             listed = ", ".join(map(str, shown))
             noun = "rounds" if len(rounds) > 1 else "round"
@@ -218,7 +222,8 @@ class RunLog:
         if plan and plan.has_idle_nodes and plan.is_known_ahead and not plan._has_own_schedule:
             _log_turns(plan)
         verdict = str(result.verdict)
-        for line in result.problems():
+        _log_failures(result.failures)
+        for line in replace(result, failures={}).problems():  # it would list them node by node
             if line != verdict:
                 log(WARNING, "%s", line)
         if names := shell_line(folders):
@@ -296,6 +301,14 @@ class RunLog:
             self._advice = clock.advice
         for round, played in clock.rounds.items():
             self._simulated[round] = played.seconds, played.bytes_between_clients
+
+
+def _log_failures(failures: Mapping[int, list[str]]) -> None:
+    """Log the total of each of the first causes. All were logged when they first occurred."""
+    pairs = ((node, reason) for node in failures for reason in failures[node])
+    for nodes, reasons in by_cause(pairs)[:_MOST_CAUSES]:
+        text = brief(summary(reasons), _MAX_REASON)
+        log(WARNING, "%s of %s: %s", counted(len(reasons), "failure"), node_list(nodes), text)
 
 
 def _log_turns(plan: Plan) -> None:

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, Context, Message, RecordDict
 from flwr.clientapp.typing import ClientAppCallable
+from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import GossipError, ModelError, NoNodesLeft, PlanError
@@ -17,7 +18,13 @@ from flwr_gossip.server_free.messages import RECORD
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.topologies import ring
-from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
+from flwr_gossip.strategies import (
+    Gossip,
+    GossipResult,
+    Teleportation,
+    TeleportationSearch,
+    serverless,
+)
 from flwr_gossip.strategies.strategy import Decentralized
 from support.apps import Calls, Crash, initial, local_update, play, quadratic_app, to_vector
 from support.message_fields import fields_of, set_fields
@@ -83,6 +90,8 @@ def test_an_invalid_topology_is_refused_in_the_constructor(
         ("num_rounds", r"'num_rounds' \(it goes into start\(num_rounds=...\)\)"),
         ("initial_parameters", r"start\(initial_arrays=ArrayRecord"),
         ("evaluate_evry", r"'evaluate_evry' \(did you mean 'evaluate_every'\?\)"),
+        ("topolgy", r"'topolgy' \(did you mean 'topology'\?\)"),
+        ("stratgy", r"'stratgy' \(did you mean 'strategy'\?\)"),
         ("colour", r"'colour'"),
     ],
 )
@@ -90,6 +99,20 @@ def test_an_unknown_option_is_named_with_what_to_write(kind: Any, option: str, s
     with pytest.raises(TypeError, match=says + r".*; allowed are .*fraction_evaluate") as raised:
         kind(**{option: 0.5})
     assert isinstance(raised.value, GossipError)  # which commands show without a traceback
+
+
+@pytest.mark.parametrize(
+    ("make", "wrong", "right"),
+    [
+        (lambda **options: serverless(FedAvg(), **options), "topolgy", "topology"),
+        (lambda **options: Gossip(strategy=FedAvg(), **options), "Topology", "topology"),
+        (Teleportation, "num_activ", "num_active"),
+        (TeleportationSearch, "maximise", "maximize"),
+    ],
+)
+def test_a_misspelt_argument_gets_a_suggestion(make: Any, wrong: str, right: str) -> None:
+    with pytest.raises(TypeError, match=rf"'{wrong}' \(did you mean '{right}'\?\)"):
+        make(**{wrong: "ring"})
 
 
 @pytest.mark.parametrize(

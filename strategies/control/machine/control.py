@@ -90,7 +90,7 @@ class Control:
         self._invited: dict[int, float] = {}  # with the time of that
         self._asked_who: dict[int, float] = {}  # with the time, while its lease is in doubt
         self._crashed: set[int] = set()
-        self._warned: set[tuple[str, str]] = set()
+        self._warned: dict[str, set[str]] = {}  # text -> the sites that it has named
         self._gate: Gate | None = None
         self._needs_gate = True  # the next leases are new for all nodes
         self._due_at = self._usual_due_at = math.inf
@@ -593,9 +593,13 @@ class Control:
         self._actions.append(Log(level, text))
 
     def _warn_once(self, text: str, site: LeaseSite, why: str = "") -> None:
-        if (text, site.name) not in self._warned:
-            self._warned.add((text, site.name))
+        """Warn of the first site. For further ones, the text's first sentence is enough."""
+        named = self._warned.setdefault(text, set())
+        if not named:
             self._log(WARNING, text.format(name=site.name, why=why))
+        elif site.name not in named:
+            self._log(INFO, text.partition(". ")[0].format(name=site.name, why=why))
+        named.add(site.name)
 
 
 def _is_only_lost(error: Error, is_node_lost: bool) -> bool:

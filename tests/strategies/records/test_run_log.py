@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import SimpleNamespace
@@ -47,6 +48,22 @@ def table(log: pytest.LogCaptureFixture) -> list[str]:
 
 def returning(metrics: dict[str, float]) -> Callable[[Sequence[Any], str], MetricRecord]:
     return lambda records, key: MetricRecord(metrics)
+
+
+@pytest.mark.parametrize(
+    ("num_rounds", "listed"),
+    [
+        (2, "round 2"),
+        (8, "rounds 2, 4, 6, 8"),
+        (9, "rounds 2, 4, 6, ..., 9"),
+        (sys.maxsize, f"rounds 2, 4, 6, ..., {sys.maxsize}"),
+    ],
+)
+def test_the_log_lists_only_the_first_evaluations(
+    num_rounds: int, listed: str, log: pytest.LogCaptureFixture
+) -> None:
+    run_log.RunLog(num_rounds).start((), every=2)
+    assert f"evaluation after {listed} (evaluate_every=2)" in log.text
 
 
 @pytest.mark.slow
@@ -204,10 +221,11 @@ def test_a_failing_node_is_named_once_per_pause(log: pytest.LogCaptureFixture) -
     paused = "node 2: 5 or more failures in a row, so no further attempt "
     ends = [f"before round {round}." for round in (14, 19, 26, 37) if round <= ROUNDS]
     ends.append("in the rest of the run.")
-    assert about == ["node 1", "node 2", *(paused + end for end in ends)]
+    assert about[:-2] == ["node 1", "node 2", *(paused + end for end in ends)]
     assert len(result.failures[1]) == 2
     assert log.text.count("Traceback") == 2
-    assert f"Node 2 failed {len(result.failures[2])} times, the last time: round" in log.text
+    assert about[-2] == "2 failures of node 1: rounds 3 and 12: RuntimeError: the disk is full"
+    assert about[-1].startswith(f"{len(result.failures[2])} failures of node 2: rounds 7 to 11, 14")
 
 
 @pytest.mark.parametrize("error", [RuntimeError, Crash])
@@ -236,5 +254,6 @@ def test_a_node_that_crashes_is_named_again_after_it_was_back(
         f"4 of {ROUNDS} rounds lacked the models of node 1. "
         "Node 1 has 12.7 % of the training instead of 16.7 %."
     )
-    assert about == ["node 1", "node 1", "the same on node 1: killed", "node 1", verdict]
+    again, total = "the same on node 1: round 12: killed", "2 failures of node 1: killed"
+    assert about == ["node 1", "node 1", again, "node 1", total, verdict]
     assert sum("is back" in line for line in log.messages) == 2

@@ -23,9 +23,9 @@ from ....server_free.peers.client.connect import connect
 from ....server_free.peers.types import RunContext
 from ....server_free.requests import EvaluationRequest, SegmentRequest
 from ....server_free.support.logs import log
+from ....server_free.support.platforms import this_process
 from ..section import NAME, SiteSection
 from .bookmark import Bookmark, put_bookmark, take_bookmark
-from ....server_free.support.platforms import this_process
 from .saved_rounds import SavedRounds
 from .snapshot import Snapshot
 from .state_keeper import StateKeeper

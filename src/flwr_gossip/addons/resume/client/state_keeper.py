@@ -21,8 +21,8 @@ from ....server_free.flower_internals.packed_records import RecordHeads, read_he
 from ....server_free.peers.client.connect import PeerClient
 from ....server_free.peers.types import Kind, ModelId
 from ....server_free.support.logs import log
-from .bookmark import Bookmark
 from ....server_free.support.platforms import this_process
+from .bookmark import Bookmark
 from .shelf import INDEX, NOWHERE, Entry, Index, RoundLog, Shelf, free_slot
 from .snapshot import Snapshot
 from .valid_entries import has_gone_back, valid_entries

@@ -117,7 +117,7 @@ class SecureGroup:
         if self.secure.site_metrics:
             return own
         if model is None or own is None or own.fault:
-            transport_of(self.session, round, Purpose.EVALUATION, self.log).decline()
+            transport_of(self.session, round, Purpose.EVALUATION).decline()
             return own
         run = self.session.run
         given = Input.of_evaluation(Reply(own.metrics, own.records), self.secure)
@@ -155,9 +155,7 @@ class SecureGroup:
         conditions = self._conditions(records, own) if own.hides else b""
         bound_to = self.ledger.bound_to(key, conditions)
         terms = replace(common, label=label, minimum=self.minimum, bound_to=bound_to)
-        return NodeSums(
-            self.session, self.secure, round, terms, own, self.ledger, key, conditions, self.log
-        )
+        return NodeSums(self.session, self.secure, round, terms, own, self.ledger, key, conditions)
 
     def _conditions(self, records: RecordDict, own: Input) -> bytes:
         """Return a digest of all but the model by which an order can change this node's input.

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import IntEnum
+from logging import DEBUG
 
 from ....clients.exchange.fallback import report_dead_nodes
 from ....server_free.errors import WireError
@@ -16,7 +17,7 @@ from ....server_free.peers.client.connect import PeerClient
 from ....server_free.peers.client.interface import Publication
 from ....server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
 from ....server_free.plans import Source
-from ....server_free.support.logs import RateLimitedLog, brief
+from ....server_free.support.logs import brief, log
 from ..notes import PASS, SumMessage, from_model, to_model
 from ..protocol import ATTEMPTS, Member, Opened, Skipped, Step, Turn
 
@@ -41,7 +42,6 @@ class Transport:
     order: int
     round: int
     purpose: Purpose
-    log: RateLimitedLog
 
     def run(self, member: Member, before_sending: Callable[[], None]) -> Opened | Skipped:
         """Take a member through its sum; ``before_sending`` is called before each of its turns."""
@@ -107,10 +107,8 @@ class Transport:
                 heard[id.node] = PASS
                 continue
             missing.append((Source(0, id.node, 0.0), answer))
-            self.log.warning(
-                f"gossip: the secure sum of round {self.round} lacks a message of node {id.node}: "
-                f"{answer.kind}: {brief(answer.reason, 300)}"
-            )
+            text = "gossip: the secure sum of round %d lacks a message of node %d: %s: %s"
+            log(DEBUG, text, self.round, id.node, answer.kind, brief(answer.reason, 300))
         report_dead_nodes(self.link, missing)
         return heard
 

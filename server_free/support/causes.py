@@ -1,0 +1,47 @@
+"""Sums up the reasons of failures and of missing models, so that the log tells each cause once."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+
+from .logs import numbered
+
+_NUMBER = re.compile(r"(?<!line )\b\d+")
+"""Numbers in a reason, except for line numbers, which tell two failures apart."""
+
+_ROUND = re.compile(r"^round (\d{1,18}): ")
+_PEER = re.compile(r"node \d+'s peer(?: at \S+)?")
+_DETAILS = re.compile(r"(could not be reached for \S+ s): .*| about the model of round [^:]*")
+"""gRPC's own error, and the id of a model."""
+
+
+def cause_of(reason: str) -> str:
+    """Return a text that similar reasons share: they differ in nodes, rounds, sizes, ..."""
+    return _NUMBER.sub("#", _without_details(reason))
+
+
+def by_cause(reasons: Iterable[tuple[int, str]]) -> list[tuple[Sequence[int], Sequence[str]]]:
+    """Group pairs of a node and a reason; return the nodes and the reasons of each cause."""
+    groups: dict[str, tuple[list[int], list[str]]] = {}
+    for node, reason in reasons:
+        nodes, texts = groups.setdefault(cause_of(reason), ([], []))
+        nodes.append(node)
+        texts.append(reason)
+    return list(groups.values())
+
+
+def summary(reasons: Sequence[str], when: str = "") -> str:
+    """Return the reasons of one cause as one text, such as "rounds 2 and 3: the disk is full".
+
+    ``when`` stands for the rounds if the reasons do not begin with theirs.
+    """
+    rounds = [int(round) for reason in reasons for round in _ROUND.findall(reason)]
+    if rounds:
+        when = numbered("round", rounds)
+    text = _without_details(reasons[0])
+    return f"{when}: {text}" if when else text
+
+
+def _without_details(reason: str) -> str:
+    return _DETAILS.sub(r"\1", _PEER.sub("the peer", _ROUND.sub("", reason)))
