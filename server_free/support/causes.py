@@ -12,13 +12,17 @@ _NUMBER = re.compile(r"(?<!line )\b\d+")
 
 _ROUND = re.compile(r"^round (\d{1,18}): ")
 _PEER = re.compile(r"node \d+'s peer(?: at \S+)?")
-_DETAILS = re.compile(r"(could not be reached for \S+ s): .*| about the model of round [^:]*")
-"""gRPC's own error, and the id of a model."""
+_DETAILS = re.compile(
+    r"(could not be reached for \S+ s): .*"
+    r"|(?<=own peer) at '[^']*'( does not answer) \(.*"
+    r"|(?<=the peer says) about the model of round [^:]*"
+)
+"""The errors of gRPC itself, and the id of a model. The groups are kept."""
 
 
 def cause_of(reason: str) -> str:
     """Return a text that similar reasons share: they differ in nodes, rounds, sizes, ..."""
-    return _NUMBER.sub("#", _without_details(reason))
+    return _NUMBER.sub("#", without_details(reason))
 
 
 def by_cause(reasons: Iterable[tuple[int, str]]) -> list[tuple[Sequence[int], Sequence[str]]]:
@@ -39,9 +43,11 @@ def summary(reasons: Sequence[str], when: str = "") -> str:
     rounds = [int(round) for reason in reasons for round in _ROUND.findall(reason)]
     if rounds:
         when = numbered("round", rounds)
-    text = _without_details(reasons[0])
-    return f"{when}: {text}" if when else text
+    text = without_details(reasons[0])
+    # An evaluation may be that of the round before the ones that were ordered with it.
+    return f"{when}: {text}" if when and not text.startswith("evaluation: ") else text
 
 
-def _without_details(reason: str) -> str:
-    return _DETAILS.sub(r"\1", _PEER.sub("the peer", _ROUND.sub("", reason)))
+def without_details(reason: str) -> str:
+    """Return a reason without its round, and without the addresses and nested errors of peers."""
+    return _DETAILS.sub(r"\1\2", _PEER.sub("the peer", _ROUND.sub("", reason)))

@@ -16,6 +16,7 @@ from ....server_free.flower_internals import ErrorCode
 from ....server_free.lease_messages import LeaseReply
 from ....server_free.messages import MAX_COUNT, MAX_TEXT
 from ....server_free.peers.orders.events import Connected, Event, Gone, Unanswered
+from ....server_free.support.causes import without_details
 from ....server_free.support.logs import brief, listed
 from .actions import (
     Action,
@@ -321,7 +322,7 @@ class Control:
         elif ending.ending == "told":
             self._remove(node_id, lease.successor)
         elif ending.ending != "uncalled":
-            why = brief(ending.reason, MAX_TEXT)
+            why = without_details(brief(ending.reason, MAX_TEXT))
             self._log(INFO, f"The ClientApp of {lease.site.name} has ended early: {why}")
             calls.is_cut |= not lease.waiting
             self._remove(node_id, None)

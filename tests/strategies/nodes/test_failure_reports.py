@@ -180,7 +180,7 @@ def test_a_node_that_trains_but_whose_models_stay_missing_is_not_back_in_each_se
         roster.log_exchange()
     assert caplog.messages == [
         "node 2 (partition-id 2) is back.",
-        "models of node 2 are missing: round 7: no sign of life",
+        "models of node 2 are missing: round 5: no sign of life",
     ]
 
 

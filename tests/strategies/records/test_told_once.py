@@ -84,6 +84,17 @@ def test_missing_models_are_told_by_their_first_cause(roster, caplog):
     ]
 
 
+def test_paths_and_errors_of_grpc_do_not_tell_failures_apart(roster, caplog):
+    roster.start_exchange(1, "round 2")
+    for node, folder in zip(FAILING, "abcde", strict=True):
+        peer = f"this client's own peer at 'unix:/{folder}'"
+        roster.mark_absent(node, f"{peer} does not answer (unavailable: /{folder} (2)). Check it")
+    roster.log_exchange()
+    (line,) = warnings_in(caplog)
+    assert line == f"{NAMED} failed: round 2: this client's own peer does not answer"
+    assert "unavailable: /e" in roster.failures[9][0]
+
+
 def test_nodes_that_miss_a_timeout_are_not_named_again_for_their_models(roster, caplog):
     roster.start_exchange(1, "round 2")
     for node in FAILING:

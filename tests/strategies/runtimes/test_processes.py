@@ -60,11 +60,11 @@ def test_a_forked_process_has_another_id():
     subprocess.run([sys.executable, "-c", FORK], check=True)
 
 
-@pytest.mark.parametrize("strategy", [Gossip, TeleportationSearch])
+@pytest.mark.parametrize("strategy", [Gossip(), TeleportationSearch(metric="first")])
 def test_a_deployment_without_leases_warns_once_that_it_cannot_pause(strategy, caplog):
     with peers(2) as hosts:
         grid = {"node_config": lambda node: {"gossip-peer": hosts[node].local_address}}
-        play(strategy("complete", fraction_evaluate=0.0), quadratic_app(), 2, 1, grid=grid)
+        play(strategy, quadratic_app(), 2, 1, grid=grid)
     assert sum(NO_PAUSES in line for line in warnings_in(caplog)) == 1
 
 
