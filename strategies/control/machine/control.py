@@ -16,6 +16,7 @@ from ....server_free.flower_internals import ErrorCode
 from ....server_free.lease_messages import LeaseReply
 from ....server_free.messages import MAX_COUNT, MAX_TEXT
 from ....server_free.peers.orders.events import Connected, Event, Gone, Unanswered
+from ....server_free.support.causes import without_details
 from ....server_free.support.logs import brief, listed
 from .actions import (
     Action,
@@ -56,8 +57,9 @@ _EXPIRED = "Error: Message Unavailable - The message has expired before its repl
 
 _UNCALLED = (
     "The ServerApp cannot call the peer of {name}: {why}. Flower's messages carry its tasks "
-    "instead, which takes several seconds for each. Check that peer's --advertise. Let the "
-    "ServerApp's machine reach that port, or start 'flwr-gossip relay' and give the strategy "
+    "instead, which takes several seconds for each. Meanwhile the sites cannot pause in an outage, "
+    "and may train apart. Check that peer's --advertise. Let the ServerApp's machine reach that "
+    "port, or start 'flwr-gossip relay' and give the strategy "
     'relay="HOST:PORT".'
 )
 
@@ -89,7 +91,7 @@ class Control:
         self._invited: dict[int, float] = {}  # with the time of that
         self._asked_who: dict[int, float] = {}  # with the time, while its lease is in doubt
         self._crashed: set[int] = set()
-        self._warned: set[tuple[str, str]] = set()
+        self._warned: dict[str, set[str]] = {}  # text -> the sites that it has named
         self._gate: Gate | None = None
         self._needs_gate = True  # the next leases are new for all nodes
         self._due_at = self._usual_due_at = math.inf
@@ -320,7 +322,7 @@ class Control:
         elif ending.ending == "told":
             self._remove(node_id, lease.successor)
         elif ending.ending != "uncalled":
-            why = brief(ending.reason, MAX_TEXT)
+            why = without_details(brief(ending.reason, MAX_TEXT))
             self._log(INFO, f"The ClientApp of {lease.site.name} has ended early: {why}")
             calls.is_cut |= not lease.waiting
             self._remove(node_id, None)
@@ -592,9 +594,13 @@ class Control:
         self._actions.append(Log(level, text))
 
     def _warn_once(self, text: str, site: LeaseSite, why: str = "") -> None:
-        if (text, site.name) not in self._warned:
-            self._warned.add((text, site.name))
+        """Warn of the first site. For further ones, the text's first sentence is enough."""
+        named = self._warned.setdefault(text, set())
+        if not named:
             self._log(WARNING, text.format(name=site.name, why=why))
+        elif site.name not in named:
+            self._log(INFO, text.partition(". ")[0].format(name=site.name, why=why))
+        named.add(site.name)
 
 
 def _is_only_lost(error: Error, is_node_lost: bool) -> bool:
