@@ -11,17 +11,16 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from logging import DEBUG
 from typing import Any
 
 from ...errors import PeerError
 from ...support.logs import RateLimitedLog, brief
 from .. import peer_pb2 as pb
 from ..addresses import HostPort, check_can_listen, parse_host_port
-from ..types import Kind, NotComing, Ready
+from ..types import NotComing, Ready
 from .limits import Refusal
 from .mailbox import Mailbox
-
-_OFTEN_ABSENT = (Kind.STATE, Kind.ACCOUNT)
 
 OUTCOMES = ("served", "gone", "dropped", "refused", "challenged", "later", "left", "relayed")
 """The ways in which a request can end:
@@ -79,6 +78,7 @@ class Monitor:
 
     metrics: PeerMetrics | None
     _log: RateLimitedLog = field(default_factory=RateLimitedLog)
+    _details: RateLimitedLog = field(default_factory=lambda: RateLimitedLog(DEBUG))
 
     @contextmanager
     def watch(self, request: pb.FetchRequest) -> Iterator[FetchEvent]:
@@ -94,12 +94,10 @@ class Monitor:
         finally:
             if self.metrics:
                 self.metrics.fetched(event)
-            # A node looks for its own copy of an average before it asks the holder.
-            is_copy = request.id.kind == Kind.MIXED and request.id.node == request.requester
-            may_be_absent = is_copy or request.id.kind in _OFTEN_ABSENT
-            is_first_look = event.outcome == "dropped" and may_be_absent
-            if event.reason and not is_first_look:
-                self._log.warning(
+            if event.reason:
+                # If a model is only absent, its reader reports that, and the ServerApp tells it.
+                log = self._log if event.outcome == "refused" else self._details
+                log.warning(
                     f"gossip peer: {event.outcome} training={brief(request.training)} "
                     f"key={request.run.hex()[:16]} segment={brief(request.segment)} "
                     f"round={request.id.round} slot={request.id.slot} node={request.id.node} "

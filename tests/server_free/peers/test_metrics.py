@@ -85,6 +85,7 @@ def test_counters_and_gauges(host: PeerHost) -> None:
 
 
 def test_fetches_without_a_model(host: PeerHost, log: pytest.LogCaptureFixture) -> None:
+    log.set_level("DEBUG", "flwr")
     holder = connect(host.local_address, member(host, 0, last=3))
     holder.close("the disk is full")
     with connect(host.local_address, member(host, 1)) as reader:
@@ -95,6 +96,7 @@ def test_fetches_without_a_model(host: PeerHost, log: pytest.LogCaptureFixture) 
     [line] = [line for line in log.messages if line.startswith("gossip peer: ")]
     assert line.startswith("gossip peer: gone training=t key=")
     assert line.endswith("segment=s round=1 slot=0 node=0 requester=1: the disk is full")
+    assert not any(record.levelname == "WARNING" for record in log.records)
 
 
 def test_the_number_of_labels_is_bounded(host: PeerHost) -> None:
