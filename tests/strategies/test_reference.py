@@ -20,7 +20,7 @@ from support.reference import consensus_distance, dense, evaluated
 
 TOLERANCE = {"float32": 1e-5, "float64": 1e-12}
 ROUNDS = 7
-FEW_ROUNDS = 4  # one more than the longest period of the topologies below
+FEW_ROUNDS = 5  # the last one starts from a mixing in the second period of each topology below
 
 GOSSIPS = [
     ("ring", 1),
