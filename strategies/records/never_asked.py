@@ -26,18 +26,21 @@ def never_asked(
     if not (others and last):
         return ()
     is_drawn = type(plan.schedule) in (Teleport, Batches)
-    away, drawn, chance = set(others), set[int](), 1.0
+    away, chance = set(others), 1.0
+    drawn, refused = set[int](), set[int]()
     for round in range(1, last + 1):
         live = plan.live_in(round) or range(plan.num_nodes)
         if round == 1 or plan.live_in(round) is not plan.live_in(round - 1):
             away.difference_update(live)
         if is_drawn:
             drawn.update(plan._scheduled(round))
+            refused.update(set(plan._scheduled(round)).difference(plan.active(round)))
+            refused.update(excused.get(round, ()))
         training = len(held_in(plan.active(round))) - len(excused.get(round, ()))
         chance *= min(1.0, max(0.0, 1 - training / len(live)))
     passed_over = (others & drawn if is_drawn else others) - away
     if _is_plausible(len(others - away), expected=chance * (plan.num_nodes - len(away))):
-        passed_over = set()
+        passed_over &= refused
     return tuple(sorted(away | passed_over))
 
 

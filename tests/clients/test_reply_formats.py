@@ -41,7 +41,7 @@ def test_rounding_to_half_precision_is_told_once(make, given, returned, count, c
     assert caplog.text.count("rounded to float16") == count
 
 
-@pytest.mark.parametrize("data", [b'{"trees": []}', gzip.compress(b"weights"), b""])
+@pytest.mark.parametrize("data", [b'{"trees": []}', gzip.compress(b"weights", mtime=0), b""])
 def test_a_first_model_with_own_bytes_is_refused(data):
     project = FEDAVG(initial_parameters=Parameters([data], "own"))
     with pytest.raises(GossipError, match=r"Parameters have .* only numpy arrays"):

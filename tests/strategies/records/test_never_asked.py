@@ -46,6 +46,15 @@ def test_a_strategy_keeps_to_the_same_nodes(around):
     assert_names_the_others(result, calls, 5)
 
 
+@pytest.mark.slow
+def test_a_node_that_teleportation_has_drawn_in_vain_is_named_also_in_a_short_run():
+    calls, strategy = Calls(), Teleportation(2, strategy=Loyal(fraction_evaluate=0.0))
+    result = play(strategy, quadratic_app(calls), 5, 3)
+    drawn = {node for round in (1, 2, 3) for node in holders(Teleportation(2).plan(5, 3), round)}
+    in_vain = drawn - {node for node, _ in calls.trained}
+    assert in_vain and set(result.verdict.never_trained) == in_vain
+
+
 @pytest.mark.parametrize("strategy", [Gossip(), Teleportation(2)])
 def test_a_device_is_never_online(strategy):
     spans = {node: [(1e9 * (node == 3), np.inf)] for node in range(4)}

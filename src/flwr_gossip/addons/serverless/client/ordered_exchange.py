@@ -37,14 +37,13 @@ class OrderedExchange:
     def model(self, round: int, trains: bool, closes: bool, compute: Compute) -> Mixed:
         """Return the model for the work after ``round``; raises ``PeerError`` if it is lost."""
         order, upload = self.ordered
-        node = self.link.context.node
-        is_keeper = node in order.keepers
+        is_keeper = self.link.context.node in order.keepers
         last = round + trains  # of the order
         mixed = self._fetched(last, with_records=trains or is_keeper)
         if mixed is None:
             mixed = self._computed(compute, Company.HOLDERS if closes else Company.NEXT_HOLDERS)
         mixed = structs.replace(mixed, model={**mixed.model, **upload}, next_round=round + 1)
-        if is_keeper or (mixed.lacking and node in order.averagers):  # it may win the vote
+        if is_keeper:
             self._store(mixed, order.upload or order.model.number, last)
         return mixed
 

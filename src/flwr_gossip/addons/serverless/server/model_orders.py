@@ -81,7 +81,7 @@ def order_for(
     if is_concurrent(run):
         others = [node for node in nodes if node not in have]
         parents = passing_tree(sorted(have), others, has_it=not averagers)
-    keepers = set(parents.values())
+    keepers = {*parents.values(), *averagers} - {VACANT}  # any of the averages may win the vote
     if trains:
         keepers.update(nodes[:KEEPERS])
     elif run.runtime.deployed:  # most will train it next
