@@ -63,7 +63,7 @@ class RunNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Wishes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The optional contents of a report.
+    """The optional contents of a report, and when it is due.
 
     Attributes
     ----------
@@ -73,6 +73,8 @@ class Wishes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         Whether the client reports the records that these functions return, for code of the user.
     as_sent : bool
         Whether a ``client_fn`` gets its config without "server-round", and reports its results too.
+    awaits_vote : bool
+        Whether it reports at once, without calling the user, if an ordered mean lacks a model.
     """
 
     measures: bool = False
@@ -80,6 +82,7 @@ class Wishes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     train_records: bool = False
     evaluate_records: bool = False
     as_sent: bool = False
+    awaits_vote: bool = False
 
 
 class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
@@ -102,8 +105,6 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         The form in which the user's functions get a model, as far as the ServerApp knows it.
     ordered : ModelOrder, optional
         The model to train, evaluate or return, in place of the one that the plan would mix.
-    awaits_vote : bool
-        Whether a node neither trains nor evaluates that model if it lacks some of its terms.
     evaluators : tuple of int
         The nodes that sum their metrics, in the evaluation of a secure run.
     stored_rounds : tuple of int
@@ -125,7 +126,6 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     wishes: Wishes = Wishes()
     layout: ArrayLayout = ArrayLayout()
     ordered: ModelOrder | None = None
-    awaits_vote: bool = False
     evaluators: tuple[int, ...] = ()
     stored_rounds: tuple[int, ...] = ()
     unstored: frozenset[int] = frozenset()

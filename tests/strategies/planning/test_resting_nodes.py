@@ -236,7 +236,8 @@ def test_an_average_without_a_training_takes_the_unchanged_models(way, options):
     np.testing.assert_allclose(
         (model_of(result) - X0)[:NODES] / 2, result.verdict.shares, atol=1e-9
     )
-    assert not str(result.verdict)
+    # Two samples of five could miss the same three nodes, but Teleportation has drawn them.
+    assert str(result.verdict) == ("Nodes 5 to 7 never trained." if way == "criterion" else "")
 
 
 def test_rounds_without_models_are_not_taken_for_slow_transfers(caplog):
