@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
@@ -234,6 +234,32 @@ def test_a_candidate_that_nobody_can_evaluate_is_not_chosen() -> None:
 
 
 @pytest.mark.slow
+def counting_app(loss) -> ClientApp:
+    """Return an app with a counter like BatchNorm's, whose loss is ``loss(weight)``."""
+    app = ClientApp(mods=[gossip_mod])
+
+    def reply(message, **metrics):
+        model = {name: one.numpy() for name, one in message.content["arrays"].items()}
+        arrays = ArrayRecord({name: Array(np.asarray(one + 1)) for name, one in model.items()})
+        values = {name: of(float(model["w"][0])) for name, of in metrics.items()}
+        content = {"arrays": arrays, "metrics": MetricRecord({"num-examples": 1, **values})}
+        return Message(RecordDict(content), reply_to=message)
+
+    app.train()(lambda message, context: reply(message))
+    app.evaluate()(lambda message, context: reply(message, loss=loss))
+    return app
+
+
+@pytest.mark.parametrize("loss", [abs, lambda weight: np.nan])
+def test_the_candidates_of_a_kept_strategy_are_evaluated_with_a_counter(loss, caplog) -> None:
+    arrays = ArrayRecord({"w": Array(np.zeros(2)), "steps": Array(np.array(0))})
+    strategy = Teleportation("auto", strategy=FedAvg())
+    result = play(strategy, counting_app(loss), 3, 2, arrays)
+    np.testing.assert_array_equal([trial.value for trial in result.trials], [loss(2.0)] * 2)
+    assert ("Best number" in caplog.text) == (loss is abs)
+    assert ("No candidate has a finite value" in caplog.text) == (loss is not abs)
+
+
 def test_traffic_is_that_of_all_passes() -> None:
     result = run(TeleportationSearch(), n=5)
     assert result.traffic.bytes_between_clients > 0
