@@ -168,7 +168,7 @@ def test_a_strategy_that_has_lost_its_wrapper_gets_it_again(tmp_path):
 
 
 def test_apps_are_found_if_the_script_changes_the_path(tmp_path):
-    main = f"import sys; sys.path.append('lab')\n{MAIN}".replace("CALL", BY_NAME)
+    main = f"import sys; sys.path[:0] = ['lab']\n{MAIN}".replace("CALL", BY_NAME)
     write(tmp_path, {"lab/study.py": STUDY, "main.py": main})
     plan_conversion(tmp_path, "main.py --step 3").apply()
     assert run(tmp_path) == [pytest.approx(RESULT)]
