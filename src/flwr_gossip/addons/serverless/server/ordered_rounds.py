@@ -188,7 +188,7 @@ class OrderedRounds(Rounds):
         self._hold_last_used()
         self._steps.end_round()
         is_measured = is_done or self._loop.policy.evaluates(state.last, state.plan.num_rounds)
-        has_one = len(self._means) <= 1 and not any(map(self._store.strays, self._means.values()))
+        has_one = len(self._means) <= 1 and not any(map(self._store.diverged, self._means.values()))
         if state.last and is_measured and has_one:  # all go on from one model
             self._run.apply(MixingChange(consensus_distance={state.last: 0.0}))
         if self._run.checkpointer.is_saving:
