@@ -49,6 +49,7 @@ from ..server_free.schedules import AllActive, Chosen
 from ..server_free.support.logs import log
 from ..server_free.topologies import Topology
 from .loop.contract import overrides
+from .records.run_log import warn_of_unused_topology
 from .settings import (
     DEFAULT,
     DefaultSpec,
@@ -215,6 +216,8 @@ class Gossip(Decentralized):
         return has_hook or self._gossip_project_selects
 
     def _log_plan(self, plan: Plan) -> None:
+        if not self._is_auto:
+            warn_of_unused_topology(plan)
         if _is_weighted(self.topology) and plan.num_nodes > _MOST_COMPLETE and plan.is_complete:
             log(WARNING, _STAYS_COMPLETE)
 

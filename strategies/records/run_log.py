@@ -66,6 +66,17 @@ def log_averages(plan: Plan) -> None:
         log(INFO, text, plan.average_every, f"average_every={plan.average_every}")
 
 
+def warn_of_unused_topology(plan: Plan) -> None:
+    """Warn if global averages take the place of the user's topology in all rounds."""
+    is_unused = plan.average_every and 1 in (plan.average_every, plan.num_rounds)
+    if is_unused and plan.topology.spec != "complete":
+        text = (
+            "The topology %r has no effect, since every round ends with a global average. To use "
+            "it, set average_every to 2 or more, or run more than ten rounds with 'auto'."
+        )
+        log(WARNING, text, plan.topology.spec)
+
+
 class RunLog:
     """The log of one call of ``start``, through Flower's logger.
 
