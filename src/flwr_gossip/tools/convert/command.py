@@ -71,7 +71,7 @@ def convert_app(
     # A pin that is too old may be among the requirements that uv has left out.
     is_ready = not (unresolved or conflicts(conversion.own_project))
     if conversion.strategies:
-        print(choice_line(conversion.strategies), end="\n\n")
+        print(choice_line(conversion.strategies))
     copy = conversion.folder / COPY
     for path, (old, new) in {} if check else conversion.changes.items():
         if path != copy:
@@ -108,6 +108,8 @@ def convert_app(
         print(_SECURE)
     if not conversion.is_loose:
         _print_commands(conversion)
+    if conversion.next_step:
+        print(conversion.next_step)
     return code
 
 

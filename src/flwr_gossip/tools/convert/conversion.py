@@ -52,6 +52,7 @@ class Conversion:
     strategies: list[str] = field(default_factory=list)  # "serverless" or the like, after them
     differences: list[str] = field(default_factory=list)  # from the original, in a line each
     warnings: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
+    next_step: str = ""  # a line on how to make the project faster
 
     def name(self, path: Path) -> str:
         """Return the name under which the user sees a file."""

@@ -29,7 +29,7 @@ from ...server_free.files import read_text
 from ...server_free.schedules import SMALLEST_GROUP
 from ...server_free.support.shells import for_shell
 from .app_edits import app_modules, change_apps
-from .choice import choose
+from .choice import choose, next_step
 from .components import component_files, defined_apps, is_stale, settle_components, why_stale
 from .conversion import Conversion
 from .node_count import documented_counts, federation_counts, settle_count
@@ -76,6 +76,7 @@ def plan_conversion(
     conversion = _plan_project(folder, server, clients)
     if not conversion.obstacles:
         choose(conversion, strategy)
+        conversion.next_step = next_step(conversion)
     count = conversion.num_nodes
     if conversion.is_secure and count and count < SMALLEST_GROUP:
         conversion.warnings[_TOO_FEW.format(count)].append("number of nodes")
