@@ -330,6 +330,11 @@ def test_without_a_loss_the_accuracy_is_maximized_in_all_passes(caplog) -> None:
     assert not warnings_in(caplog)
 
 
+def test_a_search_warns_if_its_metric_is_the_same_for_all_candidates(caplog) -> None:
+    run(Teleportation("auto"), searched_app(judge=lambda model, node: 0.0), n=FEW)
+    assert caplog.text.count("All candidates have loss = 0, so k=1 wins only as the first") == 1
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "decides"),
