@@ -11,8 +11,8 @@ from flwr_gossip.tools.convert.planning import plan_conversion
 from support.source_tree import ROOT
 
 EXAMPLES = ROOT / "examples"
-UNCONVERTED = EXAMPLES / "convert_existing" / "fedavg"
-APPS = sorted({file.parent for file in EXAMPLES.rglob("pyproject.toml")} - {UNCONVERTED})
+UNCONVERTED = {EXAMPLES / "convert_existing" / "fedavg", EXAMPLES / "fashion_mnist"}
+APPS = sorted({file.parent for file in EXAMPLES.rglob("pyproject.toml")} - UNCONVERTED)
 
 
 @pytest.mark.slow
