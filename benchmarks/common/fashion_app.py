@@ -1,0 +1,267 @@
+"""Convert ``examples/fashion_mnist``, change its strategy, and run it in this process."""
+
+from __future__ import annotations
+
+import io
+import os
+import random
+import shutil
+from collections.abc import Callable, Mapping
+from contextlib import chdir, redirect_stdout, suppress
+from dataclasses import dataclass, replace
+from functools import cached_property
+from importlib import import_module
+from importlib.util import module_from_spec, spec_from_file_location
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+
+from common.real_sites import call
+from flwr_gossip import gossip_mod
+from flwr_gossip.server_free.runs import Run, read_run
+from flwr_gossip.server_free.simulation import InProcessGrid, Network
+from flwr_gossip.server_free.simulation.app_folder import FlowerApp, load_flower_app
+from support.commands import Operator
+from support.source_tree import ROOT
+
+EXAMPLE = ROOT / "examples" / "fashion_mnist"
+SERVER_FILE = "fashion/server_app.py"
+FEDAVG = "FedAvg(fraction_evaluate=0.0)"
+WITH_SERVER = "strategy"
+CONVERTED = "serverless(strategy)"
+
+Config = Mapping[str, Any]
+Arrays = dict[str, np.ndarray]
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """A way to train the app.
+
+    ``strategy`` is the code that makes Flower's strategy, and ``line`` the code on which ``start``
+    is called. With ``in_bf16``, a server and its sites send each other two bytes for a weight.
+    """
+
+    line: str
+    strategy: str = FEDAVG
+    rate: float = 0.15
+    steps: int = 4
+    samples: bool = False
+    in_bf16: bool = False
+
+    def __str__(self) -> str:
+        code = self.strategy if self.line == WITH_SERVER else self.line
+        return f"{code}{' in bf16' * self.in_bf16}, {self.steps} steps at {self.rate:g}"
+
+    @property
+    def config(self) -> Config:
+        """Its part of the run config."""
+        return {"learning-rate": self.rate, "local-steps": self.steps}
+
+
+STEPS = {
+    "1. serverless": Recipe(CONVERTED),
+    "2. with update:int8": Recipe('serverless(strategy, codec="update:int8")'),
+    # In the app's 30 rounds, "auto" is 3. The number keeps that period in shorter runs.
+    "3. Gossip with bf16": Recipe(
+        'Gossip(strategy=strategy, average_every=3, momentum=0.6, codec="bf16")'
+    ),
+}
+
+
+class Reached(Exception):
+    """Ends a run whose model has the target accuracy."""
+
+
+class StrictGrid(InProcessGrid):
+    """Stops at a site's error. FedAvg would go on without the site, and give another curve."""
+
+    def call(self, message: Message) -> Message:
+        reply = super().call(message)
+        if reply.has_error():
+            raise RuntimeError(f"A site has failed: {reply.error.reason}")
+        return reply
+
+
+class ConvertedApp:
+    """A converted copy of the example in ``folder``, which reads the images in ``data``.
+
+    Its package stays imported, so a process can have only one.
+    """
+
+    def __init__(self, folder: Path, data: Path) -> None:
+        self.folder = shutil.copytree(EXAMPLE, folder / "app")
+        author = Operator(folder / "author", variables={"UV_OFFLINE": "1"})
+        call(author, "convert", str(self.folder), "--apply")
+        self._code = (self.folder / SERVER_FILE).read_text()
+        self._app = load_flower_app(self.folder)
+        self._task = import_module("fashion.task")
+        # With these paths, a site needs no internet.
+        self.files = {"data-dir": str(data.resolve()), "weights": self._task.download_weights()}
+
+    def write(self, recipe: Recipe) -> Path:
+        """Edit the ServerApp as a user would, and return its file."""
+        code = self._code
+        for old, new in (
+            ("import FedAvg", "import FedAvg, FedAvgM"),
+            ("import serverless", "import Gossip, Teleportation, serverless"),
+            (FEDAVG, recipe.strategy),
+            (CONVERTED, recipe.line),
+        ):
+            if code.count(old) != 1:
+                raise ValueError(f"{SERVER_FILE} has {old!r} {code.count(old)} times, not once.")
+            code = code.replace(old, new)
+        file = self.folder / SERVER_FILE
+        file.write_text(code)
+        # Python's cache would miss an edit of the same length within a second.
+        shutil.rmtree(file.with_name("__pycache__"), ignore_errors=True)
+        return file
+
+    def curve(
+        self, recipe: Recipe, sites: int, config: Config, target: float
+    ) -> list[tuple[int, float]]:
+        """Train until the target or the last round; return the evaluated rounds and accuracies."""
+        server = self._server(recipe)
+        evaluate = server.evaluate
+        curve = []
+
+        def watch(config: Config, round: int, arrays: ArrayRecord) -> MetricRecord | None:
+            if not round:
+                return None
+            metrics = evaluate(config, round, arrays)
+            curve.append((round, metrics["accuracy"]))
+            if metrics["accuracy"] >= target:
+                raise Reached
+            return metrics
+
+        server.evaluate = watch
+        app = self._whole(server, recipe, config)
+        with suppress(Reached), TemporaryDirectory() as folder:
+            _serve(app, sites, None, folder, runs="")
+        return curve
+
+    def simulate(
+        self, recipe: Recipe, sites: int, config: Config, network: Network, trains: bool = True
+    ) -> Run:
+        """Run on the simulated clock. Unless it ``trains``, each site adds a recorded update."""
+        app = self._whole(self._server(recipe), recipe, config)
+        if not trains:
+            client = ClientApp(mods=[] if recipe.line == WITH_SERVER else [gossip_mod])
+            client.train()(self._add_update)
+            app = FlowerApp(app.server, client, app.config | {"test-images": 1})
+        with TemporaryDirectory() as folder:
+            _serve(app, sites, network, folder, runs=f"{folder}/runs")
+            return newest_run(Path(folder, "runs"))
+
+    @cached_property
+    def update(self) -> Arrays:
+        """The change of each array in a real local update."""
+        images, labels = import_module("fashion.data").load("train", self.files["data-dir"])
+        config = self._app.config
+        batches = list(
+            zip(images.split(config["batch-size"]), labels.split(config["batch-size"]), strict=True)
+        )
+        steps, rate = config["local-steps"], config["learning-rate"]
+        model = self._task.model_with(self._task.pretrained(self.files["weights"]))
+        self._task.train(model, batches[:steps], rate)  # untypical, as the last layer is still zero
+        before = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+        self._task.train(model, batches[steps : 2 * steps], rate)
+        return {name: (new - before[name]).numpy() for name, new in model.state_dict().items()}
+
+    @cached_property
+    def _filled_update(self) -> Arrays:
+        return {name: filled(change) for name, change in self.update.items()}
+
+    def _add_update(self, message: Message, context: Context) -> Message:
+        arrays = {
+            name: Array(np.asarray(array.numpy() + self._filled_update[name]))
+            for name, array in message.content["arrays"].items()
+        }
+        metrics = MetricRecord({"loss": 1.0, "num-examples": 5000})
+        content = RecordDict({"arrays": ArrayRecord(arrays), "metrics": metrics})
+        return Message(content, reply_to=message)
+
+    def _server(self, recipe: Recipe) -> Any:
+        spec = spec_from_file_location("fashion.server_app", self.write(recipe))
+        module = module_from_spec(spec)
+        spec.loader.exec_module(module)
+        return module
+
+    def _whole(self, server: Any, recipe: Recipe, config: Config) -> FlowerApp:
+        app = replace(
+            self._app,
+            server=server.app,
+            config={**self._app.config, **self.files, **recipe.config, **config},
+        )
+        if recipe.line != WITH_SERVER:
+            return app
+        client = ClientApp(mods=[bf16_mod] if recipe.in_bf16 else [])
+        client.train()(import_module("fashion.client_app").train)
+        return replace(app, client=client)
+
+
+def _serve(app: FlowerApp, sites: int, network: Network | None, folder: str, runs: str) -> None:
+    random.seed(app.config["seed"])  # for Flower's samples
+    grid = StrictGrid(app.client, sites, run_config=app.config, network=network, progress=False)
+    with (
+        patch.dict(os.environ, FLWR_GOSSIP_RUNS=runs),
+        chdir(folder),
+        redirect_stdout(io.StringIO()),
+        grid,
+    ):
+        app.serve(grid)
+
+
+def newest_run(runs: Path) -> Run:
+    """Return the run that has begun last in a folder of runs."""
+    return read_run(max(runs.glob("*/config.json"), key=lambda file: file.stat().st_mtime).parent)
+
+
+def sent_bytes(run: Run, round: int) -> int:
+    """Return the traffic until an evaluated round, through the server and between the sites."""
+    segment = {one.last: one for one in run.segments}[round]
+    return segment.bytes_through_server + segment.bytes_between_clients
+
+
+def trained_part(change: np.ndarray) -> np.ndarray:
+    """Return an array's change without the places of a kernel that meet only the padding."""
+    return change[:, :, change.any(axis=(0, 1))] if change.ndim == 4 else change
+
+
+def filled(change: np.ndarray) -> np.ndarray:
+    """Return a change in which those of the weights that train are repeated for all others.
+
+    A codec then shrinks the whole array by the ratio that it has on the weights that train.
+    """
+    return np.resize(trained_part(change), change.shape)
+
+
+def to_bf16(values: np.ndarray, rng: np.random.Generator) -> np.ndarray:
+    """Round float32 to the precision of bfloat16, at random and without bias, as the codec does."""
+    bits = values.view(np.uint32) + rng.integers(0, 1 << 16, values.shape, np.uint16)
+    return (bits & np.uint32(0xFFFF0000)).view(np.float32)
+
+
+def bf16_mod(
+    message: Message, context: Context, call_next: Callable[[Message, Context], Message]
+) -> Message:
+    """Round the weights to and from a site. BatchNorm's constant statistics stay exact."""
+    seed = [context.run_config["seed"], message.content["config"]["server-round"]]
+
+    def rounded(arrays: ArrayRecord, sender: int) -> ArrayRecord:
+        rng = np.random.default_rng([*seed, sender])
+        result = arrays.copy()
+        for name, array in arrays.items():
+            if name.endswith(("weight", "bias")):
+                result[name] = Array(to_bf16(array.numpy(), rng))
+        return result
+
+    message.content["arrays"] = rounded(message.content["arrays"], 0)
+    reply = call_next(message, context)
+    reply.content["arrays"] = rounded(reply.content["arrays"], context.node_id)
+    return reply

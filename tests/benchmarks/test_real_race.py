@@ -1,0 +1,122 @@
+"""Test the bookkeeping of ``benchmarks/real_race.py``, with an app that does not train."""
+
+from math import inf
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+import real_race
+from common import journal
+from common.fashion_app import CONVERTED, EXAMPLE, STEPS, filled, to_bf16
+from common.journal import Busy, Journal, work_through
+from flwr_gossip.server_free.runs.rows import SegmentRow, ServerEvaluationRow
+from real_race import FEDAVGM, GOSSIP, METHODS, TUNING_SEED, Race, Rules
+
+pytestmark = pytest.mark.slow
+
+
+class FakeApp:
+    """Needs fewer rounds with more steps, and misses the target at a low rate.
+
+    With a server of 100 Mbit/s, ``seconds`` gives the time until a round.
+    """
+
+    def __init__(self, seconds=float):
+        self.seconds = seconds
+        self.trained = []
+        self.timed = []
+
+    def curve(self, recipe, sites, config, target):
+        self.trained.append((recipe, config["seed"]))
+        last = 48 // recipe.steps
+        final = target if recipe.rate > 0.1 else 0.4
+        return [(round, final if round == last else 0.5) for round in range(1, last + 1)]
+
+    def simulate(self, recipe, sites, config, network, trains):
+        self.timed.append((recipe, config["num-server-rounds"]))
+        rounds = range(config["num-server-rounds"] + 1)
+        factor = 12.5e6 / network.server_bytes_per_s
+        return SimpleNamespace(
+            server_evaluations=[
+                ServerEvaluationRow(round, 0.0, {}, factor * self.seconds(round))
+                for round in rounds
+            ],
+            segments=[SegmentRow(r, r, 0.0, sites, bytes_through_server=r * 1000) for r in rounds],
+        )
+
+
+@pytest.mark.parametrize(
+    ("seconds", "timed"), [(lambda round: 40 + 7 * round, [4]), (lambda round: round**2, [4, 12])]
+)
+def test_only_a_steady_clock_is_extrapolated(tmp_path, seconds, timed):
+    app = FakeApp(seconds)
+    arrival = Race(app, Rules(), tmp_path).result(METHODS[1], 1, "unequal")
+    assert (arrival.rounds, arrival.seconds, arrival.sent) == (12, seconds(12), 12_000)
+    assert [rounds for _, rounds in app.timed] == timed
+
+
+def test_the_race_tunes_shares_curves_and_resumes(tmp_path, capsys):
+    app = FakeApp()
+    race = Race(app, Rules(), tmp_path)
+    race.run(METHODS, [1])
+    seeds = [seed for _, seed in app.trained]
+    assert seeds == [TUNING_SEED] * 12 + [1] * 7
+    assert CONVERTED not in [recipe.line for recipe, _ in app.trained]
+    assert CONVERTED in [recipe.line for recipe, _ in app.timed]
+    assert race.best(FEDAVGM).steps == 16
+    assert race.arrival(GOSSIP.recipes[2], TUNING_SEED).seconds == inf
+    servers = [race.result(method, 1, "equal") for method in METHODS[-3:]]
+    assert [(one.seconds, one.sent) for one in servers] == [(3, 3000), (1.5, 1500), (3 * 0.1, 3000)]
+
+    again = FakeApp()
+    real_race.report(Race(again, Rules(), tmp_path), METHODS, [1])
+    assert again.trained == again.timed == []
+    assert "over Gossip without bf16: 0.50 (aim: at least 2, MISSED)" in capsys.readouterr().out
+
+
+def test_a_job_of_another_process_is_put_off_and_not_repeated(tmp_path, monkeypatch):
+    ours, theirs = Journal(tmp_path / "jobs.jsonl"), Journal(tmp_path / "jobs.jsonl")
+
+    def compute():
+        with pytest.raises(Busy):
+            ours.once({"seed": 1}, pytest.fail)
+        return ours.once({"seed": 2}, lambda: 20) + 1
+
+    assert theirs.once({"seed": 1}, compute) == 21
+    assert ours.once({"seed": 1}, pytest.fail) == 21
+
+    calls = []
+
+    def first():
+        calls.append("first")
+        if len(calls) < 4:
+            raise Busy
+
+    monkeypatch.setattr(journal, "RETRY_S", 0)
+    work_through([first, lambda: calls.append("second")])
+    assert calls == ["first", "second", "first", "first"]
+
+
+def test_a_missed_target_counts_as_the_slowest():
+    assert real_race.spread([30.0, inf, 10.0]) == "30 (10 to missed)"
+
+
+def test_weights_that_meet_only_padding_get_the_changes_of_the_others():
+    change = np.zeros((2, 2, 3, 3))
+    change[:, :, 1, 1] = [[0, 1], [2, 3]]
+    assert np.bincount(filled(change).astype(int).ravel()).tolist() == [9, 9, 9, 9]
+    assert not filled(np.zeros(4)).any()  # a constant array must stay one, as it does not travel
+
+
+def test_the_server_rounds_to_bf16_without_bias():
+    rounded = to_bf16(np.full(10_000, 1 + 2**-9, np.float32), np.random.default_rng(0))
+    assert set(rounded.tolist()) == {1, 1 + 2**-7}
+    assert rounded.mean() == pytest.approx(1 + 2**-9, abs=2**-12)
+
+
+def test_the_steps_are_those_of_the_example():
+    readme = (EXAMPLE / "README.md").read_text()
+    assert f"num-server-rounds = {Rules().most_rounds}" in (EXAMPLE / "pyproject.toml").read_text()
+    for recipe in STEPS.values():
+        assert recipe.line.replace("every=3", 'every="auto"') + ".start(" in readme
