@@ -39,7 +39,7 @@ COMMAND = [sys.executable, "-m", "flwr_gossip.tools.cli"]
 NODES = 6
 DEADLINE_S = 250.0
 SLOW_SERVER = NetworkFlags("home", server_mbits=2.0)  # so that the way of the mean to it shows
-AVERAGED = Mixing(topology="one-peer-exponential", average_every=2)
+AVERAGED = Mixing(topology="one-peer-exponential", average_every=2, momentum=0.6, codec="bf16")
 PRELOADED = [  # each trial would import them again
     "numpy.random",
     "flwr_gossip.addons.serverless.server.strategy",
@@ -171,7 +171,8 @@ def test_the_command_answers_changes_no_file_and_goes_on_after_ctrl_c(tmp_path):
     assert answer["target"] == {"metric": "loss", "value": 0.15, "is_loss": True}
     assert {"FedAvg", "serverless(FedAvg)"} < {row["name"] for row in answer["rows"]}
     assert not [row for row in answer["rows"] if row["error"]]
-    assert answer["winner"] == answer["rows"][0]["name"]
+    advisable = [row["name"] for row in answer["rows"] if not row["settings"]["deadline_s"]]
+    assert answer["winner"] in advisable
     assert answer["headline"] in Path(answer["report"]).read_text()
     assert not any(out.glob("unfinished-*"))
     runs = [str(file.parent) for file in out.glob("trial-*/*/config.json")]
@@ -216,9 +217,9 @@ def test_a_trial_has_the_losses_and_the_times_of_flowers_own_run(trials_of, tmp_
 @pytest.mark.parametrize(
     ("name", "entrant"),
     [
-        ("serverless", Entrant(mixing=Mixing())),
+        ("serverless", Entrant(mixing=Mixing(codec="update:int8", keeps_evaluations=True))),
         ("Gossip", Entrant(mixing=Mixing(topology="base-graph:1", momentum=0.5))),
-        ("Teleportation", Entrant(mixing=AVERAGED, active=3)),
+        ("Gossip", Entrant(mixing=AVERAGED)),
         ("Teleportation.for_devices", Entrant(mixing=Mixing(for_devices=True), active=3)),
     ],
 )
@@ -230,7 +231,6 @@ def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(
         result = run(entrant, goal=goal, num_rounds=50)
     arrival = result.arrival(goal)
     code = code_of(entrant, result.strategy, NODES, arrival.round)
-    code = [line.replace('"sampled"', '"sampled", seed=0') for line in code]
 
     pasted = simulated(write_app(tmp_path / "pasted", code, arrival.round, is_converted=True))
 
@@ -311,20 +311,29 @@ def test_code_pasted_into_the_old_api_gives_the_run_of_the_trial(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "active"), [("Gossip", NODES), ("Teleportation", None)])
-def test_a_converted_project_keeps_its_period_and_gets_a_fixed_seed(
-    trials_of, tmp_path, name, active
-):
-    code = ["strategy.fraction_train = 0.5", "import random; random.seed()"]
-    project = write_app(tmp_path / "pull", code, rounds=12)
-    plan_conversion(project, strategy=name).apply()
+def test_a_converted_project_keeps_its_period_like_the_third_step(trials_of, tmp_path):
+    code = [
+        "strategy.fraction_train = 0.5",
+        "strategy = Gossip(strategy=strategy, average_every='auto', momentum=0.6, codec='bf16')",
+    ]
     limits = {"goal": Goal("loss", 0.15, is_loss=True), "num_rounds": 96}
-    with trials_of(project, tmp_path) as run:
-        converted = run(CONVERTED, **limits)
-        tried = run(Entrant(mixing=AVERAGED, active=active), **limits)
+    with trials_of(write_app(tmp_path / "pull", code, 12, is_converted=True), tmp_path) as run:
+        converted, tried = run(CONVERTED, **limits), run(Entrant(mixing=AVERAGED), **limits)
 
     assert converted.error == tried.error == ""
     assert converted.curve == tried.curve  # the times too, so both pay for the same evaluations
+
+
+@pytest.mark.slow
+def test_a_converted_teleportation_gets_a_fixed_seed(trials_of, tmp_path):
+    code = ["strategy.fraction_train = 0.5", "import random; random.seed()"]
+    project = write_app(tmp_path / "pull", code)
+    plan_conversion(project, strategy="Teleportation").apply()
+    with trials_of(project, tmp_path) as run:
+        assert run(CONVERTED, num_rounds=2).error == ""
+
+    [config] = tmp_path.glob("trial-*/*/config.json")
+    assert read_run(config.parent).config.plan.schedule.seed == 0
 
 
 @pytest.mark.slow

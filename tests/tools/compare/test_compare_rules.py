@@ -7,20 +7,31 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import (
+    DifferentialPrivacyClientSideFixedClipping,
+    FedAdam,
+    FedAvg,
+    FedMedian,
+)
 
-from flwr_gossip.server_free.errors import RunError
+from flwr_gossip import Gossip, Teleportation
+from flwr_gossip.server_free.algorithms.overlap import Overlap
+from flwr_gossip.server_free.errors import PlanError, RunError
 from flwr_gossip.server_free.simulation import Network
+from flwr_gossip.server_free.topologies import from_spec
+from flwr_gossip.strategies import serverless
+from flwr_gossip.strategies.bridge.traits import Setting
 from flwr_gossip.tools.compare.answer import answer_of
 from flwr_gossip.tools.compare.entrants import first_entrants
 from flwr_gossip.tools.compare.in_app.entrants import Project
-from flwr_gossip.tools.compare.output import ProgressLine, print_answer
+from flwr_gossip.tools.compare.output import ProgressLine, advice_lines, print_answer
 from flwr_gossip.tools.compare.predictor import Predictor
 from flwr_gossip.tools.compare.tournament import Tournament
 from flwr_gossip.tools.compare.trials import Trials
 from flwr_gossip.tools.compare.values import (
     CONVERTED,
     OWN,
+    PLAIN,
     RESULT,
     Entrant,
     Mixing,
@@ -53,6 +64,9 @@ FEDAVG = StrategyFacts(
 )
 WORK = Work(model_bytes=4000, num_numbers=1000, examples=[10], measured_s=[0.1], noise_ratio=5)
 HOME = Network.home(server_bytes_per_s=125e6)
+# With these two, transfers and trainings take about equally long, so overlap and codecs pay.
+LARGE = msgspec.structs.replace(WORK, model_bytes=10**8, num_numbers=10**8 // 4)
+SITES = Network(compute_s=5, upload_bytes_per_s=12.5e6, download_bytes_per_s=12.5e6)
 
 
 class MadeUp:
@@ -174,7 +188,7 @@ def test_a_report_of_the_same_runs_gives_the_same_answer(tmp_path):
         race = race_of(readings, repr(found.target.value))
 
         assert f"{race.headline}." == found.headline
-        assert race.finalists[0].name == found.winner
+        assert race.finalists[0].name == found.rows[0].name
         assert found.reason.startswith(race.facts)
         verdicts.add(found.verdict)
     assert verdicts == {"keep-server", "drop-server", "no-clear-difference"}
@@ -202,7 +216,95 @@ def test_the_server_is_as_fast_as_its_best_settings(tmp_path):
     found = answer(tmp_path, MadeUp(round_s))
 
     assert found.verdict == "keep-server"
-    assert any("timeout=" in line for line in found.code)
+    assert found.winner.startswith("FedAvgM")
+
+
+@pytest.mark.parametrize(
+    ("without", "verdict", "has_server"),
+    [(50, "keep-server", True), (32, "no-clear-difference", False)],
+)
+def test_a_deadline_counts_for_the_server_but_is_not_advised(
+    tmp_path, without, verdict, has_server
+):
+    def round_s(trial):
+        if not trial.entrant.has_server:
+            return without
+        if trial.entrant.deadline_s:
+            return 30 if trial.entrant.server_momentum else 31
+        return 100 if trial.entrant == OWN else 60
+
+    found = answer(tmp_path, MadeUp(round_s))
+
+    winner = next(row for row in found.rows if row.name == found.winner)
+    assert found.verdict == verdict
+    leader, *others = (row.settings for row in found.rows if row.seconds)
+    assert msgspec.structs.replace(leader, deadline_s=None) in others
+    assert (winner.has_server, winner.settings.deadline_s) == (has_server, None)
+    assert winner.settings != OWN
+    assert found.code
+    assert "timeout=" not in "".join(advice_lines(found))
+    assert "the fastest row without one" in found.cautions[0]
+
+
+@pytest.mark.parametrize(
+    ("facts", "verdict"),
+    [
+        ({}, "drop-server"),
+        ({"can_add_momentum": False}, "keep-server"),
+        ({"can_add_momentum": False, "converted": Mixing(momentum=0.6)}, "keep-server"),
+    ],
+)
+def test_momentum_counts_only_if_the_server_can_have_it(tmp_path, facts, verdict):
+    strategy = msgspec.structs.replace(FEDAVG, **facts)
+
+    def has_momentum(entrant):
+        return (entrant.mixing or strategy.converted).momentum and not entrant.has_server
+
+    runner = MadeUp(lambda t: 1 if t.entrant.has_server else 0.3 if has_momentum(t.entrant) else 2)
+    runner.strategy = strategy
+
+    found = answer(tmp_path, runner)
+
+    ran = [row for row in found.rows if row.seconds]
+    left_out = [row for row in ran if has_momentum(row.settings) and facts]
+    assert found.verdict == verdict
+    assert [row for row in ran if not row.counts] == left_out
+    assert any("do not count" in one for one in found.warnings) == bool(left_out) == bool(facts)
+
+
+def test_a_winner_that_skips_evaluations_says_so_first_and_has_an_alternative(tmp_path):
+    def round_s(trial):
+        mixing = trial.entrant.mixing or PLAIN
+        return 0.2 if mixing.average_every else 0.7 if mixing.codec == "update:int8" else 1.0
+
+    runner = MadeUp(round_s)
+    runner.strategy = msgspec.structs.replace(FEDAVG, num_rounds=30)
+
+    caution, _, *code, alternative, _, line = advice_lines(answer(tmp_path, runner))
+
+    assert "skips evaluations" in caution
+    assert 'strategy=strategy, average_every=3, momentum=0.6, codec="bf16"' in "".join(code)
+    assert "keeps all evaluations" in alternative
+    assert line == '    strategy = serverless(strategy, codec="update:int8")'
+
+
+def test_a_winner_that_keeps_all_evaluations_needs_no_alternative(tmp_path):
+    found = answer(tmp_path, MadeUp(lambda trial: 0.5 if trial.entrant == CONVERTED else 1.0))
+
+    assert advice_lines(found)[-1] == "    strategy = serverless(strategy)"
+    assert not found.cautions
+
+
+def test_the_steps_run_however_far_the_server_is_ahead(tmp_path):
+    runner = MadeUp(sides([0.001] * 3, [1.0] * 3))
+
+    found = answer(tmp_path, runner)
+
+    assert any(row.status == "skipped" for row in found.rows)
+    assert {name_of(trial.entrant, FEDAVG, NODES) for trial in runner.trials} > {
+        "serverless (8 active, int8, all evaluations)",
+        "Gossip (average_every, momentum, bf16)",
+    }
 
 
 @pytest.mark.slow
@@ -272,14 +374,18 @@ def test_an_app_that_needs_its_server_keeps_it_and_is_told_why(tmp_path, capsys)
     [
         (0.05, "90%", "only gets to 50.0 %"),
         (0.1, "0%", "untrained model reaches"),
-        (0.0, None, "does not improve"),
+        (0.0, None, "does not improve .* Let its evaluation return"),
         (-0.1, None, "falls during the training"),
         (0.1, "loss=0.3", "have accuracy"),
     ],
 )
-def test_a_target_that_cannot_decide_is_refused(tmp_path, gain, target, text):
+def test_a_target_that_cannot_decide_is_refused_after_one_trial(tmp_path, gain, target, text):
+    runner = MadeUp(lambda _: 1.0, gain)
+
     with pytest.raises(RunError, match=text):
-        answer(tmp_path, MadeUp(lambda _: 1.0, gain), target)
+        answer(tmp_path, runner, target)
+
+    assert len(runner.trials) == 1
 
 
 def entrants(network=HOME, work=WORK, **facts):
@@ -292,7 +398,8 @@ def test_the_clock_chooses_a_codec_only_for_a_large_model():
     large = msgspec.structs.replace(WORK, model_bytes=8 * 10**6, num_numbers=2 * 10**6)
 
     def codecs(work):
-        return {one.mixing.codec for one in entrants(work=work) if one.mixing}
+        mixings = (one.mixing for one in entrants(work=work) if one.mixing)
+        return {one.codec for one in mixings if one.evaluates_at_end}
 
     assert codecs(WORK) == {"none"}
     assert codecs(large) > {"none"}
@@ -321,18 +428,84 @@ def test_both_sides_get_momentum_and_lower_minimums():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("rounds", "period"), [(25, '"auto"'), (12, "3")])
-def test_the_lines_of_convert_are_tried_and_printed_with_their_period(rounds, period):
+def test_the_third_step_is_printed_with_the_period_of_its_trial(rounds, period):
     facts = {"num_active": 4, "num_rounds": 30}
     strategy = msgspec.structs.replace(FEDAVG, **facts)
-    found = [one for one in entrants(**facts) if one.mixing and one.mixing.average_every]
+    (step,) = (one for one in entrants(**facts) if one.mixing and one.mixing.average_every)
 
-    sampled, everybody = ("".join(code_of(one, strategy, NODES, rounds)) for one in found)
+    code = " ".join("".join(code_of(step, strategy, NODES, rounds)).split())
 
-    assert (
-        f'strategy=strategy, num_active="sampled", average_every={period}, evaluate_every=1'
-        in sampled
-    )
-    assert f"Gossip(strategy=strategy, average_every={period}, evaluate_every=1)" in everybody
+    assert "strategy = Gossip(" in code
+    assert f'strategy=strategy, average_every={period}, momentum=0.6, codec="bf16")' in code
+
+
+def project_of(strategy):
+    return Project(SimpleNamespace(strategy=strategy, is_old=False, num_rounds=20), NODES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "make",
+    [
+        FedAvg,
+        lambda: FedAdam(fraction_train=0.5),
+        lambda: serverless(FedAvg(), robust=1),
+        lambda: serverless(FedAvg(), secure=True, roles={"0": "weights"}),
+        lambda: DifferentialPrivacyClientSideFixedClipping(FedAvg(), 1.0, 1.0, NODES),
+    ],
+    ids=["plain", "optimizer", "robust", "secure", "noise"],
+)
+def test_the_candidates_are_those_that_the_strategies_accept(make):
+    def is_accepted(entrant):
+        try:
+            project_of(make()).strategy_for(entrant, 20)._new_run(Setting())._whole_plan(NODES, 20)
+        except PlanError:
+            return False
+        return True
+
+    found = first_entrants(Predictor(SITES, NODES, project_of(make()).facts, LARGE, 13))
+
+    assert all(is_accepted(one) for one in found if one.mixing)
+    for step in (
+        Mixing(codec="update:int8", keeps_evaluations=True),
+        Mixing(codec="update:int4", keeps_evaluations=True),
+        Mixing(topology="one-peer-exponential", average_every=2, momentum=0.6, codec="bf16"),
+    ):
+        assert (Entrant(mixing=step) in found) == is_accepted(Entrant(mixing=step))
+
+
+@pytest.mark.slow
+def test_momentum_is_tried_without_overlap_if_the_two_diverge_together():
+    def sparse_favourite(**facts):
+        strategy = msgspec.structs.replace(FEDAVG, num_active=16, **facts)
+        found = first_entrants(Predictor(SITES, 16, strategy, LARGE, 13))
+        return next(one.mixing for one in found if one.mixing and one.mixing.topology != "complete")
+
+    with_momentum, without = sparse_favourite(), sparse_favourite(can_add_momentum=False)
+
+    assert without.overlap
+    assert not Overlap(with_momentum.momentum).works_with(from_spec(with_momentum.topology, 16))
+    assert not with_momentum.overlap
+
+
+def test_a_strategy_that_needs_a_server_gets_one_trial_without_it():
+    found = first_entrants(Predictor(HOME, NODES, project_of(FedMedian()).facts, WORK, 10))
+
+    assert [one for one in found if not one.has_server] == [CONVERTED]
+
+
+@pytest.mark.parametrize(
+    ("make", "mixing"),
+    [
+        (FedAvg, PLAIN),
+        (lambda: serverless(FedAdam()), PLAIN),
+        (lambda: serverless(FedAvg(), evaluate_every=5), Mixing()),
+        (lambda: Gossip(strategy=FedAvg(), average_every=2, momentum=0.6), Mixing(momentum=0.6)),
+        (Teleportation.for_devices, Mixing(momentum=0.8)),
+    ],
+)
+def test_the_momentum_and_the_evaluations_of_a_projects_own_line_are_known(make, mixing):
+    assert project_of(make()).facts.converted == mixing
 
 
 def test_an_average_in_every_round_is_predicted_like_the_complete_graph():
@@ -391,7 +564,9 @@ def test_protection_is_given_up_only_for_a_clear_gain_and_with_a_word(
     tmp_path, without, is_given_up
 ):
     runner = MadeUp(sides([1.0] * 3, [without] * 3))
-    runner.strategy = msgspec.structs.replace(FEDAVG, kept={"secure": 1}, kept_code=["secure=True"])
+    runner.strategy = msgspec.structs.replace(
+        FEDAVG, kept={"secure": True}, kept_code=["secure=True"]
+    )
 
     found = answer(tmp_path, runner)
 

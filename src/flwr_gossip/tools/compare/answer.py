@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable
 from math import inf, isfinite
 from statistics import median
 from typing import Any, Literal
 
 import msgspec
 
-from ...server_free.support.logs import brief, listed, time_text
+from ...server_free.support.logs import brief, counted, listed, time_text
 from ..report.judge import Judgement, arrival_text, judge, spread_text
 from ..report.targets import target_text
 from .entrants import PEER_TIMEOUT_S
@@ -41,6 +41,8 @@ class EntrantRow(msgspec.Struct, frozen=True, kw_only=True):
     status : str
         "finished", "dropped" before the last draw, "skipped" since ``predicted_seconds`` left no
         hope, or "failed" with the ``error``.
+    counts : bool
+        False if the verdict leaves it out, since it has momentum that the server cannot get.
     """
 
     name: str
@@ -55,6 +57,7 @@ class EntrantRow(msgspec.Struct, frozen=True, kw_only=True):
     through_server: int = 0
     between_clients: int = 0
     error: str = ""
+    counts: bool = True
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,13 +70,15 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     least_nodes : int, optional
         The minimum of nodes that all runs have in place of the project's, which is never reached.
     winner : str
-        The name of the recommended row; "" if the comparison is incomplete.
+        The name of the recommended row, which has no deadline; "" if the comparison is incomplete.
     code : list of str
         The lines that make the project's ``strategy`` the winner, which needs ``num_rounds``.
     where : str
         The place for these lines, as the end of a sentence.
     cautions : list of str
         What these lines give up, or need.
+    alternative, alternative_code : str, list of str
+        If the winner skips evaluations: a sentence on the fastest row that does not, and its lines.
     turning_mbits : float, optional
         The computed bandwidth of the server above which it wins; None if the answer never turns.
     """
@@ -91,6 +96,8 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     turning_mbits: float | None = None
     turning: str = ""
     cautions: list[str] = []
+    alternative: str = ""
+    alternative_code: list[str] = []
     warnings: list[str] = []
     assumptions: list[str] = []
     report: str = ""
@@ -127,7 +134,25 @@ def answer_of(standings: Standings, was_scripts: bool) -> Answer:
         verdict = "no-clear-difference"
         if protection and winner.has_server and isfinite(standings.score(rival[0])):
             winner = rival[0]
-    rounds = max(count for count in rows[winner].rounds if count is not None)
+    advisable = [one for one in standings.ranked(1) if not one.deadline_s]
+    cautions = []
+    if winner.deadline_s:
+        leader = standings.name(winner)
+        winner, *_ = standings.finalists(
+            one for one in advisable if one.has_server or not judgement.is_clear
+        )
+        cautions.append(
+            f"{leader} has a deadline, which only the times of a real run can set. So the advice "
+            f"is the fastest row without one, which needs {time_text(standings.score(winner))}."
+        )
+    if winner.has_server and protection:
+        cautions.append(f"A server gives up {' and '.join(protection)}.")
+    if skipped := _skipped_evaluations(standings, winner):
+        cautions.append(skipped)
+        # Unlike the verdict, an alternative is no reason to give up a protection.
+        kept = (one for one in advisable if not (protection and one.has_server))
+        common |= _alternative(standings, kept, was_scripts)
+    rounds = _rounds(rows[winner])
     turning_mbits, turning = turning_point(standings)
     return Answer(
         verdict=verdict,
@@ -139,10 +164,44 @@ def answer_of(standings: Standings, was_scripts: bool) -> Answer:
         num_rounds=rounds,
         turning_mbits=turning_mbits,
         turning=turning,
-        cautions=_cautions(winner, protection),
+        cautions=cautions,
         warnings=_warnings(standings, winner),
         **common,
     )
+
+
+def _rounds(row: EntrantRow) -> int:
+    return max(count for count in row.rounds if count is not None)
+
+
+def _skipped_evaluations(standings: Standings, entrant: Entrant) -> str:
+    """Return a sentence if an entrant does not run the app's evaluations in each round."""
+    mixing = standings.mixing(entrant)
+    if mixing.keeps_evaluations or mixing.average_every == 1:
+        return ""
+    return (
+        f"{standings.name(entrant)} skips evaluations: yours do not run in every round, so fewer "
+        "of their records and models are saved."
+    )
+
+
+def _alternative(
+    standings: Standings, among: Iterable[Entrant], was_scripts: bool
+) -> dict[str, Any]:
+    """Return the answer's fields on the fastest entrant that keeps all evaluations, if any does."""
+    arrived = (one for one in among if isfinite(standings.score(one)))
+    complete = [one for one in arrived if not _skipped_evaluations(standings, one)]
+    if not complete:
+        return {"alternative": "Without a server, no row that keeps them all reaches the target."}
+    row, strategy = _row(standings, standings.finalists(complete)[0]), standings.forecast.strategy
+    code = code_of(row.settings, strategy, standings.forecast.num_nodes, _rounds(row))
+    text = (
+        f"The fastest row that keeps all evaluations is {row.name}. It needs "
+        f"{time_text(row.median_seconds)}, and about {counted(_rounds(row), 'round')}."
+    )
+    if code:
+        text += f" Paste this {_where(row.settings, strategy, was_scripts)}:"
+    return {"alternative": text, "alternative_code": code}
 
 
 def _where(winner: Entrant, strategy: StrategyFacts, was_scripts: bool) -> str:
@@ -173,6 +232,7 @@ def _row(standings: Standings, entrant: Entrant) -> EntrantRow:
         through_server=int(median(through)),
         between_clients=int(median(one.result.between_clients for one in runs)),
         error=failure.result.error if failure else "",
+        counts=standings.counts(entrant),
     )
 
 
@@ -224,23 +284,6 @@ def _judged(standings: Standings) -> Judgement:
     return found._replace(facts=f"{found.facts} {own}")
 
 
-def _cautions(winner: Entrant, protection: Sequence[str]) -> list[str]:
-    found = []
-    if winner.has_server and protection:
-        found.append(f"This gives up {' and '.join(protection)}, which no run with a server has.")
-    if winner.deadline_s:
-        found.append(
-            "That deadline fits only the simulated devices, and a real Flower message takes "
-            "seconds. Set it from the times of a real run, or nothing may be trained. The data of "
-            "devices that always miss it do not count."
-        )
-    if winner.mixing and not winner.mixing.average_every:
-        found.append(
-            "With this evaluate_every and as many rounds, your evaluations run only at the end."
-        )
-    return found
-
-
 def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
     strategy = standings.forecast.strategy
     failed: dict[str, list[str]] = {}  # error -> names
@@ -267,15 +310,15 @@ def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
             f"{strategy.name} reaches the target within {_TOO_FEW_ROUNDS} rounds, which says "
             "little about a longer run. Give the app more rounds, or choose a harder --target."
         )
+    if not all(map(standings.counts, standings.results)):
+        found.append(
+            "Rows with momentum do not count, since their gain may come from that alone. A server "
+            f"can have momentum too, but FedAvgM cannot take the place of this {strategy.name}."
+        )
     if winner is None:
         return found
     if text := message_warning(standings):
         found.append(text)
-    if winner.mixing and winner.mixing.momentum and not strategy.can_add_momentum:
-        found.append(
-            "The gain may come from momentum alone, which a server can have too. That was not "
-            f"tried, since FedAvgM cannot take the place of this {strategy.name}."
-        )
     doubts = (one.result.doubts for one in standings.results[winner])
     if text := next(filter(None, doubts), ""):
         found.append(f"In a run of the winner: {text}")
@@ -288,10 +331,9 @@ def _assumptions(standings: Standings) -> list[str]:
     found = [
         f"Each round's global model is judged by {evaluation}, at no cost. A run has arrived when "
         "the ServerApp holds that model. Runs end there, so their final quality is not compared.",
-        "Rows with average_every have the lines that `convert --strategy` writes, with a fixed "
-        "seed; Teleportation has one only if your strategy samples. These rows and the plain "
-        "conversion pay for running your own evaluations in every round. Tuned rows without a "
-        "server run them only after the last. A line of your own runs as it is.",
+        "Without a server, your own evaluations cost a mean. The plain conversion and rows with "
+        "'all evaluations' pay for that in every round, rows with average_every at their averages, "
+        "and the others only after the last round. A line of your own runs as it is.",
     ]
     if strategy.is_stand_in:
         found.append(f"FedAvg stands in for the project's {strategy.written} with a server.")

@@ -1,26 +1,25 @@
 """Chooses the entrants that are worth a trial.
 
-In the entrants that stand for the lines of ``convert``, "sampled" gets a fixed seed, and "auto" the
-period for the app's own rounds. If the winner's rounds would give another period, the printed line
-has the number.
+Two lines that the manual recommends, the *steps*, are among them unless the strategy refuses them:
+``serverless`` with an update codec, and Gossip with periodic averages, momentum and bf16. In the
+latter, "auto" gets the period for the app's own rounds. If the winner's rounds would give another
+period, the printed line has the number.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from functools import partial
 from math import ceil, exp, inf, sqrt
 
 from msgspec.structs import replace
 
 from ...server_free.algorithms.for_devices import PEER_TIMEOUT_S as DEVICE_TIMEOUT_S
 from ...server_free.algorithms.for_devices import TOPOLOGY, ForDevices, num_slots
-from ...server_free.errors import PlanError
-from ...server_free.options import refuse
 from ...server_free.plans import auto_period
 from ...server_free.schedules import SMALLEST_GROUP
 from .predictor import Predictor
 from .values import COMPLETE, CONVERTED, OWN, Entrant, Mixing
+from .wrappers import is_refused
 
 _SPARSE = ("groups:8", "groups:4", "base-graph:3", "base-graph:1")
 """Topologies that exist for any number of nodes, and keep a mean that is weighted by examples."""
@@ -37,7 +36,7 @@ _WORTHWHILE = 0.95
 
 
 def first_entrants(forecast: Predictor) -> list[Entrant]:
-    """Return the project's strategy in both forms, two more with a server, and up to seven without.
+    """Return the project's strategy in both forms, two more with a server, and several without.
 
     On each side, the favourite comes first.
     """
@@ -47,32 +46,44 @@ def first_entrants(forecast: Predictor) -> list[Entrant]:
         for share in _SHARES
     ]
     favourite, second = sorted(deadlines, key=forecast.seconds)
-    with_server = [_with_momentum(forecast, favourite), second]
+    favourite = _if_worthwhile(forecast, _fastest(forecast, sampled), favourite)
+    found = [OWN, CONVERTED, _with_momentum(forecast, favourite), second]
+    if forecast.strategy.converted:  # otherwise its one trial tells why it needs a server
+        found += _without_server(forecast)
+    return list(dict.fromkeys(found))
 
-    is_allowed = partial(_is_allowed, forecast)
+
+def _without_server(forecast: Predictor) -> list[Entrant]:
     plain = Entrant(mixing=Mixing())
     if forecast.has_outages:
         plain = _changed(plain, peer_timeout=PEER_TIMEOUT_S)
     exact = _fastest(forecast, (_sampled(forecast, plain, count) for count in _counts(forecast)))
     everybody = _sampled(forecast, plain, forecast.num_nodes)
     sparse = [_changed(everybody, topology=spec) for spec in _SPARSE if forecast.num_nodes > 4]
-    gossip = sorted(filter(is_allowed, sparse), key=forecast.seconds)
-    tuned = sorted((_tuned(forecast, one) for one in [exact, *gossip[:1]]), key=forecast.seconds)
-    without = [
-        *(_with_momentum(forecast, one) for one in tuned),
-        _changed(exact, wait_for=_WAIT_FOR),
-        *(_tuned(forecast, one) for one in gossip[1:2]),
-        exact,
+    gossip = sorted((one for one in sparse if _is_allowed(forecast, one)), key=forecast.seconds)
+    # Momentum comes first, since it may rule out overlap.
+    tuned = (_tuned(forecast, _with_momentum(forecast, one)) for one in [exact, *gossip[:1]])
+    others = [*sorted(tuned, key=forecast.seconds), _changed(exact, wait_for=_WAIT_FOR)]
+    allowed = [one for one in others if _is_allowed(forecast, one)]
+    return [*allowed, *_for_devices(forecast), *_steps(forecast, plain)]
+
+
+def _steps(forecast: Predictor, plain: Entrant) -> list[Entrant]:
+    """Return the steps that apply, whatever the forecast says of them."""
+    strategy = forecast.strategy
+    own = _sampled(forecast, plain, strategy.num_active)
+    rounded = _changed(own, codec="update:int8", keeps_evaluations=True)
+    # Trials get more rounds, which must not change the period.
+    every = auto_period(strategy.num_rounds)
+    gossip = _changed(own, topology="one-peer-exponential", average_every=every, codec="bf16")
+    found = [
+        rounded,
+        _if_worthwhile(forecast, rounded, _changed(rounded, codec="update:int4")),
+        _changed(gossip, momentum=0.6),
     ]
-    allowed = list(filter(is_allowed, dict.fromkeys(without)))
-    # The lines of `convert --strategy`. Trials get more rounds, which must not change the period.
-    every = auto_period(forecast.strategy.num_rounds)
-    written = [
-        _changed(one, topology="one-peer-exponential", average_every=every)
-        for one in (_sampled(forecast, plain, forecast.strategy.num_active), everybody)
-    ]
-    without = [*allowed[:1], *_for_devices(forecast), *allowed[1:4], *filter(is_allowed, written)]
-    return list(dict.fromkeys([OWN, CONVERTED, *with_server, *without]))
+    if not strategy.can_add_momentum:  # the verdict then needs a row without it
+        found.append(gossip)
+    return [one for one in found if not is_refused(strategy, one, forecast.num_nodes)]
 
 
 def _for_devices(forecast: Predictor) -> list[Entrant]:
@@ -142,20 +153,18 @@ def _fastest(forecast: Predictor, entrants: Iterable[Entrant]) -> Entrant:
 
 
 def _with_momentum(forecast: Predictor, entrant: Entrant) -> Entrant:
-    """Return the entrant with momentum if it can have any; both sides get equally long steps.
+    """Return the entrant with momentum if both sides can have it; they get equally long steps.
 
     After t rounds, the option ``momentum`` makes a step 1 + b / (1 - b) (1 - exp(-(1 - b)^2 t))
     times as long, so b is chosen to build up within the run. FedAvgM soon has 1 / (1 - b).
     """
-    if entrant.mixing and entrant.mixing.momentum:
+    if not forecast.strategy.can_add_momentum or (entrant.mixing and entrant.mixing.momentum):
         return entrant
     rounds = forecast.own_rounds
     beta = min(0.7, max(0.5, round(1 - 1 / sqrt(rounds), 1)))
     if entrant.mixing:
         other = _changed(entrant, momentum=beta)
         return other if _is_allowed(forecast, other) else entrant
-    if not forecast.strategy.can_add_momentum:
-        return entrant
     built_up = (1 - beta) ** 2 * rounds
     mean_factor = 1 + beta / (1 - beta) * (1 - (1 - exp(-built_up)) / built_up)
     return replace(entrant, server_momentum=ceil(10 * (1 - 1 / mean_factor)) / 10)
@@ -166,32 +175,21 @@ def _tuned(forecast: Predictor, entrant: Entrant) -> Entrant:
     # A node that was idle lacks the model to which a compressed update belongs.
     is_exact = entrant.mixing is not None and entrant.mixing.topology == COMPLETE
     sends_updates = is_exact and forecast.active(entrant) == forecast.num_nodes
-    for option in ({"codec": "update:int8" if sends_updates else "bf16"}, {"overlap": True}):
-        other = _changed(entrant, **option)
-        if not _is_allowed(forecast, other):
-            continue
-        if forecast.seconds(other) < _WORTHWHILE * forecast.seconds(entrant):
-            entrant = other
-    return entrant
+    for codec in ("update:int8", "update:int4") if sends_updates else ("bf16",):
+        entrant = _if_worthwhile(forecast, entrant, _changed(entrant, codec=codec))
+    return _if_worthwhile(forecast, entrant, _changed(entrant, overlap=True))
+
+
+def _if_worthwhile(forecast: Predictor, entrant: Entrant, other: Entrant) -> Entrant:
+    """Return ``other`` if it is allowed and clearly faster, or else the entrant."""
+    limit_s = _WORTHWHILE * forecast.seconds(entrant)
+    return other if _is_allowed(forecast, other) and forecast.seconds(other) < limit_s else entrant
 
 
 def _is_allowed(forecast: Predictor, entrant: Entrant) -> bool:
-    """Return whether the options go together, and with the project's strategy."""
-    mixing, strategy = entrant.mixing, forecast.strategy
-    if mixing is None:
+    """Return whether an entrant can run, and is not predicted to diverge."""
+    if entrant.has_server:
         return True
-    if strategy.has_optimizer and mixing.arguments().keys() - {"peer_timeout"}:
-        return False
-    is_sampled = forecast.active(entrant) < forecast.num_nodes
-    if mixing.overlap and (is_sampled or mixing.for_devices):
-        return False
-    if strategy.kept.get("robust") and (is_sampled or mixing.topology != COMPLETE):
-        return False  # it needs more neighbours than these have, and always the same
-    options = mixing.arguments()
-    if mixing.for_devices:  # its other values belong to the algorithm
-        options = {"algorithm": ForDevices(), "codec": mixing.codec}
-    try:
-        refuse(strategy.kept | options)
-    except PlanError:
+    if is_refused(forecast.strategy, entrant, forecast.num_nodes):
         return False
     return forecast.seconds(entrant) < inf

@@ -113,9 +113,7 @@ def print_answer(answer: Answer) -> None:
             console.print(Text(printable(line), "cyan"), soft_wrap=True)
         else:
             console.print()
-            say(line)
-    for caution in answer.cautions:
-        say(caution, "yellow")
+            say(line, "yellow" if line in answer.cautions else "")
     console.print()
     for warning in answer.warnings:
         say(warning, "yellow")
@@ -129,10 +127,13 @@ def advice_lines(answer: Answer) -> list[str]:
     if not answer.winner:
         return []
     rounds = f"about {counted(answer.num_rounds or 0, 'round')}"
-    if not answer.code:
-        return [f"{answer.winner} needs no other settings."]
-    text = f"{answer.winner} needs {rounds}. Paste this {answer.where}:"
-    return [text, *(f"    {line}" for line in answer.code)]
+    text = f"{answer.winner} needs no other settings."
+    if answer.code:
+        text = f"{answer.winner} needs {rounds}. Paste this {answer.where}:"
+    lines = [*answer.cautions, text, *(f"    {line}" for line in answer.code)]
+    if answer.alternative:
+        lines += [answer.alternative, *(f"    {line}" for line in answer.alternative_code)]
+    return lines
 
 
 def _table(answer: Answer) -> Table:
@@ -152,7 +153,9 @@ def _cells(row: EntrantRow, answer: Answer) -> list[str]:
     if row.predicted_seconds is not None:
         return [row.name, f"~ {time_text(row.predicted_seconds)}", "only predicted", "", ""]
     spread = range_text(row.seconds)
-    if row.status == "dropped":
+    if not row.counts:
+        spread = "does not count"
+    elif row.status == "dropped":
         count = len(row.seconds)
         spread = f"{count} so far" if answer.verdict == "incomplete" else f"behind after {count}"
     if not isfinite(row.median_seconds):

@@ -29,7 +29,7 @@ from .values import COMPLETE, Entrant, Mixing, StrategyFacts, Work
 _REMAINING = 0.05
 """The share of the initial error that is left at the default target."""
 
-BYTES_PER_NUMBER = {"bf16": 2.0, "update:int8": 1.04}
+BYTES_PER_NUMBER = {"bf16": 2.0, "update:int8": 1.04, "update:int4": 0.54}
 """The codecs that are tried."""
 
 _PLAYED = 3  # rounds of the clock
@@ -118,6 +118,8 @@ class Predictor:
 
     def active(self, entrant: Entrant) -> int:
         """Return the nodes that train in a round."""
+        if entrant.mixing and entrant.mixing.average_every:  # Gossip ignores the sampling
+            return self.num_nodes
         return entrant.active or self.strategy.num_active
 
     def share_in_time(self, entrant: Entrant) -> float:
@@ -145,8 +147,7 @@ class Predictor:
         count, work = self.num_nodes, self._work
         schedule = AllActive(count) if active == count else Teleport(count, active)
         num_rounds = 1 + max(_PLAYED - 1, min(8, ceil(60 / active)))
-        topology = algorithm.fit(from_spec(spec, active))
-        plan = Plan(topology, schedule, num_rounds, algorithm=algorithm)
+        plan = Plan(from_spec(spec, active), schedule, num_rounds, algorithm=algorithm)
         sent = min(work.model_bytes, work.num_numbers * BYTES_PER_NUMBER.get(codec, inf))
         timeline = Timeline(self._network, plan, int(sent), whole_bytes=work.model_bytes)
         ends = [timeline.play(number).seconds for number in range(1, num_rounds + 1)]

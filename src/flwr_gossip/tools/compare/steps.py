@@ -165,9 +165,13 @@ def _write_report(standings: Standings, answer: Answer) -> None:
     readings = [
         _for_report(one, name, goal) for one, (_, name) in zip(readings, named, strict=True)
     ]
-    code = "    " + "\n".join(answer.code) if answer.code else ""
-    lines = [answer.headline, answer.reason, answer.turning, *advice_lines(answer)[:1], code]
-    lines += [*answer.cautions, *answer.warnings, *answer.assumptions[1:]]
+    lines = [answer.headline, answer.reason, answer.turning]
+    for line in advice_lines(answer):
+        if line.startswith(" ") and lines[-1].startswith(" "):  # one block of code
+            lines[-1] += f"\n{line[4:]}"
+        else:
+            lines.append(line)
+    lines += [*answer.warnings, *answer.assumptions[1:]]
     target = repr(goal.value)
     write_report(readings, Path(answer.report), target, answer=[one for one in lines if one])
 

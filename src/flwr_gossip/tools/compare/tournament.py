@@ -1,12 +1,17 @@
 """Decides which entrants run on which draws of the network, and drops the losers early.
 
-1. The project's own strategy runs its rounds on all three draws. That gives the target, and the
-   simulated time that the others get: twice as much as it has needed.
-2. The same strategy without a server, and the favourite of each side, run on the first draw.
+1. The project's own strategy runs its rounds on the first draw, and if its evaluation gives a
+   target, on the other two. The others get twice the simulated time that it has needed.
+2. The favourite of each side, and the entrants without a server that keep all evaluations, run on
+   the first draw.
 3. So do the other entrants, and then a variation of each side's leader, unless the forecast leaves
-   them no hope. They are ended once they are well behind the fastest so far.
+   them no hope; the steps of :mod:`.entrants` always run. They are ended once they are well behind
+   the fastest so far.
 4. The leader of each side runs on the second draw, and then on the third. So do those that chance
-   may have put behind the fastest, judging by the spread of the project's own runs.
+   may have put behind the fastest, judging by the spread of the project's own runs. If the fastest
+   has a deadline, it also runs once without it, since no deadline is advised.
+
+If the server cannot get momentum, entrants that have it run once, and neither lead nor set a limit.
 
 A run ends when it has reached the target. Only completed stages set limits, so the number of
 workers changes no result.
@@ -26,13 +31,14 @@ from ...server_free.errors import RunError
 from ...server_free.runs.metric_names import is_loss, metric_kind
 from ...server_free.schedules import SMALLEST_GROUP
 from ...server_free.simulation.network.networks import Network
+from ...server_free.support.logs import listed
 from ..report.judge import Contestant, Finish, finalists
 from ..report.targets import default_target, parse_target, wrong_direction
 from ..report.verdicts import as_text
 from .entrants import first_entrants, variation
 from .predictor import Predictor
 from .trials import FinishedTrial, Trials
-from .values import CONVERTED, OWN, Entrant, Goal, Setup, Trial
+from .values import CONVERTED, OWN, PLAIN, Entrant, Goal, Mixing, Setup, Trial
 from .wording import name_of
 
 NUM_DRAWS = 3
@@ -44,7 +50,7 @@ _EQUALLY_GOOD = 1.1
 _MOST_CLOSE = (3, 2)
 """The number of the fastest entrants that may go on after the first and the second draw."""
 
-_STAGES = (3, 3, 2, 1, 3, 2)
+_STAGES = (3, 4, 2, 1, 3, 2)
 """The usual number of trials in each stage, to estimate the remaining time."""
 
 
@@ -83,10 +89,19 @@ class Standings:
         draws: dict[object, Finish] = {one.trial.seed: one.finish(self.goal) for one in runs}
         return Contestant(self.name(entrant), entrant.has_server, draws)
 
+    def mixing(self, entrant: Entrant) -> Mixing:
+        """Return the momentum and the evaluations of any entrant."""
+        found = self.forecast.strategy.converted if entrant.is_converted else entrant.mixing
+        return found or PLAIN
+
+    def counts(self, entrant: Entrant) -> bool:
+        """Return False for an entrant with momentum that the server cannot get."""
+        return self.forecast.strategy.can_add_momentum or not self.mixing(entrant).momentum
+
     def ranked(self, num_draws: int) -> list[Entrant]:
-        """Return the entrants that have so many draws, the fastest in these first."""
+        """Return the entrants that count and have so many draws, the fastest in these first."""
         able = [one for one, own in self.results.items() if len(own) >= num_draws]
-        able = [one for one in able if not self.cannot_run(one)]
+        able = [one for one in able if self.counts(one) and not self.cannot_run(one)]
         return sorted(able, key=lambda one: self.contestant(one, num_draws).rank)
 
     def score(self, entrant: Entrant, num_draws: int = NUM_DRAWS) -> float:
@@ -95,7 +110,11 @@ class Standings:
 
     def leaders(self, num_draws: int = NUM_DRAWS) -> list[Entrant]:
         """Return the fastest entrant of each side that has one, the faster of them first."""
-        entrants = {self.contestant(one, num_draws): one for one in self.ranked(num_draws)}
+        return self.finalists(self.ranked(num_draws), num_draws)
+
+    def finalists(self, among: Iterable[Entrant], num_draws: int = NUM_DRAWS) -> list[Entrant]:
+        """Return the leaders among some entrants, judging by the draws that they share."""
+        entrants = {self.contestant(one, num_draws): one for one in among}
         return [entrants[one] for one in finalists(entrants)]
 
     def cannot_run(self, entrant: Entrant) -> bool:
@@ -126,13 +145,15 @@ class Tournament:
         others = [one for one in first_entrants(standings.forecast) if one != OWN]
         # The first stage sets the limits of the second, so it has each side's favourite.
         favourites = {one.has_server: one for one in reversed(others) if one != CONVERTED}
-        first = [CONVERTED, *favourites.values()]
+        # The answer may need the time of the best of these, however far behind that is.
+        complete = (one for one in others if one.mixing and one.mixing.keeps_evaluations)
+        first = dict.fromkeys([CONVERTED, *favourites.values(), *complete])
         stages: list[Callable[[], list[Trial]]] = [
             lambda: [self._trial(standings, one, 0) for one in first],
             lambda: self._challenges(standings, [one for one in others if one not in first]),
             lambda: self._variations(standings),
             lambda: [self._trial(standings, one, 1) for one in _survivors(standings, 1)],
-            lambda: [self._trial(standings, one, 2) for one in _survivors(standings, 2)],
+            lambda: self._last_trials(standings),
         ]
         for number, choose in enumerate(stages, start=1):
             self.on_stage(sum(_STAGES[number + 1 :]), standings.goal)
@@ -148,11 +169,17 @@ class Tournament:
 
     def _own_runs(self) -> Standings:
         self.on_stage(sum(_STAGES[1:]), None)
-        runs = self.trials.run(self._own_trials(self.setup))
+        runs = self._run_own(self.setup)
         if self.network.availability and any(one.result.cause == "too few nodes" for one in runs):
             least = max(SMALLEST_GROUP, self.setup.nodes // 2)
-            runs = self.trials.run(self._own_trials(structs.replace(self.setup, least=least)))
-        _check(runs, self.budget_s)
+            runs = self._run_own(structs.replace(self.setup, least=least))
+        _check(runs)
+        if len(runs) < NUM_DRAWS:
+            raise RunError(
+                f"--budget-seconds is {self.budget_s:g}, in which the app's own strategy has "
+                f"finished {len(runs)} of its {NUM_DRAWS} runs. Run the command again to go on, "
+                "with a larger budget if it has finished none."
+            )
         goal = _goal(runs, self.target)
         arrivals = [point for one in runs if (point := one.result.arrival(goal))]
         result = runs[0].result
@@ -163,18 +190,25 @@ class Tournament:
         horizon_s = self.max_seconds or _MORE_TIME * max(point.seconds for point in arrivals)
         return Standings(goal, forecast, horizon_s, {OWN: runs})
 
-    def _own_trials(self, setup: Setup) -> list[Trial]:
+    def _run_own(self, setup: Setup) -> list[FinishedTrial]:
+        """Run the project's strategy on all draws, unless the first shows that to be in vain."""
         share_s = None
         if self.budget_s:  # the other trials are about as long
             share_s = self.budget_s * min(self.trials.width, NUM_DRAWS) / (1.5 * sum(_STAGES))
 
         seeds = range(self.network.seed, self.network.seed + NUM_DRAWS)
-        return [
+        first, *others = [
             Trial(
                 setup=setup, entrant=OWN, seed=seed, max_seconds=self.max_seconds, budget_s=share_s
             )
             for seed in seeds
         ]
+        runs = self.trials.run([first])
+        if not runs or runs[0].result.error:
+            return runs
+        _check(runs)
+        _goal(runs, self.target)  # raises an error without a usable metric
+        return runs + self.trials.run(others)
 
     def _trial(
         self, standings: Standings, entrant: Entrant, draw: int, limit_s: float = inf
@@ -190,10 +224,22 @@ class Tournament:
         )
 
     def _challenges(self, standings: Standings, entrants: Iterable[Entrant]) -> list[Trial]:
-        """Return first trials for those of the entrants that may come close to the fastest."""
+        """Return first trials for those of the entrants that are steps, or may get close."""
         limit_s = _BEHIND * standings.best_s()
-        hopeful = (one for one in entrants if standings.forecast.hopeful_seconds(one) < limit_s)
-        return [self._trial(standings, one, 0, limit_s) for one in hopeful]
+        return [
+            self._trial(standings, one, 0, limit_s)
+            for one in entrants
+            if standings.mixing(one).average_every
+            or standings.forecast.hopeful_seconds(one) < limit_s
+        ]
+
+    def _last_trials(self, standings: Standings) -> list[Trial]:
+        """Return those of the third draw, and a first one of the leader without its deadline."""
+        trials = [self._trial(standings, one, 2) for one in _survivors(standings, 2)]
+        patient = structs.replace(standings.leaders(2)[0], deadline_s=None)
+        if patient not in standings.results:
+            trials.append(self._trial(standings, patient, 0))
+        return trials
 
     def _variations(self, standings: Standings) -> list[Trial]:
         """Return variations of the leaders that are in the running, if the budget allows them."""
@@ -218,7 +264,7 @@ def _survivors(standings: Standings, num_draws: int) -> list[Entrant]:
     return [one for one in dict.fromkeys([*close, *standings.leaders(num_draws)]) if one != OWN]
 
 
-def _check(runs: Sequence[FinishedTrial], budget_s: float | None) -> None:
+def _check(runs: Sequence[FinishedTrial]) -> None:
     for one in runs:
         if one.result.error:
             log = f"\nIts output: {one.log}" if one.log.exists() else ""
@@ -226,12 +272,6 @@ def _check(runs: Sequence[FinishedTrial], budget_s: float | None) -> None:
         if len(one.result.curve) < 2:
             reason = one.result.client_error or "no trained model was evaluated"
             raise RunError(f"with a server, the app does not train: {reason}\nSee {one.log}")
-    if len(runs) < NUM_DRAWS:
-        raise RunError(
-            f"--budget-seconds is {budget_s:g}, in which the app's own strategy has finished "
-            f"{len(runs)} of its {NUM_DRAWS} runs. Run the command again to go on, with a larger "
-            "budget if it has finished none."
-        )
 
 
 def _goal(runs: Sequence[FinishedTrial], target: str | None) -> Goal:
@@ -260,10 +300,13 @@ def _goal(runs: Sequence[FinishedTrial], target: str | None) -> Goal:
                 f"{as_text(metric, best)}. Choose an easier target, or give the app more rounds."
             )
         if target is None:
+            changing = [name for name in curves if name != metric and len({*one.values(name)}) > 1]
+            advice = "Let its evaluation return a loss or an accuracy that training improves."
+            if changing:
+                advice = f"Choose another metric with --target: {listed(changing)}."
             raise RunError(
                 f"with a server, the app does not improve its {metric} of {as_text(metric, best)}, "
-                "so there is nothing to compare; --target chooses another metric. The app's "
-                f"output: {one.log}"
+                f"so there is nothing to compare. {advice} The app's output: {one.log}"
             )
         raise RunError(f"--target is {target!r}, which the untrained model reaches already.")
     return goal

@@ -21,19 +21,32 @@ class Mixing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The options that a comparison varies, with the defaults of ``serverless``."""
 
     topology: str = COMPLETE
+    average_every: int = 0
+    """If it is not 0, the call is Gossip with its default topology, and evaluates its averages."""
     momentum: float = 0.0
     codec: str = "none"
     overlap: bool = False
     wait_for: float = 1.0
     peer_timeout: float = 10.0
-    average_every: int = 0
-    """If it is not 0, the call is the one that ``convert`` writes, with its default topology."""
     for_devices: bool = False
     """True for ``Teleportation.for_devices``; the fields above then have its values."""
+    keeps_evaluations: bool = False
+    """True if the app's own evaluations run in each round."""
+
+    @property
+    def evaluates_at_end(self) -> bool:
+        """True if the app's own evaluations run only after the last round."""
+        return not (self.keeps_evaluations or self.average_every)
 
     def arguments(self) -> dict[str, Any]:
-        """Return those that are not at their defaults."""
-        return dict(msgspec.to_builtins(self))
+        """Return the options that are not at their defaults."""
+        found = dict(msgspec.to_builtins(self))
+        found.pop("keeps_evaluations", None)  # the wrappers do so by default
+        return found
+
+
+PLAIN = Mixing(keeps_evaluations=True)
+"""The mixing of ``serverless(strategy)``, which is also that of a server."""
 
 
 class Entrant(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,8 +57,7 @@ class Entrant(msgspec.Struct, frozen=True, kw_only=True):
     is_converted : bool
         True for the run that ``convert`` gives, or that a converted project has.
     mixing : Mixing, optional
-        With it, the strategy runs as :func:`call_of` says, and is evaluated only at the end, or
-        with ``average_every`` in each round.
+        With it, the strategy runs as :func:`call_of` says.
     active : int, optional
         The nodes that train in a round, if not as many as the strategy samples.
     least : int, optional
@@ -139,7 +151,7 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
         True for FedAdam and the like, which need one exact mean.
     kept : dict
         The project's options that all entrants without a server get, such as ``secure``.
-        Values that are no numbers or texts are given as True.
+        Those that are no numbers or texts are left out.
     kept_code : list of str
         The same as arguments in Python.
     stand_in_code : list of str
@@ -148,6 +160,8 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
         True if the project has no strategy with a server, and FedAvg takes that part.
     has_central_dp : bool
         True inside one of Flower's wrappers for differential privacy.
+    converted : Mixing, optional
+        The momentum and the evaluations of the project's conversion; None if it needs a server.
     """
 
     name: str
@@ -164,6 +178,7 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
     stand_in_code: list[str] = []
     is_stand_in: bool = False
     has_central_dp: bool = False
+    converted: Mixing | None = PLAIN
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True):
@@ -264,9 +279,6 @@ def call_of(
     arguments = mixing.arguments()
     if mixing.average_every:
         del arguments["topology"]
-        arguments["evaluate_every"] = 1  # as in the line that convert writes
-        if active < num_nodes:
-            return "Teleportation", {"num_active": "sampled"} | arguments
         return "Gossip", arguments
     if mixing.for_devices:
         arguments = {"num_active": active}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ...server_free.plans import auto_period
-from .values import Entrant, StrategyFacts, call_of, fraction_for, sampling
+from .values import PLAIN, Entrant, StrategyFacts, call_of, fraction_for, sampling
 
 _WIDTH = 76
 
@@ -32,15 +32,21 @@ def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
             mixing.codec.removeprefix("update:"): mixing.codec != "none",
             "overlap": mixing.overlap,
             "wait_for": mixing.wait_for < 1,
+            "all evaluations": mixing.keeps_evaluations,
         }
     shown = ", ".join(text for text, applies in details.items() if applies)
     return f"{name} ({shown})" if shown else name
 
 
 def code_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int, rounds: int) -> list[str]:
-    """Return the lines that turn the project's ``strategy`` into the entrant's."""
+    """Return the lines that turn the project's ``strategy`` into that of an entrant.
+
+    They set no deadline, since one that fits the simulated devices may let no real one reply.
+    """
     if entrant.is_converted:
-        return []
+        if strategy.written:
+            return []
+        entrant = Entrant(mixing=PLAIN)
     lines = []
     if strategy.is_stand_in:
         fraction, package = ("fit", "server") if strategy.is_old else ("train", "serverapp")
@@ -58,9 +64,9 @@ def code_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int, rounds: i
     lines += [f"strategy.{name} = {value!r}" for name, value in changed.items()]
     if entrant.mixing:
         name, options = call_of(strategy, entrant, num_nodes)
-        if "average_every" not in options:
+        if entrant.mixing.evaluates_at_end:
             options["evaluate_every"] = rounds
-        elif options["average_every"] == auto_period(rounds):
+        elif entrant.mixing.average_every == auto_period(rounds):
             options["average_every"] = "auto"
         arguments = [f"{key}={value!r}".replace("'", '"') for key, value in options.items()]
         own = "strategy" if name == "serverless" else "strategy=strategy"
@@ -68,9 +74,4 @@ def code_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int, rounds: i
         call = f"strategy = {name}({text})"
         lines.insert(0, f"from flwr_gossip.strategies import {name.partition('.')[0]}")
         lines += [call] if len(call) <= _WIDTH else [f"strategy = {name}(", f"    {text}", ")"]
-    elif entrant.deadline_s and strategy.is_old:
-        timeout = f"round_timeout={entrant.deadline_s:g}"
-        lines.append(f"config = ServerConfig(num_rounds={rounds}, {timeout})")
-    elif entrant.deadline_s:
-        lines.append(f"strategy.start(..., num_rounds={rounds}, timeout={entrant.deadline_s:g})")
     return lines

@@ -14,10 +14,9 @@ from ....server_free.errors import PlanError
 from ....server_free.flower_internals import old
 from ....strategies.bridge.choice import adapt
 from ....strategies.bridge.traits import Setting, Traits, is_central_dp, unwrapped
-from ....strategies.gossip import Gossip
 from ....strategies.strategy import Decentralized
-from ....strategies.teleportation import Teleportation
-from ..values import Entrant, StrategyFacts, call_of, fraction_for, sampling
+from ..values import PLAIN, Entrant, Mixing, StrategyFacts, call_of, fraction_for, sampling
+from ..wrappers import WRAPPERS
 from .takeover import Start, with_server
 
 _SHARED_ARGUMENTS = ("fraction_evaluate", "weighted_by_key", "arrayrecord_key", "configrecord_key")
@@ -37,10 +36,6 @@ _KEPT = (
     "weighting",
 )
 """The options that are about what a project computes or reveals, and not about its speed."""
-
-_CALLS: dict[str, Any] = {
-    one.__qualname__: one for one in (serverless, Gossip, Teleportation, Teleportation.for_devices)
-}
 
 _WITHOUT_SERVER_ONLY = ("private", "travelling", "mixer", "configure_round")
 
@@ -85,7 +80,7 @@ class Project:
                 f"Leave {name} out for the comparison, or race your own runs with simulate."
             )
         self._kept = {name: self._options[name] for name in _KEPT if name in self._options}
-        self.facts = self._facts(kind, start.num_rounds)
+        self.facts = self._facts(kind, start.num_rounds, _mixing_of(written, start.num_rounds))
 
     def strategy_for(self, entrant: Entrant, num_rounds: int) -> Any:
         """Return the strategy of an entrant. It shares the project's object, so call this once."""
@@ -96,10 +91,9 @@ class Project:
         if entrant.mixing:
             name, arguments = call_of(self.facts, entrant, self._num_nodes)
             arguments |= self._kept
-            if arguments.get("num_active") == "sampled":
-                arguments["seed"] = 0
-            arguments.setdefault("evaluate_every", num_rounds)
-            return _CALLS[name](strategy=self.plain, **arguments)
+            if entrant.mixing.evaluates_at_end:
+                arguments["evaluate_every"] = num_rounds
+            return WRAPPERS[name](strategy=self.plain, **arguments)
         if not entrant.is_converted:
             return self.plain
         if planner := self._planner:
@@ -115,7 +109,7 @@ class Project:
         options = {k: value for k, value in self._options.items() if k not in _NO_RECORDS}
         return serverless(self.plain, topology=self._topology, **options)
 
-    def _facts(self, kind: str, num_rounds: int) -> StrategyFacts:
+    def _facts(self, kind: str, num_rounds: int, converted: Mixing | None) -> StrategyFacts:
         strategy = unwrapped(self.plain)
         is_old = not hasattr(strategy, "configure_train")
         minimums = {name: getattr(strategy, name, None) for name in _MINIMUMS}
@@ -127,8 +121,8 @@ class Project:
             can_sample = not traits.selects and not is_central_dp(self.plain)
             has_optimizer = server_optimizer(traits) is not None
         except PlanError:  # it needs a server, which the trial of serverless reports
-            pass
-        kept = {k: v if isinstance(v, str | int | float) else True for k, v in self._kept.items()}
+            converted = None
+        kept = {k: v for k, v in self._kept.items() if isinstance(v, str | int | float)}
         return StrategyFacts(
             name=type(strategy).__name__,
             written=kind,
@@ -148,7 +142,20 @@ class Project:
             is_stand_in=self._is_stand_in,
             has_central_dp=is_central_dp(self.plain),
             kept_code=[f"{name}={value!r}" for name, value in self._kept.items()],
+            converted=converted,
         )
+
+
+def _mixing_of(written: Any, num_rounds: int) -> Mixing:
+    """Return the momentum and the evaluations of the project's line, or of the one it would get."""
+    if with_server(written) is not written:
+        written = written._new_run(Setting())
+    if not isinstance(written, Decentralized):
+        return PLAIN
+    return Mixing(
+        momentum=getattr(written.settings.method, "beta", 0.0),
+        keeps_evaluations=written._evaluate_every(num_rounds) == 1,
+    )
 
 
 def _fixed_periods(planner: Decentralized, facts: StrategyFacts, num_nodes: int) -> dict[str, Any]:

@@ -1,0 +1,40 @@
+"""Wraps a strategy of Flower as an entrant says: for a trial, or to see whether that is refused."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg, FedAvgM
+
+from ...addons.serverless.function import serverless
+from ...server_free.errors import PlanError
+from ...strategies.bridge.traits import Setting
+from ...strategies.gossip import Gossip
+from ...strategies.teleportation import Teleportation
+from .values import Entrant, StrategyFacts, call_of, fraction_for
+
+WRAPPERS: dict[str, Any] = {
+    one.__qualname__: one for one in (serverless, Gossip, Teleportation, Teleportation.for_devices)
+}
+"""By the names that :func:`.call_of` returns."""
+
+
+def is_refused(strategy: StrategyFacts, entrant: Entrant, num_nodes: int) -> bool:
+    """Return True if the run of an entrant without a server would not start.
+
+    The project's strategy exists only in a trial, so one of Flower's with the same traits is
+    wrapped and planned in its place.
+    """
+    fraction = fraction_for(entrant.active or strategy.num_active, num_nodes)
+    similar: Any = FedAvg(fraction_train=fraction)
+    if strategy.has_optimizer:
+        similar = FedAvgM(fraction_train=fraction, server_momentum=0.5)
+    if strategy.has_central_dp:
+        similar = DifferentialPrivacyServerSideFixedClipping(similar, 1.0, 1.0, num_nodes)
+    name, arguments = call_of(strategy, entrant, num_nodes)
+    try:
+        wrapped = WRAPPERS[name](strategy=similar, **arguments | strategy.kept)
+        wrapped._new_run(Setting(has_network=True))._whole_plan(num_nodes, strategy.num_rounds)
+    except PlanError:
+        return True
+    return False
