@@ -2,14 +2,15 @@
 
 The cases are the four projects in ``compare_apps``, on ``home`` and ``mobile``, with 20 and 100
 devices. After the command, eight of its candidates run on three new draws: the project's own
-strategy, and the seven others that the command has ranked first. Nothing is dropped. Each gets the
-simulated time of the own strategy's slowest run, and up to twice its rounds. All of these
-are evaluated.
+strategy, the recommended one, and the others that count and that the command has ranked first.
+Nothing is dropped. Each gets the simulated time of the own strategy's slowest run, and up to twice
+its rounds. All of these are evaluated.
 
-``choice`` is the median time of the recommended candidate, divided by the best one. An answer is
-false if the other side is at least as fast there. ``CPU`` is that of the command with all its
-processes, divided by that of the exhaustive run. The answers are estimates from three draws, so a
-false one misses an aim, and does not fail the script.
+``choice`` is the median time of the recommended candidate, divided by the best one without a
+deadline, since none is advised. An answer is false if the other side is at least as fast there as
+the table's first row. ``CPU`` is that of the command with all its processes, divided by that of the
+exhaustive run. The answers are estimates from three draws, so a false one misses an aim, and does
+not fail the script.
 
     python benchmarks/compare_choice.py [--apps sensors] [--networks home] [--nodes 500]
 
@@ -139,13 +140,15 @@ def check(app: str, network: str, nodes: int) -> Checked:
         answer = answer_of(APPS / app, flags, network, Path(name, "compare"))
         cpu_s = cpu_seconds() - began
         rows = {msgspec.convert(row["settings"], Entrant): row for row in answer["rows"]}
-        entrants = [OWN, *(one for one in rows if one != OWN)][:NUM_CANDIDATES]
+        winner = next(one for one in rows if rows[one]["name"] == answer["winner"])
+        ranked = [one for one in rows if rows[one]["counts"]]
+        entrants = list(dict.fromkeys([OWN, winner, *ranked]))[:NUM_CANDIDATES]
         times = exhaustive(APPS / app, flags, network, entrants, answer, Path(name))
         exhaustive_cpu_s = cpu_seconds() - began - cpu_s
-    winner = next(one for one in rows if rows[one]["name"] == answer["winner"])
-    rival_s = min(times[one] for one in times if one.has_server != winner.has_server)
-    is_false = answer["verdict"] != "no-clear-difference" and rival_s <= times[winner]
-    choice = times[winner] / min(times.values())
+    first = ranked[0]
+    rivals_s = [times[one] for one in times if one.has_server != first.has_server]
+    is_false = answer["verdict"] != "no-clear-difference" and min(rivals_s) <= times[first]
+    choice = times[winner] / min(times[one] for one in times if not one.deadline_s)
     print(
         f"{app}, {network}, {nodes}: {answer['verdict']}{' (FALSE)' if is_false else ''}, choice "
         f"{choice:.2f}, CPU {cpu_s:.0f} of {exhaustive_cpu_s:.0f} s, load {os.getloadavg()[0]:.1f}"

@@ -508,13 +508,6 @@ def test_the_momentum_and_the_evaluations_of_a_projects_own_line_are_known(make,
     assert project_of(make()).facts.converted == mixing
 
 
-def test_an_average_in_every_round_is_predicted_like_the_complete_graph():
-    forecast = Predictor(HOME, NODES, FEDAVG, WORK, rounds=10)
-    averaged = Entrant(mixing=Mixing(topology="one-peer-exponential", average_every=1))
-
-    assert forecast.seconds(averaged) == pytest.approx(forecast.seconds(Entrant(mixing=Mixing())))
-
-
 @pytest.mark.slow
 def test_for_devices_is_tried_on_uneven_lines():
     (entrant,) = (one for one in entrants() if one.mixing and one.mixing.for_devices)

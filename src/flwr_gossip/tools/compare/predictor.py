@@ -2,7 +2,8 @@
 
 The theory is that of effective neighbours (Vogels, Hendrikx & Jaggi, arXiv:2301.02151), fitted to
 the app's own run: its updates give the noise ratio, and its pace gives the learning rate. It is
-exact only for quadratics, so the predictions merely choose what is tried.
+exact only for quadratics, so the predictions merely choose what is tried. Entrants with
+``average_every`` are always tried, so they need none.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from ...server_free.simulation.network.networks import Network
 from ...server_free.simulation.network.server_clock import TIMEOUT_S, RoundTrip, ServerClock
 from ...server_free.simulation.network.timeline import Timeline
 from ...server_free.topologies import from_spec
-from .values import COMPLETE, Entrant, Mixing, StrategyFacts, Work
+from .values import Entrant, Mixing, StrategyFacts, Work
 
 _REMAINING = 0.05
 """The share of the initial error that is left at the default target."""
@@ -56,8 +57,9 @@ class Predictor:
         self._noise_ratio, self._learning_rate = _fitted(work, strategy.num_active, rounds)
         self._reply_times = cache(self._played_replies)
         self._pace_s = cache(self._played_pace_s)
+        self.seconds = cache(self._predicted_s)
 
-    def seconds(self, entrant: Entrant) -> float:
+    def _predicted_s(self, entrant: Entrant) -> float:
         """Return the time to the target; infinite if the entrant diverges or cannot be planned."""
         try:
             return self.rounds(entrant) * self.round_s(entrant)
@@ -80,9 +82,7 @@ class Predictor:
         mixing, count = entrant.mixing or Mixing(), self.active(entrant)
         if entrant.deadline_s:
             count = max(1, round(count * self.share_in_time(entrant)))
-        # Rarer averages count for nothing here: the one-peer graph mixes in a few rounds anyway.
-        spec = COMPLETE if mixing.average_every == 1 else mixing.topology
-        variance = theory.noise_variance(from_spec(spec, count))
+        variance = theory.noise_variance(from_spec(mixing.topology, count))
         rate = theory.quadratic_rate(variance, self._noise_ratio, self._learning_rate)
         if rate <= 0:
             return inf
@@ -95,9 +95,6 @@ class Predictor:
             seconds, timeout_s = self.server_round_s(entrant, self.server_bytes_per_s), TIMEOUT_S
         else:
             seconds = self._pace_s(mixing.topology, count, mixing.codec, mixing.overlap)
-            if mixing.average_every:
-                exact_s = self._pace_s(COMPLETE, count, mixing.codec, False)
-                seconds += (exact_s - seconds) / mixing.average_every
             timeout_s = mixing.peer_timeout
         if entrant.deadline_s:
             return seconds
@@ -118,8 +115,6 @@ class Predictor:
 
     def active(self, entrant: Entrant) -> int:
         """Return the nodes that train in a round."""
-        if entrant.mixing and entrant.mixing.average_every:  # Gossip ignores the sampling
-            return self.num_nodes
         return entrant.active or self.strategy.num_active
 
     def share_in_time(self, entrant: Entrant) -> float:
