@@ -70,7 +70,7 @@ test: $(TEST_STAMP)
 
 test-all:
 	@echo "All tests take 30 to 75 minutes on two cores. The first time, they download PyTorch, Ray"
-	@echo "and other packages (3.1 GB on Linux), and a language model of 350 MB."
+	@echo "and other packages (3.1 GB on Linux), a language model and a ResNet (400 MB)."
 	@$(MAKE) --no-print-directory --silent install
 	@OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) $(ARGS)
 

@@ -332,8 +332,8 @@ def _assumptions(standings: Standings) -> list[str]:
         f"Each round's global model is judged by {evaluation}, at no cost. A run has arrived when "
         "the ServerApp holds that model. Runs end there, so their final quality is not compared.",
         "Without a server, your own evaluations cost a mean. The default conversion and rows "
-        "with 'all evaluations' pay for that in every round, rows with average_every at their averages, "
-        "and the others only after the last round. A line of your own runs as it is.",
+        "with 'all evaluations' pay for that in every round, rows with average_every at their "
+        "averages, and the others only after the last round. A line of your own runs as it is.",
     ]
     if strategy.is_stand_in:
         found.append(f"FedAvg stands in for the project's {strategy.written} with a server.")
