@@ -157,6 +157,13 @@ def early_parts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def wide_model() -> Iterator[None]:
+    """Let ``quadratic_app`` train a model that "bf16" and "fp16" round."""
+    with import_module("support.apps").wide_matrix():
+        yield
+
+
+@pytest.fixture
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let groups average even a tiny model in parts."""
     monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_PART_BYTES", 1)

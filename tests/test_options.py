@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, fields
 from functools import cache
 from pathlib import Path
@@ -36,7 +37,7 @@ from flwr_gossip.strategies import Gossip, Settings, Teleportation, Teleportatio
 from flwr_gossip.strategies.runtimes.shared_peer import SharedPeer
 from flwr_gossip.strategies.settings import Options
 from own_rules_kit import Bent
-from support.apps import Calls, over_grpc, peers, play, quadratic_app, to_vector
+from support.apps import Calls, over_grpc, peers, play, quadratic_app, to_vector, wide_matrix
 from support.logs import warnings_in
 
 NODES, ROUNDS = 4, 3
@@ -165,15 +166,15 @@ def vectorized(strategy: Any, *, on_network: bool = False, **arguments: Any) -> 
     return Outcome(result.models.flatten().tolist(), result.history)
 
 
-def problem(torch: Any) -> tuple[Any, Any, list[Any]]:
+def problem(torch: Any, width: int = 72) -> tuple[Any, Any, list[Any]]:
     """Return a model, a loss and the data of the nodes, the same in each call."""
-    model = torch.nn.Linear(8, 1, bias=False)
+    model = torch.nn.Linear(width, 1, bias=False)
     torch.nn.init.ones_(model.weight)
-    data = np.random.default_rng(0).normal(size=(NODES, 5, 9))
+    data = np.random.default_rng(0).normal(size=(NODES, 5, width + 1)) / 3
     return (
         model,
         torch.nn.functional.mse_loss,
-        [(own[node:, :8], own[node:, 8:]) for node, own in enumerate(data)],
+        [(own[node:, :-1], own[node:, -1:]) for node, own in enumerate(data)],
     )
 
 
@@ -194,8 +195,10 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
             "vectorized with a network": lambda strategy: vectorized(strategy, on_network=True),
         }
 
-        def train(runtime: str, topology: str = "ring", **options: Any) -> Outcome:
-            with pytest.MonkeyPatch.context() as inner:
+        def train(
+            runtime: str, topology: str = "ring", is_wide: bool = False, **options: Any
+        ) -> Outcome:
+            with pytest.MonkeyPatch.context() as inner, wide_matrix() if is_wide else nullcontext():
                 inner.chdir(tmp_path_factory.mktemp("run"))
                 try:
                     outcome = runtimes[runtime](Gossip(topology, **options))
@@ -289,6 +292,8 @@ def test_a_runtime_does_what_the_table_says(
         with pytest.raises(PlanError, match=f"^{name} is "):
             run(runtime, beside.get("topology", "ring"), **{name: value})
         return
+    if "codec" in (name, *beside):
+        beside = beside | {"is_wide": True}
     without = usual(runtime, **beside)
     assert without.model or "join_timeout" in beside
     caplog.clear()
@@ -388,6 +393,21 @@ def test_a_vectorized_search_warns_once(caplog: pytest.LogCaptureFixture) -> Non
             2,
             3,
         ]
+
+
+@pytest.mark.slow
+def test_the_vectorized_simulation_warns_once_of_a_codec_that_saves_nothing(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    torch = pytest.importorskip("torch")
+    from flwr_gossip.server_free.simulation import simulate, simulate_search
+
+    model, loss, data = problem(torch, width=64)
+    simulate(model, loss, data, Gossip(codec="bf16"), num_rounds=1, learning_rate=0.1)
+    assert caplog.text.count("saves almost nothing") == 1
+    strategy = TeleportationSearch(codec="bf16", learning_rates=[0.1])
+    simulate_search(model, loss, data, strategy, num_rounds=1, validation_data=data[0])
+    assert caplog.text.count("saves almost nothing") == 2
 
 
 @pytest.mark.slow

@@ -77,7 +77,7 @@ class Publisher(Struct, frozen=True):
         # The private arrays are never compressed: an algorithm would keep the errors.
         if outgoing.residual:
             private = {**private, **outgoing.residual}
-        elif private and outgoing.seen is not h:
+        elif private and outgoing.seen is not h and not self.plan.algorithm.steps_after_mixing:
             private = self._after_rounding(private, h, outgoing.seen)
         self._hand_on(slot, round, private, is_last)
         private_bytes = link.traffic.bytes_published - after_model

@@ -13,14 +13,20 @@ of the step is the model that is trained next, evaluated and saved. For a subcla
 method, Flower's own code takes the step in the ServerApp instead, which costs the server two models
 in each round. With a checkpoint, the nodes always take it.
 
+The ServerApp's model reaches the nodes uncompressed. Its optimizer would take a rounding error in
+that model for a part of the next d, and an adaptive step can be much larger than d.
+
 All nodes need the same exact average. So topologies other than "complete", ``weighting="equal"``,
-codecs, ``robust`` and ``max_staleness`` are refused, and so is the vectorized simulation.
+``robust`` and ``max_staleness`` are refused, and so is the vectorized simulation. Of the codecs,
+only "update:..." works, whose errors are small beside d. A secure sum rounds all numbers of an
+array to the same grid instead, so there it works only with FedAvgM, which is linear in d.
 
 If the nodes take the step, these points matter in a comparison with Flower:
 
 - As in Flower, all arrays take the step, which can make a variance of BatchNorm negative. The run
   then warns; ``roles={"*.running_*": "statistics"}`` only averages these arrays. Unlike in Flower,
-  arrays that no training changes keep their bits.
+  arrays that no training changes keep their bits. With a codec, the roles are guessed as in
+  ``Gossip``, and only weights take the step.
 - Arrays keep their dtype. With NumPy 2, Flower's FedAdam turns float32 into float64.
 - The hyperparameters cannot change during a run, and the moments begin at zero. Your code can
   neither read them nor change the model.
@@ -31,7 +37,7 @@ If the nodes take the step, these points matter in a comparison with Flower:
 The state is x and the moments: two models' worth for FedAvgM, and three for the others. Each node
 puts it into its own peer in every round, which needs that much more memory. A node that was active
 in the previous round fetches nothing but the average. One that is newly sampled, or returns, also
-fetches the state from any node of the previous round.
+fetches the state from any node of the previous round. No codec compresses that state.
 """
 
 from __future__ import annotations
@@ -55,6 +61,11 @@ class ServerOptimizer(Algorithm):
 
     own: ClassVar[tuple[str, ...]] = (START, "server-momentum")
     steps_after_mixing: ClassVar[bool] = True
+
+    @property
+    def keeps_errors(self) -> bool:
+        """False: an error in the mean is one in d, which is the same at all nodes."""
+        return False
 
     def init(self, model: Vector) -> State:
         """Return the state with moments of zero."""

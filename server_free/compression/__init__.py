@@ -13,6 +13,9 @@ The sender changes the format if the usual one is too coarse:
   its weights, as in a first round from zeros.
 - They use 12 bits or more for an array of fewer than 1,024 numbers. Fewer than 256 numbers are sent
   exactly, except that int8 rounds them if they are of similar size.
+- "bf16" and "fp16" send an array of at most 64 numbers exactly, and so a slice of that length if
+  the nodes average in parts. A regression with more coefficients can still be ruined by a column
+  that is far from zero, since its error is that of its coefficient times its values.
 - fp16 sends an array as bf16 if it has a number above 65504, or more than one in 1,000 below 1e-6.
 
 The size of an int4 or int8 message therefore varies, also because it has a Huffman code. Zeros make
@@ -30,7 +33,8 @@ Unscaled features can double it.
 - The momentum that a slot of Teleportation takes to its next node is not compressed.
 - The models that the server receives are not compressed.
 - Nodes that average in parts also compress the averages. So their numbers are rounded twice. With
-  momentum or exact diffusion, the averages are sent exactly instead.
+  momentum or exact diffusion, and after the last round of a plan, the averages are sent exactly.
+- A run warns once if its codec saves less than a tenth of the arrays that travel.
 
 Except with ``choco``, numbers are rounded up or down at random, so that their mean is preserved.
 Otherwise training with bf16 would stop early: with a small learning rate, a step is less than half

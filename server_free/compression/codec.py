@@ -7,15 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from logging import WARNING
 
 from ..arrays.models import Model
 from ..arrays.roles import BY_NAME, Roles
 from ..compat.members import OldCodec
 from ..errors import PlanError
+from ..support.logs import log, size_text
 from .choco import Choco
 from .compressor import Compressor
 from .direct import Direct
 from .encoding import coded_bytes
+from .half import BFloat16, Float16
 from .quantizers import FOR_MODELS, TAPERED_INT4, TAPERED_INT8, Quantizer
 from .updates import Updates
 
@@ -24,14 +27,17 @@ FEEDBACK, ACCEPTED = "choco:", ":lossy"
 UPDATES = {"update:int8": TAPERED_INT8, "update:int4": TAPERED_INT4}
 """The codecs that send updates, with their quantizers."""
 
+_MOST_EXACT = 64
+"""Arrays of up to this many numbers are not rounded to 16 bits, unless errors are fed back.
 
-def _accepted(name: str) -> str:
-    return name + ACCEPTED if FOR_MODELS[name].has_error_floor else name
-
+That would save at most 128 bytes of float32, and ruin a regression on a column such as the year.
+"""
 
 _CODECS: dict[str, tuple[type[Compressor], Quantizer | None]] = {
     NONE: (Direct, None),
-    **{_accepted(name): (Direct, one) for name, one in FOR_MODELS.items()},
+    "fp16": (Direct, Float16(_MOST_EXACT)),
+    "bf16": (Direct, BFloat16(_MOST_EXACT)),
+    f"block-int8{ACCEPTED}": (Direct, TAPERED_INT8),
     **{FEEDBACK + name: (Choco, one) for name, one in FOR_MODELS.items()},
     **{name: (Updates, one) for name, one in UPDATES.items()},
     AUTO: (Direct, None),
@@ -47,6 +53,8 @@ CHOICE = (NONE, "bf16", f"block-int8{ACCEPTED}")
 EXACT_CHOICE = (NONE, "bf16", *UPDATES)
 """The same for nodes that all compute the same exact average."""
 
+_LEAST_SAVING = 0.1
+
 _SHORT_S, _FAST = 0.1, 200e6
 """Transfers that take less than this many seconds, or are faster than this many bytes per second,
 are never compressed: that would take about as long as it saves."""
@@ -60,7 +68,7 @@ class Codec(OldCodec):
     ----------
     text : str (default: "none")
         - "none": no compression.
-        - "fp16", "bf16": two bytes per number.
+        - "fp16", "bf16": two bytes per number. Arrays of at most 64 numbers are exact.
         - "block-int8:lossy": about one byte per number. With ":lossy", the user accepts that
           training ends at an error floor.
         - "choco:fp16", "choco:bf16", "choco:block-int8": compressed differences with error
@@ -116,6 +124,16 @@ def coded_sizes(
 ) -> dict[str, int]:
     """Return the usual bytes of a model with each of the codecs."""
     return {codec: coded_bytes(model, Codec(codec).quantizer, roles) for codec in codecs}
+
+
+def warn_if_useless(codec: str, coded: int, exact: int) -> None:
+    """Warn if a model has almost as many bytes with the user's codec as without it."""
+    if codec not in (NONE, AUTO) and coded > (1 - _LEAST_SAVING) * exact:
+        text = (
+            "The codec %r saves almost nothing: a model has %s with it, and %s without. Small "
+            "arrays, statistics and numbers that are short already stay as they are. Leave it out."
+        )
+        log(WARNING, text, codec, size_text(coded), size_text(exact))
 
 
 def choose_codec(used: str, sizes: Mapping[str, int], training_s: float, transfer_s: float) -> str:

@@ -8,6 +8,7 @@ up with the probability that makes its expected value exact.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import ClassVar
 
 import numpy as np
@@ -27,7 +28,25 @@ _FP16_SMALL = 2.0**-20
 """Below this magnitude, half precision has errors of more than 3 %."""
 
 
-class Float16:
+@dataclass(frozen=True)
+class _Half:
+    """A format with one element for each number; arrays of up to ``most_exact`` do without it."""
+
+    most_exact: int = 0
+
+    unit: ClassVar[int] = WORD
+    has_error_floor: ClassVar[bool] = False
+
+    def size(self, count: int) -> int:
+        """Return ``count``; for an array that is sent exactly, the size of float64."""
+        return count if count > self.most_exact else 4 * count
+
+    def allows_size(self, size: int, count: int) -> bool:
+        """Return whether there is one element for each number."""
+        return size == count
+
+
+class Float16(_Half):
     """IEEE binary16: 11 significant bits, magnitudes up to 65504.
 
     The relative error is at most 2^-11 when rounding to nearest, and less than 2^-10 when rounding
@@ -36,17 +55,7 @@ class Float16:
 
     name: ClassVar[str] = "fp16"
     dtype: ClassVar[np.dtype[np.generic]] = np.dtype("<f2")
-    unit: ClassVar[int] = WORD
-    has_error_floor: ClassVar[bool] = False
     description: ClassVar[str] = "each number moves by up to 0.1 % of itself"
-
-    def size(self, count: int) -> int:
-        """Return ``count``."""
-        return count
-
-    def allows_size(self, size: int, count: int) -> bool:
-        """Return whether there is one element for each number."""
-        return size == count
 
     def for_values(self, values: Array) -> Float16 | BFloat16:
         """Return bfloat16 if a number is too large, or if more than one in 1000 is too small.
@@ -57,9 +66,9 @@ class Float16:
         for piece in pieces(len(values)):
             magnitudes = np.abs(values[piece])
             if magnitudes.max() > np.finfo(np.float16).max:
-                return BFloat16()
+                return BFloat16(self.most_exact)
             num_small += int(np.count_nonzero((magnitudes < _FP16_SMALL) & (magnitudes > 0)))
-        return BFloat16() if 1000 * num_small > len(values) else self
+        return BFloat16(self.most_exact) if 1000 * num_small > len(values) else self
 
     def encode(self, values: Array, bits: Words | None, weights: Array | None = None) -> Array:
         """Return the numbers as float16; raises ``OverflowError`` for magnitudes above 65504."""
@@ -82,7 +91,7 @@ class Float16:
         return coded.astype(dtype)
 
 
-class BFloat16:
+class BFloat16(_Half):
     """bfloat16: 8 significant bits, magnitudes up to 3.38e38 as in float32.
 
     The relative error is at most 2^-8 when rounding to nearest (ties to even), and less than 2^-7
@@ -91,17 +100,7 @@ class BFloat16:
 
     name: ClassVar[str] = "bf16"
     dtype: ClassVar[np.dtype[np.generic]] = np.dtype("<u2")
-    unit: ClassVar[int] = WORD
-    has_error_floor: ClassVar[bool] = False
     description: ClassVar[str] = "each number moves by up to 0.8 % of itself"
-
-    def size(self, count: int) -> int:
-        """Return ``count``."""
-        return count
-
-    def allows_size(self, size: int, count: int) -> bool:
-        """Return whether there is one element for each number."""
-        return size == count
 
     def for_values(self, values: Array) -> BFloat16:
         """Return this format, which is equally precise for all magnitudes."""

@@ -19,7 +19,7 @@ training between two exchanges, the ServerApp changes the codec for the next seg
 - It works in a deployment and on a grid with a simulated network. Other runtimes cannot choose.
 
 With ``codec="none"``, such a run with slow transfers recommends ``"auto"`` in the log, unless it is
-secure.
+secure or its nodes take the steps of a server optimizer.
 """
 
 from __future__ import annotations
@@ -30,7 +30,15 @@ from statistics import median
 
 from ...server_free.algorithms.registry import keeps_noise
 from ...server_free.compression import choose_codec, coded_sizes
-from ...server_free.compression.codec import AUTO, CHOICE, EXACT_CHOICE, NONE
+from ...server_free.compression.codec import (
+    AUTO,
+    CHOICE,
+    CODECS,
+    EXACT_CHOICE,
+    NONE,
+    UPDATES,
+    warn_if_useless,
+)
 from ...server_free.flower_internals import from_record
 from ...server_free.plans import Plan
 from ...server_free.reports import Measured, Report
@@ -55,7 +63,7 @@ class CodecChoice:
     omitted : set of str
         The names of those arrays.
     safe : tuple of str
-        The codecs that "auto" may choose, from the most exact one on.
+        The codecs that suit the run, from the most exact one on; "auto" chooses among them.
     """
 
     def __init__(
@@ -64,9 +72,11 @@ class CodecChoice:
         settings = spec.settings
         self._is_auto = settings.codec == AUTO
         self.current = NONE if self._is_auto else settings.codec
-        # The times of a secure sum are not those of models, and it refuses "auto".
-        may_choose = has_transfers and not (settings.rehearsal or settings.secure)
+        refuses_auto = settings.secure or settings.method.steps_after_mixing
+        may_choose = has_transfers and not (settings.rehearsal or refuses_auto)
         self._is_open = may_choose and self.current == NONE
+        # A secure sum has other formats, in which small arrays shrink most.
+        self._unchecked = NONE if settings.secure else settings.codec
         self.safe = _safe_codecs(settings, plan)
         if chosen:
             latest = chosen[max(chosen)]
@@ -77,10 +87,20 @@ class CodecChoice:
         self.sizes = _sizes(spec.initial, ())
 
     def update_sizes(self, round: int, reports: Iterable[Report]) -> None:
-        """Leave out of the ``sizes`` the arrays that no node has sent in a segment's last round."""
-        lists = [set(one.model.omitted) for one in reports if round in one.rounds]
-        if lists and (omitted := set.intersection(*lists)) != self.omitted:
+        """Leave out of the ``sizes`` the arrays that no node has sent in a segment's last round.
+
+        The first such round also shows whether the user's codec saves anything.
+        """
+        sent = [one.model for one in reports if round in one.rounds]
+        if not sent:
+            return
+        omitted = set.intersection(*(set(one.omitted) for one in sent))
+        if omitted != self.omitted:
             self.omitted, self.sizes = omitted, _sizes(self._initial, omitted)
+        # Messages can be smaller than usual, for example if most numbers are zero.
+        coded = min(self.sizes[self._unchecked], max(one.published[0] for one in sent))
+        warn_if_useless(self._unchecked, coded, self.sizes[NONE])
+        self._unchecked = NONE
 
     def update(self, first: int, reported: Iterable[Measured]) -> dict[int, str]:
         """Choose the codec of the rounds from ``first`` on, by the times of the segment before.
@@ -110,12 +130,14 @@ class CodecChoice:
 def _sizes(initial: InitialModel, omitted: Collection[str]) -> dict[str, int]:
     """Return codec -> bytes of a model that leaves out these arrays."""
     sent = {name: one for name, one in from_record(initial.shared).items() if name not in omitted}
-    return coded_sizes(sent, initial.roles, CHOICE + EXACT_CHOICE)
+    return coded_sizes(sent, initial.roles, CODECS)
 
 
 def _safe_codecs(settings: Settings, plan: Plan) -> tuple[str, ...]:
-    """Return the codecs that "auto" may choose for a run, from the most exact one on."""
+    """Return the codecs that suit a run, from the most exact one on."""
     algorithm = settings.method
+    if algorithm.steps_after_mixing:
+        return (NONE, *UPDATES)
     if keeps_noise(algorithm):
         return CHOICE[:1]
     # Momentum amplifies the noise of 8 bits, and corrections exist to remove smaller errors.

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from ...server_free.algorithms import DSGD, Momentum
 from ...server_free.arrays.weighting import EXAMPLES
-from ...server_free.compression.codec import NONE
+from ...server_free.compression import Codec
 from ...server_free.decisions import held_in
 from ...server_free.messages import MeanTeam
 from ...server_free.plans import Plan
@@ -63,7 +63,9 @@ def is_reusable(spec: RunSpec, plan: Plan, round: int) -> bool:
     if plan._averages(round):
         return True
     settings = spec.settings
-    if settings.codec != NONE or settings.secure or settings.travelling or settings.max_staleness:
+    if settings.secure or settings.travelling or settings.max_staleness:
+        return False
+    if Codec(settings.codec).feeds_back:  # the next differences need the copies of all models
         return False
     is_planned = type(plan.schedule) in (AllActive, Teleport) and plan.is_known_ahead
     is_plain = plan._is_linear and type(plan.algorithm) in (DSGD, Momentum)
@@ -85,8 +87,8 @@ def is_common(plan: Plan, round: int, in_parts: bool) -> bool:
     if plan._leaves_mean(round):
         return True
     algorithm = plan.algorithm
-    has_own_state = algorithm.own and not algorithm.steps_after_mixing
-    return in_parts and plan.is_complete and not has_own_state
+    is_plain = not algorithm.own or algorithm.steps_after_mixing or type(algorithm) is Momentum
+    return in_parts and plan.is_complete and is_plain
 
 
 def held_slots(plan: Plan, round: int) -> list[int]:

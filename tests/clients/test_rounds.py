@@ -61,6 +61,7 @@ def has_arrays(value):
         lambda: run(Teleportation, 2),
     ],
 )
+@pytest.mark.usefixtures("wide_model")
 def test_an_outcome_is_frozen_and_holds_no_model(start, works):
     start()
     outcomes = [outcome for work, _ in works for outcome in work.rounds]

@@ -18,6 +18,7 @@ from typer.testing import CliRunner
 from flwr_gossip.server_free import simulation, topologies
 from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.arrays.serialization import encode
+from flwr_gossip.server_free.compression import Direct, Float16, codec
 from flwr_gossip.server_free.invited import InvitedSite, read_record
 from flwr_gossip.server_free.peers.late_models import AwaitedModel
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
@@ -52,6 +53,8 @@ VERSIONS = recorded()
 FIRST = next(iter(VERSIONS))
 WITH_SITES = list(VERSIONS)[list(VERSIONS).index("0.9.0+1f0f9b4") :]
 """The versions whose samples have a ledger, a site claim and a supervised training."""
+ROUNDING_ALL = list(VERSIONS)[: list(VERSIONS).index("0.12.0+2fff27e") + 1]
+"""The versions in which "bf16" and "fp16" rounded small arrays too."""
 
 
 CHECKPOINTS = [
@@ -91,9 +94,32 @@ def check_result(result, right):
 
 @pytest.mark.parametrize(("version", "name"), CHECKPOINTS)
 @pytest.mark.slow
-def test_a_run_resumes_after_a_year_as_if_it_had_never_died(version, name, tmp_path):
+def test_a_run_resumes_after_a_year_as_if_it_had_never_died(version, name, tmp_path, monkeypatch):
+    if version in ROUNDING_ALL:  # nothing else may change a bit; the next test does without this
+        monkeypatch.setitem(codec._CODECS, "fp16", (Direct, Float16()))
     right = unpack(version, tmp_path, name)["results"][name]
     check_result(resume(tmp_path, name), right)
+
+
+@pytest.mark.parametrize(
+    ("archive", "name"),
+    [("0.12.0+2fff27e", "failure"), ("0.12.0+2fff27e-bf16", "deployed-bf16")],
+)
+@pytest.mark.slow
+def test_a_run_that_has_rounded_small_arrays_goes_on_exactly(archive, name, tmp_path):
+    """That release wrote the second archive too, with only this scenario."""
+    rounded = unpack(archive, tmp_path, name)["results"][name]
+    result = resume(tmp_path, name)
+    found, num_saved = about_result(result), 1 + SAVED // 2
+    assert found["server"][:num_saved] == rounded["server"][:num_saved]
+    assert found["missing"] == rounded["missing"]
+    x = found["server"][-2]
+    for round in (ROUNDS - 1, ROUNDS):
+        curvatures = 1 + np.array(result.plan.active(round))
+        x -= 0.1 * np.mean(curvatures * (x - curvatures**2))
+    assert found["model"][0] == pytest.approx(x, rel=1e-12)
+    assert found["model"] != rounded["model"]
+    np.testing.assert_allclose(found["model"], rounded["model"], rtol=0.01)
 
 
 @pytest.mark.slow

@@ -8,13 +8,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-from flwr.app import Message
+from flwr.app import ArrayRecord, Message
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.peers import in_process_peer as memory
 from flwr_gossip.server_free.peers.types import Missing, ModelId
 from flwr_gossip.server_free.reports import Measured
-from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.strategy import Decentralized
 from support.apps import (
@@ -28,11 +28,15 @@ from support.apps import (
     peers,
     play,
     quadratic_app,
+    shifting_app,
     to_vector,
 )
 from support.coded import reference
+from support.logs import warnings_in
 from support.message_fields import fields_of, set_fields
 from support.reference import evaluated
+
+pytestmark = pytest.mark.usefixtures("wide_model")
 
 CLOSE = {"rtol": 1e-12, "atol": 1e-12}
 PLAIN = ("fp16", "bf16", "block-int8:lossy")
@@ -321,6 +325,50 @@ def test_integers_stay_exact() -> None:
         strategy = Gossip("ring", codec=codec, fraction_evaluate=0.0)
         result = play(strategy, app, 3, 3, ArrayRecord(model))
         assert result.arrays["steps"].numpy() == 2**40 + 3
+
+
+@pytest.mark.parametrize("codec", ["bf16", "fp16"])
+@pytest.mark.slow
+@pytest.mark.usefixtures("small_parts")
+def test_small_arrays_are_exact_in_parts_and_on_the_clock(codec: str) -> None:
+    arrays = [np.linspace(1, 2, size) for size in (64, 1000, 1)]
+
+    def trained(codec: str, grid: dict[str, Any]) -> GossipResult:
+        strategy = Gossip("complete", codec=codec, fraction_evaluate=0.0)
+        return play(strategy, shifting_app(), 3, 2, ArrayRecord(arrays), grid=grid)
+
+    with peers(3) as hosts:
+        results = [trained(codec, grid) for grid in (over_grpc(hosts), {"network": Network()})]
+    exact = trained("none", {}).arrays.to_numpy_ndarrays()
+    coded_bytes, exact_bytes = 8 * 65 + 2 * 1000, 8 * 1065
+    for result in results:
+        found = zip(result.arrays.to_numpy_ndarrays(), exact, strict=True)
+        assert [np.allclose(*pair, **CLOSE) for pair in found] == [True, False, True]
+    # Only the averages of the last round are not compressed.
+    between = results[1].traffic.bytes_between_clients
+    assert between == pytest.approx(2 * (3 * coded_bytes + exact_bytes), rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("options", "array", "is_useless"),
+    [
+        ({"codec": "bf16"}, np.ones(64), True),
+        ({"codec": "bf16"}, np.ones(65), False),
+        ({"codec": "fp16"}, np.ones(1000, "f2"), True),
+        ({"codec": "update:int8"}, np.linspace(-1, 1, 200), True),
+        ({"codec": "update:int8"}, np.ones(200), False),  # such changes are rounded after all
+        ({"codec": "choco:bf16"}, np.ones(8), False),
+        ({"codec": "update:int8", "secure": True}, np.linspace(-1, 1, 200), False),
+    ],
+)
+@pytest.mark.slow
+def test_a_codec_that_saves_almost_nothing_says_so_once(
+    options: dict[str, Any], array: Vector, is_useless: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    strategy = Gossip("complete", fraction_evaluate=0.0, **options)
+    play(strategy, shifting_app(), 3, 3, ArrayRecord([array]))
+    said = f"The codec {options['codec']!r} saves almost nothing"
+    assert sum(line.startswith(said) for line in warnings_in(caplog)) == is_useless
 
 
 def test_numbers_too_large_for_the_codec_are_named() -> None:

@@ -21,7 +21,12 @@ from flwr_gossip.strategies.strategy import Decentralized
 from support.apps import play
 
 NODES, ROUNDS = 4, 6
-INITIAL = {"body": np.zeros(3), "head.w": np.full(2, 5.0), "tail": np.ones(1), "head.b": np.ones(1)}
+INITIAL = {
+    "body": np.zeros(65),
+    "head.w": np.full(2, 5.0),
+    "tail": np.ones(1),
+    "head.b": np.ones(1),
+}
 
 
 def app(evaluated: dict[int, dict[str, Any]]) -> ClientApp:

@@ -151,8 +151,8 @@ MIXED_BAG = {
     "embedding": normal(300),
     "frozen": normal(300, seed=1) * (normal(300, seed=2) > 0),  # pruned, so that it has -0.0
     "late": normal(300, seed=3),
-    "causal": np.triu(np.full((8, 8), -np.inf, "f4"), 1),
-    "lowest": np.triu(np.full((8, 8), np.finfo("f4").min, "f4"), 1),
+    "causal": np.triu(np.full((9, 9), -np.inf, "f4"), 1),
+    "lowest": np.triu(np.full((9, 9), np.finfo("f4").min, "f4"), 1),
     "bn.running_var": np.ones(300, "f4"),
     "spread": np.ones(300, "f4"),  # a variance that nothing reveals
     "observer.min_val": np.array(np.inf, "f4"),

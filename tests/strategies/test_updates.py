@@ -11,6 +11,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.compression import Codec, coding_words, compress, decompress
 from flwr_gossip.server_free.errors import PlanError
@@ -49,7 +50,16 @@ def app_of(step) -> ClientApp:
     return app
 
 
-def run(strategy, size=SMALL, rounds=ROUNDS, nodes=NODES, before=None, dtype="float64", **grid):
+def run(
+    strategy,
+    size=SMALL,
+    rounds=ROUNDS,
+    nodes=NODES,
+    before=None,
+    dtype="float64",
+    evaluate_fn=None,
+    **grid,
+):
     """Return the result, and the model that each node has got in each round."""
     given = {}
 
@@ -60,7 +70,9 @@ def run(strategy, size=SMALL, rounds=ROUNDS, nodes=NODES, before=None, dtype="fl
         return {"w": local_update(model["w"], node, round).astype(dtype)}
 
     arrays = ArrayRecord({"w": Array(start(size).astype(dtype))})
-    return play(strategy, app_of(step), nodes, rounds, arrays, grid=grid), given
+    return play(
+        strategy, app_of(step), nodes, rounds, arrays, grid=grid, evaluate_fn=evaluate_fn
+    ), given
 
 
 def final(result):
@@ -262,6 +274,49 @@ def test_in_parts_both_phases_send_updates_for_any_length_of_segments():
     updates = (2 * ROUNDS - 1) * (NODES - 1)
     expected = updates * (LARGE // 2 + LARGE // 64) + (NODES - 1) * 8 * LARGE
     assert traffic(short) == traffic(long) == pytest.approx(expected, rel=0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("codec", "momentum"), [(INT8, 0.6), ("bf16", 0.0)])
+def test_an_evaluated_mean_is_computed_once_and_trained_next(codec, momentum):
+    evaluated = {}
+
+    def evaluate(round, arrays):
+        evaluated[round] = from_record(arrays)["w"].copy()
+
+    def trained(every, **grid):
+        options = {"weighting": "examples", "momentum": momentum, "evaluate_every": every, **QUIET}
+        return run(Gossip(codec=codec, **options), LARGE, 3, evaluate_fn=evaluate, **grid)
+
+    timed, _ = trained(1, network=Network(compute_s=1.0, upload_bytes_per_s=1e6))
+    with peers(NODES) as hosts:
+        straight, _ = trained(3, **over_grpc(hosts))
+        paused, given = trained(1, **over_grpc(hosts))
+    for (_, round), model in given.items():
+        np.testing.assert_array_equal(model, evaluated[round - 1])
+    np.testing.assert_array_equal(final(paused), final(straight))
+    assert traffic(paused) == traffic(straight) == pytest.approx(traffic(timed), rel=0.05)
+
+
+@pytest.mark.slow
+def test_a_node_that_has_missed_an_update_trains_from_the_evaluated_mean(monkeypatch):
+    evaluated, fetch_parts = {}, Fetcher.fetch_parts
+
+    def evaluate(round, arrays):
+        evaluated[round] = from_record(arrays)["w"].copy()
+
+    def losing(self, asked, round):
+        for (source, _), answer in zip(asked, fetch_parts(self, asked, round), strict=True):
+            is_lost = (self.node, source.node, round) == (0, 1, 1)
+            yield Missing(answer.id, "damaged", "lost") if is_lost else answer
+
+    monkeypatch.setattr(Fetcher, "fetch_parts", losing)
+    strategy = Gossip(codec=INT4, weighting="examples", momentum=0.6, evaluate_every=1, **QUIET)
+    with peers(NODES) as hosts:
+        result, given = run(strategy, LARGE, 2, evaluate_fn=evaluate, **over_grpc(hosts))
+    assert {(one.round, one.holder) for one in result.missing_models} == {(1, 1)}
+    for node in range(NODES):
+        np.testing.assert_array_equal(given[node, 2], evaluated[1])
 
 
 @pytest.mark.slow

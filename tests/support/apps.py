@@ -57,6 +57,13 @@ def initial(dtype: str = "float32", seed: int = 7) -> ArrayRecord:
     return to_record(np.random.default_rng(seed).normal(size=SIZE), dtype)
 
 
+@contextmanager
+def wide_matrix() -> Iterator[None]:
+    """Give the model's matrix so many numbers that "bf16" and "fp16" round it."""
+    with patch.dict(SHAPES, w=(8, 9)), patch(f"{__name__}.SIZE", SIZE - 2 * 3 + 8 * 9):
+        yield
+
+
 def to_record(vector: Vector, dtype: str) -> ArrayRecord:
     """Return the vector as a record of the tensors of ``SHAPES``."""
     arrays, start = {}, 0

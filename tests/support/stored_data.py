@@ -104,6 +104,7 @@ SCENARIOS = {
     "deployed-state": lambda **k: serverless(Remembering(), **k),
     "own-rules": lambda **k: at_random(Teleportation, seed=3)(3, mixer=Bent(0.5), **k),
     "deployed-averages": lambda **k: Teleportation(3, "ring", average_every=2, **k),
+    "deployed-bf16": lambda **k: Gossip("complete", codec="bf16", **k),
 }
 
 

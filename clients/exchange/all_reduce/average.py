@@ -11,6 +11,7 @@ from math import isclose
 
 from msgspec.structs import replace
 
+from ....server_free.algorithms import Momentum
 from ....server_free.arrays import parts
 from ....server_free.arrays.mixing import mix
 from ....server_free.arrays.models import LazyModel, Model
@@ -166,8 +167,8 @@ class AllReduce:
         listed = missing_models(self._reasons(walk, missing), self.link.context.node, slot, used)
         # A failed training is missing at all nodes. For other models, the ServerApp checks that.
         has_most = is_exact and 2 * sum(one.kind != FAILED for one in listed) < len(slots)
-        # With average_every, a slot's only private state is momentum, which changes no mean.
-        is_plain = not private or self.plan._leaves_mean(round)
+        # A slot's momentum moves only what it publishes next, and so changes no mean.
+        is_plain = not private or type(self.plan.algorithm) is Momentum
         return Mixed(
             dict(private) | average,
             round + 1,

@@ -170,10 +170,11 @@ class Walk:
         floats = _sent(average, signature)
         exact = frozenset(floats)
         # An algorithm with state would keep this error, which the other nodes cannot know. The
-        # result of a closing team is not trained again, so nothing would make up for it.
-        # A global average must not depend on whether the run has paused for it.
+        # final model is not trained again, so nothing would make up for it. No other average may
+        # depend on whether the run has paused for it, since the next round starts from it.
         plan = self.sums.parts.plan
-        if not (plan.algorithm.keeps_errors or team.is_closing or plan._averages(team.round)):
+        is_final = team.is_closing and team.round == plan.num_rounds
+        if not (plan.algorithm.keeps_errors or is_final or plan._averages(team.round)):
             exact -= average.rounded
         fragile = self.compressor.handling(floats, self.sums.options.roles).fragile
         encoded = self.compressor.encode(

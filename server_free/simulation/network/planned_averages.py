@@ -38,11 +38,13 @@ class PlannedAverages:
 
     whole_bytes: int
     speeds: KnownSpeeds
+    is_final: bool = True
+    """False if the plan's last round is only that before a pause."""
     _by_round: dict[int, dict[int, Exchange]] = field(default_factory=dict)  # then by slot
 
     def emptied(self, speeds: KnownSpeeds) -> PlannedAverages:
         """Return a copy without any exchange, which uses these ``speeds``."""
-        return PlannedAverages(self.whole_bytes, speeds)
+        return PlannedAverages(self.whole_bytes, speeds, self.is_final)
 
     def add(
         self, plan: Plan, clock: Clock, before: RoundJobs, round: RoundJobs, sizes: SlotBytes
@@ -158,7 +160,7 @@ class PlannedAverages:
         exact = max(sizes.exact[slot] for slot in slots)
         sent = ceil(fmean([one.model_bytes for one in members if one.model_bytes] or [0]))
         # An algorithm with state would keep a codec's error, and so would the final model.
-        is_exact = plan.algorithm.keeps_errors or round.number > plan.num_rounds
+        is_exact = plan.algorithm.keeps_errors or (self.is_final and round.number > plan.num_rounds)
         is_exact = is_exact or plan._averages(before.number)
         group = Group(members, num_parts, exact, average_bytes=exact if is_exact else sent)
         top = self.speeds.tree(group, min(round.number, plan.num_rounds))

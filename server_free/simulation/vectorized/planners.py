@@ -7,7 +7,9 @@ from dataclasses import asdict, dataclass, replace
 from logging import WARNING
 from typing import Protocol, runtime_checkable
 
-from ...compression.codec import NONE, Codec
+from ...arrays import parts
+from ...arrays.models import Signature
+from ...compression.codec import NONE, Codec, coded_sizes, warn_if_useless
 from ...errors import PlanError
 from ...options import ChosenOptions, Place, check_run, refuse, warn_without_averages
 from ...own_plans import check_graph
@@ -81,7 +83,9 @@ def search_of(strategy: object, num_nodes: int) -> Search | None:
     return search(num_nodes) if callable(search) else None
 
 
-def applied_options(strategy: object, network: Network | None, **arguments: object) -> Applied:
+def applied_options(
+    strategy: object, network: Network | None, model: Signature, **arguments: object
+) -> Applied:
     """Return the options of a strategy that are applied, and warn of those that are not.
 
     The ``arguments`` are those of :func:`simulate` that have the name of an option.
@@ -107,6 +111,9 @@ def applied_options(strategy: object, network: Network | None, **arguments: obje
         log(WARNING, "peer_timeout is %r, which has no effect without a network.", seconds)
     place = Place.NO_NETWORK if network is None else Place.NETWORK
     applied = check_run(chosen, Place.SIMULATE, place)
+    text = applied.get("codec", NONE)
+    sizes = coded_sizes(parts.empty(model), codecs=(text, NONE))
+    warn_if_useless(text, sizes[text], sizes[NONE])
     return Applied(**{name: applied[name] for name in applied.keys() & asdict(Applied())})
 
 

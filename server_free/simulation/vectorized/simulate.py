@@ -211,7 +211,12 @@ def simulate(
     node_data = node_data.placed(batched.start.device, batched.layout.dtype)
     plan = plan_of(strategy, node_data.num_nodes, num_rounds)
     options = applied_options(
-        strategy, network, evaluate_every=evaluate_every, folder=folder, peer_timeout=peer_timeout
+        strategy,
+        network,
+        batched.layout.signature,
+        evaluate_every=evaluate_every,
+        folder=folder,
+        peer_timeout=peer_timeout,
     )
     if test_data is None and metrics is not None:
         raise PlanError("metrics are given without test_data to compute them on; give both.")

@@ -140,7 +140,13 @@ def simulate_search(
     evaluator = Evaluator(batched, "validation_data", validation_data, {"metric": metric or loss})
     shared = {name: settings.get(name) for name in ("evaluate_every", "folder", "peer_timeout")}
     averages = getattr(getattr(strategy, "settings", None), "final_average", True)
-    options = applied_options(strategy, settings.get("network"), final_average=averages, **shared)
+    options = applied_options(
+        strategy,
+        settings.get("network"),
+        batched.layout.signature,
+        final_average=averages,
+        **shared,
+    )
     trials = []
     for rate, whole in product(rates, search.passes(rounds)):
         for one in whole.candidates:

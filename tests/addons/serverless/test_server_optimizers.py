@@ -1,5 +1,7 @@
 """Without a server, Flower's four server optimizers give the numbers that they give with one."""
 
+import logging
+import random
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from unittest.mock import patch
@@ -19,6 +21,7 @@ from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from support import flower_projects
 from support.apps import Crash, CrashingApp
 from support.flower_projects import INITIAL, Project, assert_close
+from support.secure_sites import tls_peers
 
 SETTINGS = {
     "FedAvgM": {"server_learning_rate": 0.7, "server_momentum": 0.6},
@@ -225,6 +228,128 @@ def test_nodes_agree_again_after_a_model_was_lost_on_one_link(project, monkeypat
     assert [(one.reader_slot, one.slot) for one in result.missing_models] == [(0, 1)]
     starts = [{project.given[node, t][0].tobytes() for node in range(5)} for t in range(1, 9)]
     assert [len(one) for one in starts] == [1, 1, 1, 2, 1, 1, 1, 1]
+
+
+ORDERED = {"evaluate_fn": lambda round, arrays: None}
+IN_PARTS = pytest.mark.parametrize("place", ["parts"])
+
+
+def num_starts(project):
+    """Return for each round from how many different models its nodes have trained."""
+    starts = [set() for _ in range(project.rounds)]
+    for (_, round), arrays in project.given.items():
+        starts[round - 1].add(b"".join(one.tobytes() for one in arrays))
+    return [len(one) for one in starts]
+
+
+def assert_near_flower(project, result, name, share):
+    """Check that the model is off by less than a share of the way that Flower's has moved."""
+    wanted = project.with_server(make(name))[project.rounds]["0"].numpy()
+    error = np.linalg.norm(result.arrays["0"].numpy() - wanted)
+    assert 1e-9 < error < share * np.linalg.norm(wanted - project.initial[0])
+
+
+@SLOW
+@IN_PARTS
+@pytest.mark.parametrize(
+    ("name", "codec", "fraction", "arguments", "share"),
+    [
+        ("FedAvgM", "update:int4", 1.0, {}, 0.1),
+        ("FedAdam", "update:int8", 1.0, ORDERED, 0.01),
+        ("FedYogi", "update:int8", 0.8, ORDERED, 0.01),
+    ],
+)
+def test_with_updates_all_nodes_begin_each_round_with_the_same_bits(
+    project, name, codec, fraction, arguments, share, caplog
+):
+    random.seed(0)
+    project.rounds, project.failures = 4, frozenset({(1, 2)})
+    result = project.start(
+        serverless(make(name, fraction_train=fraction), codec=codec), **arguments
+    )
+    assert num_starts(project) == [1] * 4
+    assert_near_flower(project, result, name, share)
+    assert "rounding errors may add up" not in caplog.text
+
+
+@SLOW
+@IN_PARTS
+@pytest.mark.usefixtures("equal_lines")
+@pytest.mark.parametrize("arguments", [{}, ORDERED], ids=["planned", "ordered"])
+def test_with_updates_a_resumed_run_has_the_same_bits(project, arguments, tmp_path):
+    def start(rounds, **options):
+        strategy = serverless(make(), codec="update:int4", **options)
+        return strategy.start(grid, ArrayRecord(project.initial), rounds, **arguments)
+
+    project.num_nodes, project.rounds = 4, 4
+    with ExitStack() as stack:
+        grid = project._grid(stack, project._message_app())
+        straight = start(4)
+        start(2, checkpoint=tmp_path / "saved")
+        resumed = start(4, resume=tmp_path / "saved")
+    assert num_starts(project) == [1] * 4
+    assert resumed.digest == straight.digest
+
+
+@SLOW
+@IN_PARTS
+@pytest.mark.parametrize(
+    ("arguments", "starts"),
+    # Within a planned segment, the node learns of the others' state only from their next models.
+    [({}, [1, 1, 2, 1, 1]), (ORDERED, [1, 1, 1, 1, 1])],
+    ids=["planned", "ordered"],
+)
+def test_with_updates_nodes_agree_after_a_lost_link(project, arguments, starts, monkeypatch):
+    fetch_parts = Fetcher.fetch_parts
+
+    def losing(self, asked, round):
+        for (source, _), answer in zip(asked, fetch_parts(self, asked, round), strict=True):
+            is_lost = (self.node, source.node, round) == (0, 1, 2)
+            yield Missing(answer.id, "damaged", "a bad line") if is_lost else answer
+
+    monkeypatch.setattr(Fetcher, "fetch_parts", losing)
+    project.rounds = 5
+    result = project.start(serverless(make(), codec="update:int8"), **arguments)
+    assert {(one.round, one.holder) for one in result.missing_models} == {(2, 1)}
+    assert num_starts(project) == starts
+    assert_near_flower(project, result, "FedAdam", 0.05)
+
+
+@SLOW
+@IN_PARTS
+@pytest.mark.usefixtures("running_clock", "patient_probes")
+def test_secure_sums_take_updates_only_for_a_linear_step(project, tmp_path):
+    options = {"secure": True, "codec": "update:int8"}
+    project.num_nodes, project.rounds = 3, 3
+    for name in ("FedAdam", "FedYogi", "FedAdagrad"):
+        with pytest.raises(PlanError, match="leave codec out, or use FedAvgM"):
+            project.start(serverless(make(name), **options))
+    with tls_peers(3, tmp_path) as project.hosts:
+        result = project.start(serverless(make("FedAvgM"), **options))
+    assert num_starts(project) == [1] * 3
+    assert_near_flower(project, result, "FedAvgM", 0.01)
+
+
+@SLOW
+def test_with_a_checkpoint_a_subclass_that_only_saves_sends_only_updates(tmp_path, caplog):
+    class Saving(new.FedAvgM):
+        def aggregate_train(self, server_round, replies):
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            np.savez(tmp_path / "latest", *arrays.to_numpy_ndarrays())
+            return arrays, metrics
+
+    def sent(kind, **options):
+        strategy = kind(fraction_evaluate=0.0, **SETTINGS["FedAvgM"])
+        project = Project(rounds=3, initial=[np.linspace(-1, 1, 2048)])
+        result = project.start(serverless(strategy, codec="update:int8", **options), **ORDERED)
+        return result.traffic.bytes_between_clients
+
+    caplog.set_level(logging.INFO, "flwr")
+    plain = sent(new.FedAvgM)
+    assert sent(Saving, checkpoint=tmp_path / "saved") == plain
+    assert "add checkpoint=True" not in caplog.text
+    assert sent(Saving) > plain
+    assert caplog.text.count("add checkpoint=True") == 1
 
 
 @pytest.mark.slow

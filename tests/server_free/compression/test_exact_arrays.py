@@ -10,6 +10,7 @@ from flwr_gossip.server_free.arrays.serialization import MAX_DIMENSIONS
 from flwr_gossip.server_free.compression import (
     Base,
     Codec,
+    coded_bytes,
     compress,
     compressor_for,
     decompress,
@@ -79,3 +80,16 @@ def test_pruned_weights_do_not_coarsen_the_changes_of_the_others():
     message = compress({"w": h}, get_quantizer("block-int8"), base={"w": OLD})
     assert message["w"].nbytes < h.nbytes / 2
     np.testing.assert_allclose(decompress(message, {"w": OLD})["w"], h, atol=1e-5)
+
+
+@pytest.mark.parametrize("codec", ["bf16", "fp16", "choco:bf16", "choco:fp16"])
+@pytest.mark.parametrize("scale", [1.0, 1e6])  # fp16 gives way to bf16 for large numbers
+def test_only_choco_rounds_arrays_of_up_to_64_numbers(codec, scale):
+    numbers = scale * np.random.default_rng(0).normal(size=65)
+    model = {"small": numbers[:64].reshape(8, 8), "large": numbers, "one": np.array(scale / 3)}
+    zeros = {name: np.zeros_like(one) for name, one in model.items()}
+    encoded = compressor_for(Codec(codec), 0, lambda: zeros).encode(0, 1, model, whole=False)
+    exact = {name for name in model if np.array_equal(encoded.seen[name], model[name])}
+    assert exact == (set() if codec.startswith("choco") else {"small", "one"})
+    sent = sum(one.nbytes for one in encoded.message.values())
+    assert sent == coded_bytes(model, Codec(codec).quantizer)

@@ -143,18 +143,24 @@ def test_all_models_pass_the_relay() -> None:
     assert [record["seconds"] for record in result.history] == pytest.approx([3, 6, 9])
 
 
-@pytest.mark.parametrize("codec", ["bf16", "block-int8:lossy"])
-def test_compressed_models_are_mixed_and_sent(codec: str) -> None:
+@pytest.mark.parametrize(
+    ("codec", "count", "size"),
+    # The short arrays count as exact.
+    [("bf16", 65, 130), ("bf16", 64, 512), ("fp16", 64, 512), ("block-int8:lossy", 3, 24)],
+)
+def test_compressed_models_are_mixed_and_sent(codec: str, count: int, size: int) -> None:
     strategy = Gossip("ring", codec=codec, seed=4)
-    result = run(strategy, network=Network())
+    x0, *targets = np.random.default_rng(0).normal(size=(N + 1, count))
+    data = [(np.zeros((1, 1)), target[None]) for target in targets]
+    settings: dict[str, Any] = {"num_rounds": ROUNDS, "learning_rate": RATE, "network": Network()}
+    result = simulate(Point(x=x0), half_square, data, strategy, **settings)
     compressor, plan = Direct(Codec(codec).quantizer, seed=4), strategy.plan(N, ROUNDS)
-    z = np.tile(X0, (N, 1))
+    z = np.tile(x0, (N, 1))
     for round in range(1, ROUNDS + 1):
-        h = z - RATE * (z - TARGETS)
+        h = z - RATE * (z - targets)
         seen = [compressor.encode(i, round, {"x": h[i]}, whole=True)[1]["x"] for i in range(N)]
         z = weights(plan, round) @ np.array(seen)
     np.testing.assert_allclose(result.models.numpy(), z, rtol=0, atol=1e-12)
-    size = {"bf16": 6, "block-int8:lossy": 24}[codec]  # so short an array counts as exact
     assert all(record["bytes"] == 2 * N * size for record in result.history)
 
 

@@ -132,8 +132,9 @@ def test_momentum_on_a_complete_graph(hosts, received) -> None:
     calls, strategy = Calls(), Gossip("complete", momentum=0.5)
     result = deployed(strategy, hosts, calls, ROUNDS)
     models = reference.momentum(result.plan, x0(), local_update, ROUNDS, 0.5)
-    check_mean(result, calls, models, range(NODES))
-    assert received.most(is_for_mean) <= 2
+    check_mean(result, calls, models, [0])
+    np.testing.assert_allclose(to_vector(result.arrays), models.mean(axis=0), **CLOSE)
+    assert received.most(lambda id: id.kind == Kind.MIXED) == 0  # nothing is added up again
 
 
 @pytest.mark.parametrize("topology", ["complete", "ring"])

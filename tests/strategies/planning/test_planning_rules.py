@@ -9,8 +9,9 @@ from flwr.app import ConfigRecord, Message, RecordDict
 
 from flwr_gossip import Gossip, Round, Teleportation
 from flwr_gossip.server_free.algorithms.dsgd import DSGD
+from flwr_gossip.server_free.algorithms.server_optimizers import FedAvgM
 from flwr_gossip.server_free.errors import OrderNotTaken, PlanError
-from flwr_gossip.server_free.reports import ModelFacts, Report
+from flwr_gossip.server_free.reports import Measured, ModelFacts, Report
 from flwr_gossip.server_free.topologies import from_matrix
 from flwr_gossip.strategies import search
 from flwr_gossip.strategies.loop import accounting, evaluating, minimum, segments, training_run
@@ -69,6 +70,7 @@ def test_an_impossible_round_of_the_user_is_refused(topology, wrong, says):
         {},
         {"topology": "ring"},
         {"codec": "bf16"},
+        {"codec": "choco:bf16"},
         {"travelling": ["extra"]},
         {"max_staleness": 1},
         {"algorithm": "gradient-tracking"},
@@ -78,7 +80,7 @@ def test_an_impossible_round_of_the_user_is_refused(topology, wrong, says):
 )
 def test_a_stored_mean_replaces_only_a_plain_exact_average(options):
     spec, plan = planned(Gossip(**{"topology": "complete"} | options))
-    assert is_reusable(spec, plan, 1) == (not options)
+    assert is_reusable(spec, plan, 1) == (options in ({}, {"codec": "bf16"}))
 
 
 @pytest.mark.parametrize(
@@ -96,6 +98,17 @@ def test_a_resumed_run_keeps_its_codec():
 def test_no_coarse_codec_is_chosen_for_an_algorithm_that_it_would_harm(algorithm):
     choice = CodecChoice(*planned(Gossip("ring", codec="auto", algorithm=algorithm)), {}, True)
     assert set(choice.safe) <= {"none", "bf16"}
+
+
+def test_auto_is_not_recommended_to_a_server_optimizer_which_refuses_it(caplog):
+    caplog.set_level("INFO", "flwr")
+    slow = [Measured(rounds_s=[0.001], links={0: (1, 100.0)})]
+    for algorithm, count in ((FedAvgM(1.0, 0.5), 0), (DSGD(), 1)):
+        spec, plan = planned(Gossip(algorithm=algorithm, weighting="examples"))
+        choice = CodecChoice(spec, plan, {}, True)
+        choice.sizes = dict.fromkeys(choice.sizes, 1000) | {"none": 4000}
+        choice.update(2, slow)
+        assert caplog.text.count("would choose") == count
 
 
 @pytest.mark.parametrize("failure", ["", "no model is left"])

@@ -83,7 +83,7 @@ def forecast_of(strategy: Decentralized, *app: Any, **options: Any) -> Forecast:
     ],
 )
 @pytest.mark.slow
-@pytest.mark.usefixtures("short_rehearsals")
+@pytest.mark.usefixtures("short_rehearsals", "wide_model")
 def test_the_traffic_is_that_of_the_run(
     strategy: type[Decentralized],
     options: dict[str, Any],

@@ -164,6 +164,7 @@ def test_the_advised_time_is_close_on_an_uneven_network(overlap: bool, advised: 
 
 @pytest.mark.parametrize("options", [{}, {"momentum": 0.9, "codec": "bf16"}])
 @pytest.mark.slow
+@pytest.mark.usefixtures("wide_model")
 def test_without_losses_no_model_changes(options: dict[str, Any]) -> None:
     network = replace(UNEVEN, message_s=3.0, server_bytes_per_s=1e3, compute_per="example")
     plain, timed = (run(Gossip(overlap=True, **options), one, 6, 5) for one in (None, network))

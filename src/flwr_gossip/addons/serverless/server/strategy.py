@@ -11,7 +11,7 @@ from ....server_free.algorithms import DSGD
 from ....server_free.algorithms.server_optimizers import FedAdagrad
 from ....server_free.arrays.weighting import EQUAL, EXAMPLES
 from ....server_free.compression import Codec
-from ....server_free.compression.codec import AUTO
+from ....server_free.compression.codec import AUTO, NONE
 from ....server_free.errors import PlanError
 from ....server_free.plans import Plan
 from ....server_free.schedules import SMALLEST_GROUP, Chosen, batch_size
@@ -39,6 +39,12 @@ from .server_steps import (
 _COMPLETE = "complete"
 _MANY_NODES = 32
 _SPARSE = "base-graph:3"
+
+_STEPS_AT_SERVER = (
+    "%s overrides a method, so the ServerApp takes the steps of its optimizer, and their results "
+    "reach the nodes uncompressed. If it only logs or saves, add checkpoint=True: the nodes then "
+    "take the steps, and the codec saves more."
+)
 
 
 class Serverless(ProjectStrategy):
@@ -162,6 +168,8 @@ class Serverless(ProjectStrategy):
             if plan.has_idle_nodes and self.traits.setting.has_network and not self.is_seeded:
                 text = "With %s on a simulated network, a seed draws the nodes instead of %s."
                 log(INFO, text, self.planned_by, self.traits.name)
+        if self.traits.has_optimizer and not self.optimizer and self.settings.codec != NONE:
+            log(INFO, _STEPS_AT_SERVER, self.traits.name)
         if self.central_dp:
             self.central_dp.log(plan.num_slots, self.settings)
         is_dense = plan.topology.spec == _COMPLETE and not plan.has_idle_nodes
