@@ -109,6 +109,7 @@ class FedAdagrad(ServerOptimizer):
 
     # The last one is sqrt(v), since v itself would underflow in half precision.
     own: ClassVar[tuple[str, ...]] = (*ServerOptimizer.own, "server-scale")
+    _is_adaptive: ClassVar[bool] = True  # read by the rules for options
 
     def step(self, round: int, mean: Array, *state: Array) -> tuple[Array, ...]:
         """Return x, m and sqrt(v)."""
