@@ -215,6 +215,8 @@ class TrafficFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         The nodes that have a public port, but that this node does not reach there.
     probed : Probed
         The results of the node's connection probes.
+    repeated_s : float
+        The time in which it has computed averages again, since their parts lacked different models.
     """
 
     bytes_fetched: Count = 0
@@ -223,6 +225,7 @@ class TrafficFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     is_relayed: dict[Count, bool] = {}
     indirect: tuple[Count, ...] = ()
     probed: Probed = Probed()
+    repeated_s: Seconds = 0.0
 
 
 class DiskFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -335,7 +335,8 @@ class Traffic:
     were here. ``waited_s`` is how long the client has waited for models that were not ready.
     ``rates`` maps a holder to the bytes per second of the parts that were timed, and
     ``peak_rates`` to those of its quickest transfer, from the request on. In a run with relays,
-    ``is_relayed`` tells for each holder whether its latest model came through one.
+    ``is_relayed`` tells for each holder whether its latest model came through one. ``repeated_s``
+    is how long the client has computed averages again, since their parts lacked different models.
     """
 
     bytes_fetched: int = 0
@@ -348,6 +349,7 @@ class Traffic:
     rates: Mapping[int, float] = field(default_factory=dict)
     peak_rates: Mapping[int, float] = field(default_factory=dict)
     is_relayed: Mapping[int, bool] = field(default_factory=dict)
+    repeated_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

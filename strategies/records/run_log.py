@@ -54,6 +54,16 @@ _FEWEST_ROWS = 4
 _MOST_CAUSES = 5
 _MAX_REASON = 200
 
+_MUCH_REPEATED = 0.2
+_LEAST_REPEATED_S = 10.0
+"""Repeated means are worth a line from that share of a run's time on, and from these seconds on."""
+
+_REPEATED = (
+    "Repeating means took %.0f %% of the run's time, since models were lost while the nodes "
+    "averaged them. If devices often go offline, use Teleportation.for_devices(strategy=...) with "
+    "few evaluations; see docs/edge-devices.md."
+)
+
 
 def log_averages(plan: Plan) -> None:
     """Say which rounds end with a global average, if ``average_every`` asks for any."""
@@ -93,6 +103,7 @@ class RunLog:
         self._exchanged: dict[int, int] = {}  # recent round -> bytes until then, where measured
         self._last_row: dict[str, Any] = {}  # the nodes' metrics in the newest row that has any
         self._advice = ""  # that of a simulated clock
+        self._repeated_s = 0.0  # the time in which the nodes have repeated means
         self._shows_evaluations = True
         self._counts_idle = False
         self._resumed = 0
@@ -151,6 +162,9 @@ class RunLog:
                 self._note_played(change)
             case CostChange():
                 self._exchanged |= change.exchanged
+                # The nodes repeat a mean at the same time, and a single one is not believed.
+                times = sorted(report.traffic.repeated_s for _, report in change.reports)
+                self._repeated_s += sum(times[-2:-1])
             case ProgressChange():
                 # As in the run folder, the time of the evaluation comes later.
                 if change.is_trained or change.reached:
@@ -199,6 +213,7 @@ class RunLog:
         log(INFO, "%s.", text)
         if self._advice:
             log(INFO, "%s", self._advice)
+        self._warn_of_repeats(result.simulated_seconds or self.seconds())
         traffic = result.traffic
         between, through = traffic.bytes_between_clients, traffic.bytes_through_server
         text = f"{size_text(between)} went between clients, {size_text(through)} through the server"
@@ -231,6 +246,11 @@ class RunLog:
             log(INFO, "To see %s: flwr-gossip report %s", what, names)
         if verdict:
             log(WARNING, "%s", verdict)
+
+    def _warn_of_repeats(self, seconds: float) -> None:
+        is_much = self._repeated_s >= max(_MUCH_REPEATED * seconds, _LEAST_REPEATED_S)
+        if is_much and self._state.plan.algorithm.name != ForDevices.name:
+            log(WARNING, _REPEATED, 100 * self._repeated_s / seconds)
 
     def seconds(self) -> float:
         """Return the seconds since the nodes have joined."""
@@ -299,6 +319,7 @@ class RunLog:
     def _note_played(self, clock: ClockChange) -> None:
         if clock.advice is not None:
             self._advice = clock.advice
+        self._repeated_s += clock.repeated_s or 0.0
         for round, played in clock.rounds.items():
             self._simulated[round] = played.seconds, played.bytes_between_clients
 

@@ -250,6 +250,8 @@ class ClockChange(Change, frozen=True):
     devices: DevicesRow | None = None
     advice: str | None = None
     """To switch overlap on or off."""
+    repeated_s: float | None = None
+    """The time for which the nodes have repeated exact averages, at the end of the run."""
 
 
 # Only an add-on or a tool makes the following. They are here since results and checkpoints have

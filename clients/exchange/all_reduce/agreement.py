@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import cache, partial
 from statistics import mode
 
@@ -14,15 +15,19 @@ from .walk import Walk
 _NEXT = "next"
 """The metadata that describes a node's next attempt; it is empty if there is none."""
 
+OnRepeat = Callable[[], None]
+"""Called whenever the node is about to compute parts again."""
 
-def agreed(walk: Walk) -> frozenset[int] | None:
+
+def agreed(walk: Walk, on_repeat: OnRepeat) -> frozenset[int] | None:
     """Go through the trees; return the slots that all averages lack, or None for whole models."""
     team = walk.sums.team
     attempt = Attempt(0, range(len(team.top.owners)))
-    return _in_levels(walk, attempt) if team.top.children else _in_one_cell(walk, attempt)
+    agree = _in_levels if team.top.children else _in_one_cell
+    return agree(walk, attempt, on_repeat)
 
 
-def _in_one_cell(walk: Walk, attempt: Attempt) -> frozenset[int] | None:
+def _in_one_cell(walk: Walk, attempt: Attempt, on_repeat: OnRepeat) -> frozenset[int] | None:
     """Recompute the averages that lack other models than the node's own, or than most averages."""
     walk.add_up(attempt)
     own = [notes.missing_slots for notes in walk.notes.values()]
@@ -35,13 +40,14 @@ def _in_one_cell(walk: Walk, attempt: Attempt) -> frozenset[int] | None:
     missing = mode(own or [walk.notes[place].missing_slots for place in attempt.places])
     for place in attempt.places:
         if walk.notes[place].missing_slots != missing:
+            on_repeat()
             walk.compute_alone(place, attempt)
         if walk.notes[place].missing_slots != missing:
             return None
     return None if _needs_whole(walk) else frozenset(missing or ())
 
 
-def _in_levels(walk: Walk, attempt: Attempt) -> frozenset[int] | None:
+def _in_levels(walk: Walk, attempt: Attempt, on_repeat: OnRepeat) -> frozenset[int] | None:
     """Repeat the parts that have a model which others lack, with all nodes that do so too."""
     team = walk.sums.team
     while True:
@@ -56,6 +62,7 @@ def _in_levels(walk: Walk, attempt: Attempt) -> frozenset[int] | None:
         if not places or is_hopeless or _needs_whole(walk):
             _announce(walk, attempt, "")
             return None if places or _needs_whole(walk) else missing
+        on_repeat()
         one_tree = None
         if trees.needs_one_tree(number, len(missing - missing.intersection(*lacking.values()))):
             one_tree = trees.one_tree(team.top, frozenset(map(team.member, missing)))

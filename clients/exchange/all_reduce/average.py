@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+import time
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -30,7 +32,7 @@ from ..notes import Heard, Notes
 from ..publisher import Outgoing, Publisher
 from ..validator import not_trained
 from ..whole_models import WholeModels
-from .agreement import agreed
+from .agreement import OnRepeat, agreed
 from .part_sums import PartSums, witnessed
 from .walk import Walk
 
@@ -53,6 +55,7 @@ class AllReduce:
     whole: WholeModels
     has_late_nodes: bool
     _surplus: Counter[int] = field(default_factory=Counter)
+    _repeated_s: list[float] = field(default_factory=list)
 
     def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
         """Publish each part of the model for the node that adds it up."""
@@ -66,17 +69,22 @@ class AllReduce:
         if team is None:
             return self.whole.average(slot, round, company)
         sums = PartSums(team, slot, self.link, self.parts, self.options, self.fetcher)
-        mixed = self._in_parts(Walk(sums, self.compressor, self._team_before(team)))
+        walk = Walk(sums, self.compressor, self._team_before(team))
+        repeated_at: list[float] = []
+        mixed = self._in_parts(walk, lambda: repeated_at.append(time.monotonic()))
         for node, count in sums.transfers.items():
             if node != self.link.context.node:
                 self._surplus[node] += count - 1
         if mixed is None:
             mixed = self.whole.average(slot, round, Company.ALONE)
-            return replace(mixed, heard=sums.heard | mixed.heard)
+            mixed = replace(mixed, heard=sums.heard | mixed.heard)
+        if repeated_at:
+            self._repeated_s.append(time.monotonic() - repeated_at[0])
         return mixed
 
     def counted(self, traffic: Traffic) -> Traffic:
         """Return the traffic in which all that a holder sends in a round counts as one model."""
+        traffic = dataclasses.replace(traffic, repeated_s=sum(self._repeated_s))
         return in_models(traffic, self._surplus)
 
     def _encode(
@@ -134,11 +142,11 @@ class AllReduce:
         slot, round = team.slots[0], team.round - 1
         return self.parts.team(slot, round) if self.parts.group(slot, round) == team.slots else None
 
-    def _in_parts(self, walk: Walk) -> Mixed | None:
+    def _in_parts(self, walk: Walk, on_repeat: OnRepeat) -> Mixed | None:
         """Return the mixed model if the group can average in parts, else None."""
         sums = walk.sums
         slot, round, slots = sums.slot, sums.team.round, sums.team.slots
-        missing = agreed(walk)
+        missing = agreed(walk, on_repeat)
         if missing is None or len(missing) == len(slots):
             return None
         if (tied := self._ties(walk)) is None:

@@ -116,6 +116,13 @@ class PlannedAverages:
         seconds = {one: one.transfer_s() for one in set(averages.values())}
         return {slot: seconds[one] for slot, one in averages.items()}
 
+    def repeated_s(self, round: int) -> float:
+        """Return the longest :meth:`.TreeAverage.repeated_s` of the exchanges before ``round``."""
+        averages = set(self.before(round).values())
+        return max(
+            (one.repeated_s() for one in averages if isinstance(one, TreeAverage)), default=0
+        )
+
     def arrivals(self, round: int, readers: Sequence[Job]) -> Mapping[Pair, float]:
         """Return ``Step.arrivals`` for these jobs of a round."""
         by_slot = self.before(round)

@@ -88,12 +88,16 @@ class MeanWork(NamedTuple):
 
 
 class Averaged(NamedTuple):
-    """The nodes that have a mean, those whose models it lacks, and a model's usual transfer."""
+    """The nodes that have a mean, those whose models it lacks, and a model's usual transfer.
+
+    ``repeated_s`` is as in :class:`.TreeAverage`.
+    """
 
     holders: frozenset[int]
     missing: frozenset[int]
     transfer_s: float
     is_at_server: bool = False
+    repeated_s: float = 0.0
 
 
 class TrainingEnd(NamedTuple):
@@ -295,6 +299,7 @@ def _average_in_parts(
         missing=frozenset(mean.group[place] for place in usual),
         transfer_s=trees.transfer_s(),
         is_at_server=sender in lacking and lacking[sender] == usual and not uploads[0].reason,
+        repeated_s=trees.repeated_s(),
     )
 
 

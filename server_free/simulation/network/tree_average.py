@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from math import ceil, isnan
+from math import ceil, inf, isnan
 from statistics import fmean
 from typing import NamedTuple
 
@@ -156,7 +156,8 @@ class TreeAverage:
         self._places = {one.slot: place for place, one in enumerate(members)}
         self._holders = {place: one.holder for place, one in enumerate(members) if one.holder}
         self._readers = {place: one.reader for place, one in enumerate(members) if one.reader}
-        self._steps = TreeSteps(top, self._holders, self._publish)
+        self._steps = TreeSteps(top, self._holders, self._publish, self._note_repeat)
+        self._repeated_at = inf
         self._working: dict[int, Work[Lacking]] = {}
         self._ended: dict[int, Lacking | None] = {}  # None if it has no average
         self._ended_at: dict[int, float] = {}
@@ -237,6 +238,10 @@ class TreeAverage:
         """Return the sum of the steps' mean times for a transfer."""
         return sum(map(fmean, self._times.values()))
 
+    def repeated_s(self) -> float:
+        """Return for how long the exchange went on after a member had begun to repeat parts."""
+        return max(0.0, max(self._ended_at.values(), default=0.0) - self._repeated_at)
+
     def rates(self) -> dict[int, dict[int, float]]:
         """Return the reader's node -> the holder -> the bytes per second of its parts."""
         found = defaultdict[int, dict[int, float]](dict)
@@ -292,6 +297,9 @@ class TreeAverage:
     def _publish(self, place: int, step: int, parts: dict[int, Lacking]) -> None:
         self._published[place, step] = parts
         self._serve_waiting(place, step)
+
+    def _note_repeat(self) -> None:
+        self._repeated_at = min(self._repeated_at, self._clock.now)
 
     def _end(self, place: int, lacking: Lacking | None) -> None:
         self._ended[place] = lacking

@@ -47,12 +47,14 @@ class TreeSteps:
     """The work of a group's members.
 
     The ``counted`` members have a model that goes into the average. ``publish`` gets a member, a
-    step that it has done, and the parts that others can fetch from then on.
+    step that it has done, and the parts that others can fetch from then on. ``on_repeat`` is called
+    whenever a member begins to compute parts again.
     """
 
     top: Cell
     counted: Collection[int]
     publish: Callable[[int, int, dict[int, Lacking]], None]
+    on_repeat: Callable[[], None]
     _unions: dict[frozenset[Lacking], Lacking] = field(default_factory=dict)
     _disputed: dict[frozenset[Lacking], int] = field(default_factory=dict)
 
@@ -82,6 +84,7 @@ class TreeSteps:
             again = [part for part in everything if parts[part] is not lacking]
             if not again:
                 break
+            self.on_repeat()
             if not self.top.children:
                 parts = yield from self._agree_alone(member, parts)
                 break

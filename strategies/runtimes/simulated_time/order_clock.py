@@ -5,10 +5,14 @@ One simulated node computes each mean and hands it to all. The clock keeps its o
 a deployment would have each model, and moves it only when a training or the ServerApp needs it.
 
 - Meeting the nodes, and each lease, costs ``message_s``.
-- An order and its report cost the latency and their records. A node's first order also has the
-  initial model. Evaluations and queries cost nothing.
+- An order and its report cost the latency and their records. Evaluations and queries cost nothing.
+- The nodes that train for the first time pass the initial model on before their order, where a
+  deployment does; outages meanwhile are not simulated. Otherwise that order has the model. So it
+  has for all of them if they do not finish in time, whereas some real nodes may have finished.
 - A mean costs one exchange among the nodes that trained, in trees unless they are few and the model
-  is small. Other nodes that train it fetch it from those, and each passes it on to two more.
+  is small. Other nodes that train it fetch it from those, and each passes it on to two more. They
+  fetch as much as the simulated clients did: with a server optimizer's state and the travelling
+  records, and without frozen arrays.
 - With ``secure``, the sums of :mod:`.secure_sum` take its place, and an evaluation costs its sum.
 - Reading a mean at the server costs one upload; the final model is always read. A changed model
   costs two downloads, and passing it on.
@@ -47,6 +51,7 @@ from msgspec import structs
 
 from ....addons.secure.server.unmasked_sums import sum_sizes
 from ....server_free.arrays import parts
+from ....server_free.arrays.broadcast import MIN_NODES
 from ....server_free.compression.codec import NONE
 from ....server_free.errors import NoNodesLeft, NoRoundFits
 from ....server_free.flower_internals import content_bytes, unavailable
@@ -56,6 +61,7 @@ from ....server_free.reports import Measured
 from ....server_free.runs.devices import DeviceStates
 from ....server_free.sections.ordered_models import INITIAL_NUMBER, MOST_HOLDERS, ModelAtNodes
 from ....server_free.simulation.network import transfer_clock
+from ....server_free.simulation.network.app_timeline import broadcast_rates, broadcast_s
 from ....server_free.simulation.network.description import add_work
 from ....server_free.simulation.network.jobs import Job, Transfer
 from ....server_free.simulation.network.lease_times import LeaseTimes
@@ -79,6 +85,7 @@ from ....server_free.simulation.network.tree_average import KnownSpeeds
 from ...nodes.messenger import Answers
 from ...nodes.roster import Roster
 from ...planning.codec_choice import CodecChoice
+from ...planning.initial_model import is_passed_on, passing_limit_s
 from ...results import TrafficTotal
 from ...values.order import Order, SegmentOrder, UserRecords
 from ...values.outcome import ClockChange, CostChange, MixingChange, Outcome, SimulatedRound
@@ -151,15 +158,30 @@ class Whereabouts:
             clock.run_until(clock.now + clock.network.message_s)
             self.leases = self.leases.renewed(round, clock.now)
 
+    def pass_initial(self, nodes: list[int], size: int, round: int, limit_s: float) -> bool:
+        """Let nodes pass the initial model on; return False if that exceeds ``limit_s``."""
+        clock = self.clock
+        seconds = broadcast_s(clock.network, nodes, size, round)
+        clock.run_until(clock.now + min(seconds, limit_s))
+        if seconds > limit_s:
+            return False
+        self.started.update(nodes)
+        self.speeds.add(broadcast_rates(clock.network, nodes, size))
+        return True
+
     def train(
         self,
         number: int,
         turns: Mapping[int, Turn],
         size: int,
+        fetched: int,
         round: int,
         play: Callable[[TrainingOrder, bool], TrainingEnd],
     ) -> TrainingEnd:
-        """Let nodes train a model of ``size`` bytes; ``play`` is told whether they are briefed."""
+        """Let nodes train a model of ``size`` bytes; ``play`` is told whether they are briefed.
+
+        A node that gets the model from another one fetches ``fetched`` bytes.
+        """
         is_briefed = self.averaging == turns.keys()
         if not is_briefed:
             self._report_averaging(round)
@@ -168,7 +190,7 @@ class Whereabouts:
         first = {n: one for n, one in turns.items() if n not in self.started}
         first = {n: one._replace(order_bytes=one.order_bytes + size) for n, one in first.items()}
         speeds = self.speeds.latest()
-        training = TrainingOrder(self.clock, round, {**turns, **first}, holders, size, speeds)
+        training = TrainingOrder(self.clock, round, {**turns, **first}, holders, fetched, speeds)
         trained = play(training, is_briefed)
         self.started |= trained.started
         if holders:
@@ -227,9 +249,10 @@ class TrafficCounter:
             self._sent[ended.sender.node] += ended.sent
             self._received[ended.receiver.node] += 0 if ended.reason else ended.sent
 
-    def add_small(self, num_bytes: int) -> None:
-        """Count messages between nodes that are not played one by one."""
-        self._between += num_bytes
+    def add_unplayed(self, between: int, through: int = 0) -> None:
+        """Count the bytes of transfers that are not played one by one."""
+        self._between += between
+        self._through += through
 
     def totals(self, is_relayed: bool) -> TrafficTotal:
         """Return the traffic so far."""
@@ -285,13 +308,16 @@ class OrderClock(NodeOffers):
         self._closed = 0
         self._missing: list[MissingModel] = []
         self._transfer_s = 0.0
+        self._repeated_s = 0.0
         self._sent_bytes = spec.model_bytes  # of the arrays that travel, without a codec
+        self._fetched_bytes = spec.model_bytes  # of the latest model, with all that goes with it
         self._latest = INITIAL_NUMBER  # the model that was trained or averaged last
         self._is_finished = False
 
     def begin_again(self, spec: RunSpec) -> None:
         """Go on with the model that the first training has returned."""
         self.spec = spec
+        self._fetched_bytes = spec.model_bytes
 
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
         """Have an order carried out by ``send``, and return the answers that arrive in time."""
@@ -306,7 +332,7 @@ class OrderClock(NodeOffers):
         model = self._as_averaged(plan, order.model.model, is_read)
         order = structs.replace(order, model=structs.replace(order.model, model=model))
         if isinstance(order, SegmentOrder) and order.has_rounds:
-            return self._train(order, model.number, records, lambda own: send(own, real))
+            return self._train(plan, order, model.number, records, lambda own: send(own, real))
         if order.model and order.model.upload:
             self._where.at_server.add(order.model.upload)
         elif is_read:
@@ -333,7 +359,7 @@ class OrderClock(NodeOffers):
         if sizes := sum_sizes(self.spec):
             seconds, between = evaluation_cost(self._network, sizes, nodes, round)
             self.clock.run_until(self.clock.now + seconds)
-            self._traffic.add_small(between)
+            self._traffic.add_unplayed(between)
 
     def take(self) -> Outcome:
         """Return the totals, with the rounds and the missing models since the last call."""
@@ -381,10 +407,8 @@ class OrderClock(NodeOffers):
         warn_of_waiting(self.clock.waited_s)
         warn_of_absent_model(self.clock.waited_for_model_s)
         states, seconds = self._traffic.states, self.clock.now
-        return [
-            *self.take(),
-            ClockChange(devices=states.row(seconds) if states and seconds else None),
-        ]
+        devices = states.row(seconds) if states and seconds else None
+        return [*self.take(), ClockChange(devices=devices, repeated_s=self._repeated_s)]
 
     def _as_averaged(self, plan: Plan, model: ModelAtNodes, is_read: bool) -> ModelAtNodes:
         """Play the averaging of a new mean, and return it without the models that it lacks."""
@@ -398,6 +422,7 @@ class OrderClock(NodeOffers):
             self._round = replace(self._round, is_shared=True)
             self._latest = model.number
             self._transfer_s = averaged.transfer_s
+            self._repeated_s += averaged.repeated_s
             lacking = {slot for slot in slots if active[slot] in averaged.missing}
             self._lacking[model.number] = lacking
             reader = min(averaged.holders)
@@ -439,6 +464,7 @@ class OrderClock(NodeOffers):
 
     def _train(
         self,
+        plan: Plan,
         order: SegmentOrder,
         number: int,
         records: UserRecords,
@@ -465,7 +491,13 @@ class OrderClock(NodeOffers):
         play = _waiting(timeout_s)
         if records.closing:
             play = partial(self._late.play, answers, records.closing, timeout_s)
-        trained = self._where.train(number, turns, self.spec.model_bytes, round, play)
+        self._pass_initial(plan, nodes, round, timeout_s)
+        # Each client has fetched the model from the one that has computed it, except for that one.
+        fetched = (one.report.traffic.bytes_fetched for one in answers.reports.values())
+        self._fetched_bytes = min(filter(None, fetched), default=self._fetched_bytes)
+        trained = self._where.train(
+            number, turns, self.spec.model_bytes, self._fetched_bytes, round, play
+        )
         if records.closing:
             answers = self._late.arrived(answers)
         else:
@@ -480,6 +512,23 @@ class OrderClock(NodeOffers):
             if round in one.report.rounds:
                 self._round.sizes[order.tasks[node].trains_slot] = int(costs[node].model_bytes)
         return replace(answers, asked=tuple(nodes))
+
+    def _pass_initial(self, plan: Plan, nodes: list[int], round: int, timeout_s: float) -> None:
+        """Let those of the nodes that lack the initial model pass it on, if a deployment would."""
+        began = self.clock.now
+        new = sorted(set(nodes) - self._where.started)
+        if (
+            len(new) < MIN_NODES
+            or self._network.relay_bytes_per_s
+            or not is_passed_on(self.spec, plan)
+        ):
+            return
+        size = self.spec.model_bytes + self._network.overhead_bytes
+        is_done = self._where.pass_initial(new, size, round, passing_limit_s(timeout_s))
+        self._traffic.add_unplayed(is_done * (len(new) - 1) * size, through=size)
+        if states := self._traffic.states:
+            for node in new:
+                states.add(node, "transfer", began, self.clock.now)
 
     def _arrived(self, answers: Answers, trained: TrainingEnd, timeout_s: float) -> Answers:
         """Return the answers with an error for each node that has failed on the clock."""
@@ -524,7 +573,8 @@ class OrderClock(NodeOffers):
         clock.await_nodes(1)
         online = clock.online(clock.now)
         turns = {node: turn for node, turn in round.turns.items() if online[node]} or round.turns
-        trained = where.train(number, turns, size, round.number + 1, _waiting(round.timeout_s))
+        play = _waiting(round.timeout_s)
+        trained = where.train(number, turns, size, self._fetched_bytes, round.number + 1, play)
         nodes = sorted(turns.keys() - trained.late - trained.failures.keys())
         if not nodes:
             return number

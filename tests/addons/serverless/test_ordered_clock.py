@@ -2,13 +2,14 @@
 
 import random
 from dataclasses import replace
+from itertools import pairwise
 
 import numpy as np
 import pytest
 from flwr import common
 from flwr.app import Array, MetricRecord
 from flwr.server import strategy as old
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 from flwr.serverapp.strategy.strategy_utils import sample_nodes
 
 from flwr_gossip.server_free.errors import NoNodesLeft, PlanError
@@ -100,11 +101,14 @@ def test_many_nodes_average_in_levels():
 
 
 @pytest.mark.slow
-def test_a_slow_node_sends_one_model_once_it_was_timed():
+@pytest.mark.parametrize(("is_passed_on", "first_s"), [(False, 1 + 150), (True, 75 + 1 + 100)])
+def test_a_slow_node_sends_one_model_once_it_was_timed(is_passed_on, first_s, request):
+    if not is_passed_on:  # else the initial model shows the speeds
+        request.getfixturevalue("initial_from_server")
     initial = [np.ones(1 << 17)]  # four parts of the size that is timed
     network = Network(upload_bytes_per_s=[4e7] * 3 + [initial[0].nbytes / 100])
     result, _ = run(serverless(Own()), network, rounds=2, initial=initial)
-    assert result.simulated_seconds == pytest.approx((1 + 150) + (1 + 100), abs=0.2)
+    assert result.simulated_seconds == pytest.approx(first_s + (1 + 100), abs=0.2)
 
 
 @pytest.mark.slow
@@ -150,6 +154,23 @@ def test_the_traffic_is_that_of_real_peers():
     for name in ("bytes_between_clients", "bytes_through_server"):
         wanted = getattr(real.traffic, name)
         assert getattr(simulated.traffic, name) == pytest.approx(wanted, abs=BYTES / 2)
+
+
+@pytest.mark.parametrize(
+    ("kind", "state"), [pytest.param(FedAvgM, 2, marks=pytest.mark.slow), (FedAdam, 3)]
+)
+def test_a_newly_sampled_node_waits_for_the_optimizers_state(kind, state):
+    def sampled(kind):
+        one = {"min_train_nodes": 1, "fraction_train": 0.25, "fraction_evaluate": 0.0}
+        strategy = kind(**one, **{"server_momentum": 0.5} if kind is FedAvgM else {})
+        return run(serverless(strategy), Network(upload_bytes_per_s=BYTES), rounds=3, initial=LARGE)
+
+    (plain, project), (stepped, _) = sampled(FedAvg), sampled(kind)
+    moves = sum(before != after for before, after in pairwise(project.asked("train").values()))
+    assert moves
+    more = stepped.traffic.bytes_between_clients - plain.traffic.bytes_between_clients
+    assert more == moves * state * BYTES
+    assert stepped.simulated_seconds == pytest.approx(plain.simulated_seconds + moves * state)
 
 
 @pytest.mark.parametrize(

@@ -23,9 +23,10 @@ from flwr_gossip.server_free.messages import RECORD, SERVER, read
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import Kind
-from flwr_gossip.server_free.requests import InitialRequest
+from flwr_gossip.server_free.requests import InitialRequest, SegmentRequest
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
+from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
 from support.apps import Crash, CrashingApp, over_grpc, peers, play
 from support.attacks.members import BEHAVIOURS, HostilePeer, false_part
 
@@ -40,7 +41,25 @@ MODEL = {
 SIZE = MODEL["w"].nbytes
 
 
-def run(strategy, nodes, grid, on_step=lambda request: None, rounds=2):
+class Choosing(FedAvg):
+    """Lets these nodes train in its rounds, and notes how many reply."""
+
+    def __init__(self, *turns):
+        super().__init__(fraction_evaluate=0)
+        self.turns, self.replies = turns, []
+
+    def configure_train(self, server_round, arrays, config, grid):
+        ids = sorted(grid.get_node_ids())
+        chosen = {ids[node] for node in self.turns[server_round - 1]}
+        messages = super().configure_train(server_round, arrays, config, grid)
+        return [one for one in messages if one.metadata.dst_node_id in chosen]
+
+    def aggregate_train(self, server_round, replies):
+        self.replies.append(sum(not one.has_error() for one in replies))
+        return super().aggregate_train(server_round, replies)
+
+
+def run(strategy, nodes, grid, on_step=lambda request: None, rounds=2, **start):
     """Return the result, and the nodes that have trained the very bits of the initial model."""
     app, exact, dead = CrashingApp(mods=[gossip_mod]), set(), set()
 
@@ -65,7 +84,7 @@ def run(strategy, nodes, grid, on_step=lambda request: None, rounds=2):
         return Message(RecordDict(content), reply_to=message)
 
     app.on_message = on_message
-    return play(strategy, app, nodes, rounds, to_record(MODEL), grid=grid), exact
+    return play(strategy, app, nodes, rounds, to_record(MODEL), grid=grid, **start), exact
 
 
 def uploads(result):
@@ -212,6 +231,91 @@ def test_32_sites_have_it_after_two_transfers_unless_there_is_a_relay() -> None:
     assert relayed.simulated_seconds - direct.simulated_seconds == pytest.approx(32 - 2, abs=0.4)
     passed = direct.traffic.bytes_between_clients - relayed.traffic.bytes_between_clients
     assert passed / SIZE == pytest.approx(31, abs=0.2)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("equal_lines")
+def test_a_projects_new_nodes_pass_it_on_in_each_round_and_no_bit_changes(request) -> None:
+    def over_peers(on_step):
+        with peers(7) as hosts:
+            return run(make(), 7, over_grpc(hosts), on_step)
+
+    def make():
+        return serverless(Choosing([0, 1, 2], [2, 3, 4, 5]))
+
+    asked = []
+    real, exact = over_peers(asked.append)
+    assert exact == {0, 1, 2}
+    assert {one.node for one in asked} == set(range(6))
+    assert real.traffic.bytes_through_server / SIZE == pytest.approx(2 + 1, abs=0.4)
+    for grid in ({}, {"network": Network()}):
+        traffic = run(make(), 7, grid)[0].traffic
+        assert traffic.bytes_through_server / SIZE == pytest.approx(2 + 1, abs=0.4)
+        between = real.traffic.bytes_between_clients
+        assert traffic.bytes_between_clients == pytest.approx(between, rel=0.02)
+    request.getfixturevalue("initial_from_server")
+    assert over_peers(pytest.fail)[0].digest == real.digest
+
+
+@pytest.mark.slow
+def test_a_projects_round_begins_although_a_node_hangs_with_its_part(monkeypatch) -> None:
+    limits = {240.0: 1.0, None: float("inf")}
+    monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment.passing_limit_s", limits.get)
+    ordered, asked = threading.Event(), []
+
+    def hang(request):
+        asked.append(request)
+        if request.node == 0:
+            assert ordered.wait(120)
+
+    def push(self, messages):
+        if any(one.content[RECORD]["kind"] == SegmentRequest.KIND for one in messages):
+            ordered.set()
+        return original(self, messages)
+
+    original = PendingMessages.push
+    monkeypatch.setattr(PendingMessages, "push", push)
+    strategy = Choosing(range(3))
+    with peers(3) as hosts:
+        result, exact = run(serverless(strategy), 3, over_grpc(hosts), hang, 1, timeout=240)
+    assert (exact, strategy.replies, result.failures) == ({0, 1, 2}, [3], {})
+    # The nodes give up on each other in time, and nobody waits for the server to stand in.
+    for options in (one.run.options for one in asked):
+        assert max(options.ceiling_s, 2 * options.silence_s) < 1.0
+    assert [len(one.sources) for one in asked] == [1] * len(asked)
+
+
+def on_lines(strategy, nodes, slow=None, timeout=1000):
+    """Return a round on lines that take a second for a model; a ``slow`` node needs 1000."""
+    rates = [SIZE / (1000 if node == slow else 1) for node in range(nodes)]
+    network = Network(upload_bytes_per_s=rates, download_bytes_per_s=rates, server_bytes_per_s=SIZE)
+    return run(strategy, nodes, {"network": network}, rounds=1, timeout=timeout)[0]
+
+
+def test_on_the_clock_a_projects_nodes_do_not_wait_for_one_that_it_has_not_chosen(request):
+    passed = on_lines(serverless(Choosing(range(4))), 5, slow=4)
+    request.getfixturevalue("initial_from_server")
+    sent = on_lines(serverless(Choosing(range(4))), 5, slow=4)
+    assert (uploads(passed), uploads(sent)) == (1, 4)
+    assert sent.simulated_seconds - passed.simulated_seconds == pytest.approx(4 - 1.75, abs=0.05)
+    assert passed.digest == sent.digest
+
+
+@pytest.mark.slow
+def test_on_the_clock_a_slow_node_costs_a_quarter_of_the_timeout_and_no_other_reply(request):
+    strategies = Choosing(range(4)), Choosing(range(4))
+    passed = on_lines(serverless(strategies[0]), 4, slow=3, timeout=6)
+    request.getfixturevalue("initial_from_server")
+    sent = on_lines(serverless(strategies[1]), 4, slow=3, timeout=6)
+    assert [one.replies for one in strategies] == [[3], [3]]
+    assert passed.simulated_seconds == pytest.approx(sent.simulated_seconds + 6 / 4)
+    assert passed.digest == sent.digest
+
+
+@pytest.mark.slow
+def test_wait_for_does_not_wait_for_the_initial_model_of_a_slow_node() -> None:
+    result = on_lines(serverless(FedAvg(fraction_evaluate=0), wait_for=0.75), 4, slow=3)
+    assert result.simulated_seconds < 20
 
 
 @pytest.mark.parametrize(("failed", "probed"), [([], [[4, 5], [0, 2]]), (["no-relay"], [[4, 5]])])

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import logging
+import random
 
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
-from flwr.serverapp.strategy import FedAvg
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAdam, FedAvg
 
+from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.tools.report import page, read_all
-from support.apps import over_grpc, peers, shifting_app
+from support.apps import over_grpc, peers, play, shifting_app
 
 SMALL, LARGE = 76_840, 400_000
 """Bytes of a model that four nodes exchange whole, and of one that they average in parts."""
@@ -68,6 +71,31 @@ def test_a_simulation_counts_the_bytes_of_real_peers(strategy, size, reads_mean)
         found = run(strategy(), size, reads_mean=reads_mean, max_workers=workers).traffic
         assert found.bytes_between_clients == pytest.approx(real.bytes_between_clients, rel=0.1)
         assert found.bytes_through_server == pytest.approx(real.bytes_through_server, rel=0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "frozen"), [(FedAvg, 0), (FedAdam, 0), (FedAdam, SMALL)])
+def test_the_clock_counts_all_that_newly_sampled_nodes_fetch(kind, frozen) -> None:
+    app = ClientApp(mods=[gossip_mod])
+
+    @app.train()
+    def train(message, context):
+        trained, backbone = message.content["arrays"].to_numpy_ndarrays()
+        arrays = ArrayRecord([trained + np.cos(trained + context.node_id), backbone])
+        content = {"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}
+        return Message(RecordDict(content), reply_to=message)
+
+    def between(**grid):
+        random.seed(0)
+        strategy = serverless(kind(fraction_train=0.4, fraction_evaluate=0, min_available_nodes=5))
+        arrays = [np.linspace(1, 2, size // 4, dtype=np.float32) for size in (SMALL, frozen + 4)]
+        result = play(strategy, app, 5, ROUNDS, ArrayRecord(arrays), grid=grid)
+        return result.traffic.bytes_between_clients
+
+    with peers(5) as hosts:
+        real = between(**over_grpc(hosts))
+    assert real > (2 * ROUNDS + 1) * SMALL  # more than the means
+    assert between(network=Network.lan()) == pytest.approx(real, rel=0.02)
 
 
 @pytest.mark.slow
