@@ -106,10 +106,10 @@ def convert_app(
         print(f"{state}, but `flwr run` needs the corrections above. `simulate` does not.")
     if conversion.is_secure:
         print(_SECURE)
-    if not conversion.is_loose:
-        _print_commands(conversion)
     if conversion.next_step:
         print(conversion.next_step)
+    if not conversion.is_loose:
+        _print_commands(conversion)
     return code
 
 
