@@ -526,6 +526,14 @@ def test_no_candidate_gives_up_what_needs_an_exact_mean(facts):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_adaptive", [False, True])
+def test_a_secure_sum_gets_a_codec_only_with_a_linear_optimizer(is_adaptive):
+    found = entrants(has_optimizer=True, is_adaptive=is_adaptive, kept={"secure": True})
+
+    assert any(one.mixing and one.mixing.codec != "none" for one in found) != is_adaptive
+
+
+@pytest.mark.slow
 def test_a_strategy_that_chooses_its_nodes_is_not_sampled():
     assert all(one.active is None for one in entrants(can_sample=False))
 

@@ -141,9 +141,10 @@ def answer_of(standings: Standings, was_scripts: bool) -> Answer:
         winner, *_ = standings.finalists(
             one for one in advisable if one.has_server or not judgement.is_clear
         )
+        kind = "server" if judgement.is_clear else "row"
         cautions.append(
             f"{leader} has a deadline, which only the times of a real run can set. So the advice "
-            f"is the fastest row without one, which needs {time_text(standings.score(winner))}."
+            f"is the fastest {kind} without one, which needs {time_text(standings.score(winner))}."
         )
     if winner.has_server and protection:
         cautions.append(f"A server gives up {' and '.join(protection)}.")

@@ -162,6 +162,8 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
         True inside one of Flower's wrappers for differential privacy.
     converted : Mixing, optional
         The momentum and the evaluations of the project's conversion; None if it needs a server.
+    is_adaptive : bool
+        True if its optimizer is FedAdam, FedYogi or FedAdagrad.
     """
 
     name: str
@@ -179,6 +181,7 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
     is_stand_in: bool = False
     has_central_dp: bool = False
     converted: Mixing | None = PLAIN
+    is_adaptive: bool = False
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True):

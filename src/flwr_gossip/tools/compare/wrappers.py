@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg, FedAvgM
+from flwr.serverapp.strategy import (
+    DifferentialPrivacyServerSideFixedClipping,
+    FedAdam,
+    FedAvg,
+    FedAvgM,
+)
 
 from ...addons.serverless.function import serverless
 from ...server_free.errors import PlanError
@@ -27,7 +32,9 @@ def is_refused(strategy: StrategyFacts, entrant: Entrant, num_nodes: int) -> boo
     """
     fraction = fraction_for(entrant.active or strategy.num_active, num_nodes)
     similar: Any = FedAvg(fraction_train=fraction)
-    if strategy.has_optimizer:
+    if strategy.is_adaptive:
+        similar = FedAdam(fraction_train=fraction)
+    elif strategy.has_optimizer:
         similar = FedAvgM(fraction_train=fraction, server_momentum=0.5)
     if strategy.has_central_dp:
         similar = DifferentialPrivacyServerSideFixedClipping(similar, 1.0, 1.0, num_nodes)

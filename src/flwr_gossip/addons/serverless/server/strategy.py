@@ -11,7 +11,7 @@ from ....server_free.algorithms import DSGD
 from ....server_free.algorithms.server_optimizers import FedAdagrad
 from ....server_free.arrays.weighting import EQUAL, EXAMPLES
 from ....server_free.compression import Codec
-from ....server_free.compression.codec import AUTO, NONE
+from ....server_free.compression.codec import AUTO
 from ....server_free.errors import PlanError
 from ....server_free.plans import Plan
 from ....server_free.schedules import SMALLEST_GROUP, Chosen, batch_size
@@ -168,7 +168,9 @@ class Serverless(ProjectStrategy):
             if plan.has_idle_nodes and self.traits.setting.has_network and not self.is_seeded:
                 text = "With %s on a simulated network, a seed draws the nodes instead of %s."
                 log(INFO, text, self.planned_by, self.traits.name)
-        if self.traits.has_optimizer and not self.optimizer and self.settings.codec != NONE:
+        # With a checkpoint, any other codec would be refused, and with a secure sum most.
+        could_save = Codec(self.settings.codec).sends_updates and not self.settings.secure
+        if self.traits.has_optimizer and not self.optimizer and could_save:
             log(INFO, _STEPS_AT_SERVER, self.traits.name)
         if self.central_dp:
             self.central_dp.log(plan.num_slots, self.settings)

@@ -10,6 +10,7 @@ from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 from ....addons.serverless.function import serverless
 from ....addons.serverless.server.server_steps import server_optimizer
+from ....server_free.algorithms.server_optimizers import FedAdagrad
 from ....server_free.errors import PlanError
 from ....server_free.flower_internals import old
 from ....strategies.bridge.choice import adapt
@@ -113,13 +114,13 @@ class Project:
         strategy = unwrapped(self.plain)
         is_old = not hasattr(strategy, "configure_train")
         minimums = {name: getattr(strategy, name, None) for name in _MINIMUMS}
-        num_active, can_sample, has_optimizer = self._num_nodes, False, False
+        num_active, can_sample, optimizer = self._num_nodes, False, None
         try:
             traits = Traits.of(strategy, Setting())
             num_active = min(self._num_nodes, traits.num_trained(self._num_nodes))
             # Central differential privacy has its noise set for a number of nodes.
             can_sample = not traits.selects and not is_central_dp(self.plain)
-            has_optimizer = server_optimizer(traits) is not None
+            optimizer = server_optimizer(traits)
         except PlanError:  # it needs a server, which the trial of serverless reports
             converted = None
         kept = {k: v for k, v in self._kept.items() if isinstance(v, str | int | float)}
@@ -132,7 +133,8 @@ class Project:
             minimums={name: one for name, one in minimums.items() if type(one) is int},
             can_sample=can_sample,
             can_add_momentum=_is_plain_fedavg(self.plain),
-            has_optimizer=has_optimizer,
+            has_optimizer=optimizer is not None,
+            is_adaptive=isinstance(optimizer, FedAdagrad),
             kept=kept | ({"secure": True} if is_central_dp(self.plain) else {}),
             stand_in_code=[
                 f"{name}={self._options[name]!r}"
