@@ -243,7 +243,7 @@ def test_a_deadline_counts_for_the_server_but_is_not_advised(
     assert winner.settings != OWN
     assert found.code
     assert "timeout=" not in "".join(advice_lines(found))
-    assert "the fastest row without one" in found.cautions[0]
+    assert f"the fastest {'server' if has_server else 'row'} without one" in found.cautions[0]
 
 
 @pytest.mark.parametrize(
