@@ -108,7 +108,7 @@ def _number(value: Any) -> Any:
 
 def keeps_noise(algorithm: Algorithm) -> bool:
     """Return whether the rounding errors of a codec can add up in the algorithm's state."""
-    has_state = bool(algorithm.keeps_errors or algorithm.mixed)
+    has_state = bool(algorithm.own or algorithm.mixed) and not algorithm.steps_after_mixing
     return has_state and type(algorithm).after_rounding is Algorithm.after_rounding
 
 

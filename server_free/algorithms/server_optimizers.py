@@ -62,11 +62,6 @@ class ServerOptimizer(Algorithm):
     own: ClassVar[tuple[str, ...]] = (START, "server-momentum")
     steps_after_mixing: ClassVar[bool] = True
 
-    @property
-    def keeps_errors(self) -> bool:
-        """False: an error in the mean is one in d, which is the same at all nodes."""
-        return False
-
     def init(self, model: Vector) -> State:
         """Return the state with moments of zero."""
         return State(model, own=dict.fromkeys(self.own, 0.0 * model) | {START: model})

@@ -174,7 +174,7 @@ class Walk:
         # depend on whether the run has paused for it, since the next round starts from it.
         plan = self.sums.parts.plan
         is_final = team.is_closing and team.round == plan.num_rounds
-        if not (plan.algorithm.keeps_errors or is_final or plan._averages(team.round)):
+        if not (plan.algorithm._gossip_needs_exact_mean or is_final or plan._averages(team.round)):
             exact -= average.rounded
         fragile = self.compressor.handling(floats, self.sums.options.roles).fragile
         encoded = self.compressor.encode(

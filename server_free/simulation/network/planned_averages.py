@@ -167,7 +167,8 @@ class PlannedAverages:
         exact = max(sizes.exact[slot] for slot in slots)
         sent = ceil(fmean([one.model_bytes for one in members if one.model_bytes] or [0]))
         # An algorithm with state would keep a codec's error, and so would the final model.
-        is_exact = plan.algorithm.keeps_errors or (self.is_final and round.number > plan.num_rounds)
+        is_final = self.is_final and round.number > plan.num_rounds
+        is_exact = plan.algorithm._gossip_needs_exact_mean or is_final
         is_exact = is_exact or plan._averages(before.number)
         group = Group(members, num_parts, exact, average_bytes=exact if is_exact else sent)
         top = self.speeds.tree(group, min(round.number, plan.num_rounds))
