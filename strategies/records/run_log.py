@@ -173,7 +173,7 @@ class RunLog:
                 self._note_played(change)
             case CostChange():
                 self._exchanged |= change.exchanged
-                # The nodes repeat a mean at the same time, and a single one is not believed.
+                # The nodes repeat a mean together. The second longest time ignores one false claim.
                 times = sorted(report.traffic.repeated_s for _, report in change.reports)
                 self._repeated_s += sum(times[-2:-1])
             case ProgressChange():

@@ -168,7 +168,7 @@ class Serverless(ProjectStrategy):
             if plan.has_idle_nodes and self.traits.setting.has_network and not self.is_seeded:
                 text = "With %s on a simulated network, a seed draws the nodes instead of %s."
                 log(INFO, text, self.planned_by, self.traits.name)
-        # With a checkpoint, any other codec would be refused, and with a secure sum most.
+        # Nodes that take the steps accept only update codecs, and in a secure sum not always.
         could_save = Codec(self.settings.codec).sends_updates and not self.settings.secure
         if self.traits.has_optimizer and not self.optimizer and could_save:
             log(INFO, _STEPS_AT_SERVER, self.traits.name)
