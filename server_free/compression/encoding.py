@@ -306,7 +306,7 @@ def _joined(words: Sequence[NDArray[np.uint64]]) -> Words:
 
 def _would_shrink(array: Array, quantizer: Quantizer) -> bool:
     size = quantizer.size(array.size) * quantizer.dtype.itemsize
-    return _is_supported(array) and size < array.nbytes
+    return _is_supported(array) and array.size > quantizer.most_exact and size < array.nbytes
 
 
 def _is_supported(array: Array) -> bool:

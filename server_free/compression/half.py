@@ -30,7 +30,7 @@ _FP16_SMALL = 2.0**-20
 
 @dataclass(frozen=True)
 class _Half:
-    """A format with one element for each number; arrays of up to ``most_exact`` do without it."""
+    """A format with one element for each number."""
 
     most_exact: int = 0
 
@@ -38,8 +38,8 @@ class _Half:
     has_error_floor: ClassVar[bool] = False
 
     def size(self, count: int) -> int:
-        """Return ``count``; for an array that is sent exactly, the size of float64."""
-        return count if count > self.most_exact else 4 * count
+        """Return ``count``."""
+        return count
 
     def allows_size(self, size: int, count: int) -> bool:
         """Return whether there is one element for each number."""

@@ -30,6 +30,8 @@ class Quantizer(Protocol):
         must accept this explicitly.
     description : str
         The size of the rounding errors, as part of a sentence.
+    most_exact : int
+        Arrays of up to so many numbers are sent as they are.
     """
 
     dtype: ClassVar[np.dtype[np.generic]]
@@ -41,6 +43,9 @@ class Quantizer(Protocol):
 
     @property
     def description(self) -> str: ...
+
+    @property
+    def most_exact(self) -> int: ...
 
     def size(self, count: int) -> int:
         """Return the number of elements of the encoded array for ``count`` ordinary numbers."""
