@@ -331,6 +331,24 @@ def test_secure_sums_take_updates_only_for_a_linear_step(project, tmp_path):
 
 
 @SLOW
+@pytest.mark.usefixtures("running_clock", "patient_probes")
+@pytest.mark.parametrize(("name", "warnings"), [("FedAdam", 1), ("FedAvgM", 0)])
+def test_an_adaptive_subclass_is_warned_of_a_secure_sum_with_updates(
+    name, warnings, tmp_path, caplog
+):
+    class Logging(getattr(new, name)):
+        def aggregate_train(self, server_round, replies):
+            return super().aggregate_train(server_round, replies)
+
+    project = Project(rounds=1)
+    project.num_nodes = 3
+    with tls_peers(3, tmp_path) as project.hosts:
+        strategy = serverless(Logging(**SETTINGS[name]), secure=True, codec="update:int8")
+        project.start(strategy, **ORDERED)
+    assert caplog.text.count("leave codec out, or use FedAvgM") == warnings
+
+
+@SLOW
 def test_with_a_checkpoint_a_subclass_that_only_saves_sends_only_updates(tmp_path, caplog):
     class Saving(new.FedAvgM):
         def aggregate_train(self, server_round, replies):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from logging import INFO
+from logging import INFO, WARNING
 from typing import Any
 
 from ....server_free.algorithms import DSGD
@@ -44,6 +44,10 @@ _STEPS_AT_SERVER = (
     "%s overrides a method, so the ServerApp takes the steps of its optimizer, and their results "
     "reach the nodes uncompressed. If it only logs or saves, add checkpoint=True: the nodes then "
     "take the steps, and the codec saves more."
+)
+_COARSE_SUM = (
+    "%s has an adaptive optimizer, which turns the rounding errors of a secure sum with a codec "
+    "into large steps: leave codec out, or use FedAvgM."
 )
 
 
@@ -168,10 +172,8 @@ class Serverless(ProjectStrategy):
             if plan.has_idle_nodes and self.traits.setting.has_network and not self.is_seeded:
                 text = "With %s on a simulated network, a seed draws the nodes instead of %s."
                 log(INFO, text, self.planned_by, self.traits.name)
-        # Nodes that take the steps accept only update codecs, and in a secure sum not always.
-        could_save = Codec(self.settings.codec).sends_updates and not self.settings.secure
-        if self.traits.has_optimizer and not self.optimizer and could_save:
-            log(INFO, _STEPS_AT_SERVER, self.traits.name)
+        if Codec(self.settings.codec).sends_updates and not self.optimizer:
+            self._log_steps_at_server()
         if self.central_dp:
             self.central_dp.log(plan.num_slots, self.settings)
         is_dense = plan.topology.spec == _COMPLETE and not plan.has_idle_nodes
@@ -186,6 +188,14 @@ class Serverless(ProjectStrategy):
             )
             saved = 100 * (1 - most / (count - 1))
             log(INFO, text, count - 1, _SPARSE, most, int(saved), self.traits.name)
+
+    def _log_steps_at_server(self) -> None:
+        """Say what an update codec does to an optimizer that stays in the ServerApp."""
+        optimizer = server_optimizer(self.traits)
+        if optimizer and not self.settings.secure:
+            log(INFO, _STEPS_AT_SERVER, self.traits.name)
+        elif isinstance(optimizer, FedAdagrad):  # not refused, since earlier releases ran it
+            log(WARNING, _COARSE_SUM, self.traits.name)
 
     def _follow(self, earlier: Plan) -> None:
         self._earlier = earlier
