@@ -29,9 +29,11 @@ ORDINARY = "ordinary"
 """A NAT that keeps a connection's source port if it can, and lets only replies in."""
 RANDOM = "random"
 """A NAT that also gives each connection a random port, which defeats hole punching."""
+RESETTING = "resetting"
+"""An ordinary NAT whose router answers unasked packets with a reset, as OpenWrt's does."""
 
 FAST = Link("100gbit", burst="16mb")
-_NAT_FLAGS = {ORDINARY: "", RANDOM: "fully-random"}
+_NAT_FLAGS = {ORDINARY: "", RESETTING: "", RANDOM: "fully-random"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,8 +85,8 @@ def internet(kinds: Mapping[str, str], link: Link = FAST) -> Iterator[dict[str, 
     Parameters
     ----------
     kinds : Mapping[str, str]
-        Name -> ``OPEN``, ``ORDINARY``, ``RANDOM``, or an earlier host whose router it shares.
-        The first host behind each router has the same private address, as in many homes.
+        Name -> ``OPEN``, ``ORDINARY``, ``RANDOM``, ``RESETTING``, or an earlier host whose router
+        it shares. The first host behind each router has the same private address, as at home.
     link : Link, optional
         The line of each open host and each router. Private networks have no limit.
     """
@@ -116,6 +118,8 @@ def _set_up_router(router: Machine, kind: str) -> None:
         configure("ip", "addr", "add", f"{GATEWAY}/24", "dev", "lan")
         Path("/proc/sys/net/ipv4/ip_forward").write_text("1")  # of this namespace only
         configure("nft", RULES % ("accept", _NAT_FLAGS[kind]))
+        if kind == RESETTING:
+            configure("nft", "add rule ip firewall input meta l4proto tcp reject with tcp reset")
 
 
 def _add_machine(name: str, router: Machine, number: int, link: Link, stack: ExitStack) -> Machine:

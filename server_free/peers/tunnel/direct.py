@@ -10,7 +10,8 @@ failure. A fetch survives two stalls, so its third transfer comes through the re
 only one reset, so that is a failure at once.
 
 An attempt fails after 2.5 s, or 5 s on a slow link. The pause lasts at least a minute, and after
-further failures 4 and then 15. The pair tries again in a later segment.
+further failures 4 and then 15. The pair tries again in a later segment. A success takes one of
+these steps back, unless a connection has broken lately: the new one may open and break as well.
 """
 
 from __future__ import annotations
@@ -43,8 +44,9 @@ class DirectPath:
 
     _retry_at: float = -inf
     _pause_s: float = 0.0
-    _stalled_at: float = -inf
+    _broke_at: float = -inf  # when a direct connection has stalled, or was reset
     _misled_at: float = -inf  # when the node was not found at the private address that it named
+    _found_at: str = ""  # the private host at which it was last found
     _num_attempts: int = 0
     _reading: WeakSet[Connection] = field(default_factory=WeakSet)
 
@@ -63,7 +65,8 @@ class DirectPath:
             if is_reader:  # another tunnel is quicker than the holder's attempt
                 raise TunnelError("the pair takes the relay")
             return await punch(tunnel, [], other.secret, is_reader, 0.0)
-        if now < self._misled_at + REMEMBER_S:  # false claims must not add up to a port scan
+        # False claims must not add up to a port scan, but the node's own host may be tried.
+        if other.local and other.local[0] != self._found_at and now < self._misled_at + REMEMBER_S:
             other = replace(other, local=None)
         addresses = addresses_to_dial(other, tunnel.own_address[0])
         limit_s = PUNCH_S + min(now - dialled_at, PUNCH_S)
@@ -72,6 +75,10 @@ class DirectPath:
         try:
             if direct := await punch(tunnel, addresses, other.secret, is_reader, limit_s):
                 reached = direct.other_address
+                if reached == other.local:
+                    self._found_at = reached[0]
+                if now >= self._broke_at + REMEMBER_S:
+                    self._pause_s /= 4
                 if is_reader:
                     self._reading.add(direct)
             return direct
@@ -85,6 +92,7 @@ class DirectPath:
     def note_end(self, outer: Connection, client: Connection) -> None:
         """Count a reset of a reader's direct connection, unless its own ``client`` had left."""
         if outer in self._reading and client.is_connected and not outer.is_connected:
+            self._broke_at = time.monotonic()
             self._note_failure()
 
     def _note_stalls(self, now: float) -> None:
@@ -92,13 +100,13 @@ class DirectPath:
         since = now - STALL_S
         if stalled := {one for one in self._reading if one.is_connected and one.heard_at < since}:
             self._reading -= stalled
-            if now < self._stalled_at + REMEMBER_S:
+            if now < self._broke_at + REMEMBER_S:
                 self._note_failure()
-            self._stalled_at = now
+            self._broke_at = now
 
     def _note_failure(self) -> None:
         """Take the relay for a while. Failures within one pause count as one."""
         now = time.monotonic()
         if now >= self._retry_at:
-            self._pause_s = min(4 * self._pause_s or FIRST_PAUSE_S, REMEMBER_S)
+            self._pause_s = min(max(4 * self._pause_s, FIRST_PAUSE_S), REMEMBER_S)
             self._retry_at = now + self._pause_s

@@ -149,6 +149,48 @@ async def test_a_hopeless_pair_is_remembered_for_a_while(tmp_path, attempts, mon
         assert attempts == [(1, False), (1, True)]
 
 
+class Lan:
+    """One site's attempts, with a clock of its own, to reach a node that is at ``host``."""
+
+    def __init__(self, monkeypatch):
+        self.now, self.host, self.dialled = 0.0, "192.168.1.12", []
+        self.path = direct.DirectPath()
+        monkeypatch.setattr(direct, "time", SimpleNamespace(monotonic=lambda: self.now))
+        monkeypatch.setattr(direct, "punch", self._punch)
+        monkeypatch.setattr(punching, "is_in_subnet", lambda *_: True)
+
+    async def _punch(self, tunnel, addresses, *_):
+        self.dialled += dict(addresses)
+        found = [one for one in addresses if one[0] == self.host]
+        return SimpleNamespace(other_address=found[0]) if found else None
+
+    async def connects(self, after_s, claim="192.168.1.12"):
+        self.now += after_s
+        other = Introduction(1, b"", ("203.0.113.7", 4000), (claim, 4000))
+        tunnel = SimpleNamespace(own_address=("192.168.1.11", 4000))
+        return bool(await self.path.connect(tunnel, other, False, self.now))
+
+
+@in_loop
+async def test_a_failure_costs_a_neighbour_only_the_first_pause(monkeypatch):
+    lan = Lan(monkeypatch)
+    for _ in range(3):  # each success takes back the failure before it
+        assert await lan.connects(after_s=direct.FIRST_PAUSE_S)
+        with monkeypatch.context() as restart:
+            restart.setattr(lan, "host", "")
+            assert not await lan.connects(after_s=1)
+        assert not await lan.connects(after_s=direct.FIRST_PAUSE_S - 1)
+
+
+@in_loop
+async def test_successes_earn_a_member_no_further_false_claims(monkeypatch):
+    lan = Lan(monkeypatch)
+    for host in range(20, 27):
+        assert await lan.connects(after_s=direct.FIRST_PAUSE_S)
+        assert not await lan.connects(after_s=1, claim=f"192.168.1.{host}")
+    assert set(lan.dialled) == {"203.0.113.7", lan.host, "192.168.1.20"}
+
+
 @in_loop
 async def test_a_member_gets_only_a_few_attempts_at_a_time(tmp_path, attempts, monkeypatch):
     monkeypatch.setattr(direct, "MAX_ATTEMPTS", 2)

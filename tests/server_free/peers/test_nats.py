@@ -10,6 +10,7 @@ import pytest
 from flwr_gossip.server_free.peers.addresses import HostPort
 from flwr_gossip.server_free.peers.tunnel import direct, punching
 from support import nats
+from support.machines import Link
 from support.tunnels import echo_site, open_tunnel, running_relay
 
 from .test_tunnel import environment  # noqa: F401
@@ -30,7 +31,7 @@ KINDS = {
 DATA = random.Random(0).randbytes(1_000_000)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def hosts():
     with nats.internet(KINDS) as made:
         yield made
@@ -76,16 +77,29 @@ def test_the_relay_carries_only_what_the_routers_force_on_it(
 ):
     monkeypatch.setattr(direct, "PUNCH_S", 60.0 if is_direct else 0.5)
     monkeypatch.setattr(punching, "VERDICT_S", 120.0)
+    relayed = relayed_bytes(hosts, reader, holder, tmp_path)
+    assert relayed < 0.05 * len(DATA) if is_direct else relayed > 2 * len(DATA)
+
+
+def test_distant_sites_connect_through_routers_that_reset(tmp_path):
+    """Their requests have to cross on the way. A busy machine can delay one, hence the attempts."""
+    kinds = {"relay": nats.OPEN, "paris": nats.RESETTING, "perth": nats.RESETTING}
+    with nats.internet(kinds, Link("1gbit", delay_s=0.05)) as far:
+        attempts = (relayed_bytes(far, "paris", "perth", tmp_path) for _ in range(8))
+        assert any(relayed < 0.05 * len(DATA) for relayed in attempts)
+
+
+def relayed_bytes(hosts, reader, holder, folder):
+    """Echo the data on a new connection, and return what the relay's machine has received."""
     address = HostPort(hosts["relay"].public_address, 0)
     before = hosts["relay"].traffic()
     with (
-        on(hosts["relay"], running_relay(tmp_path, address=address)) as (relay, _),
+        on(hosts["relay"], running_relay(folder, address=address)) as (relay, _),
         on(hosts[holder], echo_site(relay.ticket(1), direct=True)),
         on(hosts[reader], echo_site(relay.ticket(0), direct=True)) as ((_, gateway), run),
     ):
         assert run(echoed(gateway)) == DATA
-    relayed = (hosts["relay"].traffic() - before).received
-    assert relayed < 0.05 * len(DATA) if is_direct else relayed > 2 * len(DATA)
+    return (hosts["relay"].traffic() - before).received
 
 
 def test_a_claimed_address_counts_only_in_the_own_subnet(hosts):
