@@ -10,11 +10,10 @@ from ..server_free.arrays.trees import MOST_IN_CELL
 from ..server_free.flower_internals import from_record
 from ..server_free.peers.client.connect import PeerClient, connect
 from ..server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, ModelId
+from ..server_free.reachability import tunnels_at_once
 from ..server_free.reports import Measured, Report, TrafficFacts
 from ..server_free.requests import InitialRequest
 from .session import context_of, own_peer
-
-_TUNNELS_AT_ONCE = 2
 
 
 def take_parts(request: InitialRequest, content: RecordDict, ctxt: Context) -> Report:
@@ -81,8 +80,9 @@ def _open_tunnels(link: PeerClient, sources: set[int]) -> None:
     node, relays = link.context.node, link.context.relays
     closed = sources.intersection(relays.closed if relays else ()) - {node}
     in_turn = sorted(closed, key=lambda source: (source < node, source))
-    for start in range(0, len(in_turn), _TUNNELS_AT_ONCE):
-        if link.probe(in_turn[start : start + _TUNNELS_AT_ONCE]):
+    count = tunnels_at_once(len(link.context.addresses))
+    for start in range(0, len(in_turn), count):
+        if link.probe(in_turn[start : start + count]):
             return  # the server sends the model then, so more timeouts would only delay it
 
 

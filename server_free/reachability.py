@@ -38,6 +38,10 @@ NO_WAY = ("refused", "timed-out", "no-such-name", "no-route")
 MAX_TARGETS = 64
 """Limit on the nodes that one node probes; a random sample is taken of more."""
 
+MAX_TUNNELS = 64
+"""New tunnels at a time, for all nodes together. Each costs the relay two handshakes, and more if
+it times out, so a relay may never catch up if dozens of sites all dial each other."""
+
 USE_A_RELAY = (
     "For sites without an open port, start 'flwr-gossip relay' and give the strategy "
     'relay="HOST:PORT".'
@@ -224,19 +228,32 @@ def relayed_text(relayed: Mapping[tuple[int, int], int]) -> str:
     return f"{size_text(sum(relayed.values()))} went through a relay: {_listed(texts)}."
 
 
-def relay_advice(relayed: Mapping[tuple[int, int], int], bytes_between: float) -> str:
-    """Return a line that names the sites that should open a port, or "" if little was relayed.
+def tunnels_at_once(num_nodes: int) -> int:
+    """Return how many tunnels each of so many nodes may open at a time."""
+    return max(2, MAX_TUNNELS // num_nodes)
 
-    A port helps the models that a site sends. A site with a difficult NAT makes all others send a
-    little through the relay, so only those with over half the bytes of the largest are named.
+
+def hard_to_reach(relayed: Mapping[tuple[int, int], int]) -> list[int]:
+    """Return the nodes that cause the relayed traffic, given (reader, holder) -> its amount.
+
+    A site with a difficult NAT makes all others send a little through the relay. So only those with
+    over half the amount of the largest count.
     """
     sent: Counter[int] = Counter()
     for (_, holder), size in relayed.items():
         sent[holder] += size
-    if sent.total() < max(_MUCH_BYTES, _MUCH_SHARE * bytes_between):  # which may be NaN
+    most = max(sent.values(), default=0)
+    return sorted(node for node in sent if 2 * sent[node] > most)
+
+
+def relay_advice(relayed: Mapping[tuple[int, int], int], bytes_between: float) -> str:
+    """Return a line that names the sites that should open a port, or "" if little was relayed.
+
+    A port helps the models that a site sends.
+    """
+    if sum(relayed.values()) < max(_MUCH_BYTES, _MUCH_SHARE * bytes_between):  # which may be NaN
         return ""
-    most = max(sent.values())
-    sites = node_list(node for node in sent if 2 * sent[node] > most)
+    sites = node_list(hard_to_reach(relayed))
     return (
         f"To take load off the relay, {sites} should open a port (--advertise). "
         "If any sites lack --direct, try that first."

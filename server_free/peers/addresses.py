@@ -70,6 +70,16 @@ def is_on_loopback(address: str) -> bool:
         return False
 
 
+def is_local(address: str) -> bool:
+    """Return whether a ``host:port`` leads each caller to its own machine, or its own link."""
+    try:
+        ip = ipaddress.ip_address(parse_host_port(address, "the address").host)
+    except ValueError:
+        return is_on_loopback(address)
+    ip = getattr(ip, "ipv4_mapped", None) or ip
+    return ip.is_loopback or ip.is_link_local or ip.is_unspecified
+
+
 def check_can_listen(address: HostPort, field: str) -> None:
     """Raise ``PeerError`` with the system's reason if ``address`` cannot be listened on now.
 

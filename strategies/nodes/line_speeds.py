@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from ...server_free.arrays import speeds
+from ...server_free.reachability import hard_to_reach
 from ...server_free.reports import Report
 
 _RELAYED = 0.6
@@ -59,5 +60,5 @@ class LineSpeeds:
     def speeds(self) -> dict[int, float]:
         """Return ``Sharing.speeds``."""
         found = speeds.unusual(self._rates)
-        relayed = frozenset[int]().union(*self._relayed.values())
-        return found | {node: min(found.get(node, 1.0), _RELAYED) for node in sorted(relayed)}
+        pairs = {(reader, holder): 1 for reader, own in self._relayed.items() for holder in own}
+        return found | {node: min(found.get(node, 1.0), _RELAYED) for node in hard_to_reach(pairs)}

@@ -18,9 +18,9 @@ from ...server_free import outages
 from ...server_free.errors import PeerUnreachable, RosterError
 from ...server_free.messages import RECORD
 from ...server_free.peers.tunnel.tickets import Token, find_token
-from ...server_free.reachability import USE_A_RELAY, RelayAccess, pair_list
+from ...server_free.reachability import USE_A_RELAY, RelayAccess, pair_list, tunnels_at_once
 from ...server_free.reports import Report
-from ...server_free.support.logs import WaitLog, brief, log, node_list
+from ...server_free.support.logs import WaitLog, brief, log, node_list, warn_once
 from .joining import Member, join_request
 from .pending_messages import PendingMessages
 from .roster import Roster
@@ -28,12 +28,13 @@ from .roster import Roster
 CHECK_S = 60.0
 """How long the sites may take to try the relays. One that takes longer is not counted."""
 
-MAX_PROBES = 64
-"""Through relays, for all nodes together. Each costs the relay six handshakes, and more if it times
-out, so a relay may never catch up if dozens of sites all probe each other."""
-
 _RETRY_S = 5.0
 """The pause between two checks of relays that are away."""
+
+_LOCAL_ADDRESS = (
+    "%s advertises %s, a loopback or link-local address. Other machines do not dial that, and use "
+    "the relay. Give --advertise the address at which they reach it, or leave the flag out."
+)
 
 
 @dataclass(slots=True)
@@ -52,6 +53,7 @@ class Relays:
     tokens: dict[str, Token]
     indirect: dict[int, tuple[int, ...]] = field(default_factory=dict)
     _logged: set[tuple[int, int]] = field(default_factory=set)
+    _warned: set[str] = field(default_factory=set)
 
     def access(
         self, training: str, node: int, starting: Collection[int], start_s: float
@@ -59,7 +61,7 @@ class Relays:
         """Return the part of a request with which ``node``, and no other, uses the relays."""
         return RelayAccess(
             tickets=self._tickets(training, node),
-            closed=tuple(n for n, one in enumerate(self.roster.members) if one.join_reply.closed),
+            closed=tuple(n for n in range(len(self.roster.members)) if self._is_closed(n, node)),
             indirect=self.indirect.get(node, ()),
             starting=tuple(starting),
             start_s=start_s,
@@ -71,10 +73,9 @@ class Relays:
         Any two sites at a relay can connect, so it is enough that each is in some probe.
         """
         members = self.roster.members
-        closed = [holder for holder in holders if members[holder].join_reply.closed]
+        closed = [holder for holder in holders if self._is_closed(holder, node)]
         closed.sort(key=lambda holder: (holder - node) % len(members))
-        most = max(2, MAX_PROBES // len(members))
-        return sorted(set(holders).difference(closed[most:]))
+        return sorted(set(holders).difference(closed[tunnels_at_once(len(members)) :]))
 
     def check(self, may_wait: Callable[[], bool]) -> None:
         """Let the sites try the relays; raise ``PeerUnreachable`` if half of them reach none.
@@ -141,6 +142,15 @@ class Relays:
         if new := pairs - self._logged:
             self._logged |= new
             log(INFO, "Through a relay (%s): %s.", ", ".join(self.tokens), pair_list(new))
+
+    def _is_closed(self, holder: int, reader: int) -> bool:
+        """Return whether a reader must not dial a holder; warn if its address is the reason."""
+        member = self.roster.members[holder]
+        reply = member.join_reply
+        is_closed = reply.is_closed_to(self.roster.members[reader].join_reply.host)
+        if is_closed and not reply.closed:
+            warn_once(self._warned, member.name, _LOCAL_ADDRESS, member.name, brief(reply.peer))
+        return is_closed
 
     def _tickets(self, run: str, node: int) -> tuple[bytes, ...]:
         return tuple(

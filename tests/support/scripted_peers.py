@@ -96,6 +96,9 @@ class Channel:
 
     stream_unary = unary_unary
 
+    async def channel_ready(self) -> None:
+        await asyncio.Future()  # only calls show that a scripted peer is there
+
     async def close(self) -> None:
         pass
 

@@ -56,7 +56,7 @@ class NodePeers:
         self._own = own
         self._fetches = fetches
         self._missing = fetches.missing
-        self.routes = Routes(context, own, self._probe_peer, self._missing.has_failed)
+        self.routes = Routes(context, own, self._probe_peer, self._is_awaited)
         self._channels: dict[Target, RedialingChannel] = {}
 
     async def fetch(self, wanted: Wanted, timeouts: FetchTimeouts) -> Model | Missing:
@@ -138,6 +138,16 @@ class NodePeers:
                 return await probe_on(line)
         except Exception as error:  # nothing that another node says may end this client's work
             return Unreachable(self._context.node, node, target.address, "failed", one_line(error))
+
+    async def _is_awaited(self, tunnel: Target, limit_s: float) -> bool:
+        if not self._missing.has_failed(tunnel.node):
+            try:
+                await asyncio.wait_for(self.channel(tunnel).line.channel.channel_ready(), limit_s)
+            except TimeoutError:
+                return True
+            except PeerError:  # the request itself reports unusable TLS files
+                pass
+        return False
 
     def channel(self, target: Target) -> RedialingChannel:
         """Return the channel to a peer; raises ``PeerError`` if the TLS files are unusable."""

@@ -30,6 +30,8 @@ DIRECT_S = 3.0
 RECONNECT_S = 8.0
 """The time that both sites may need to find a restarted relay, in addition to ``silence_s``."""
 DIAGNOSE_S = 25.0
+_OPENING_S = 10.0
+"""If a tunnel has not opened in this time, the relay is asked whether the node is there."""
 _PAUSE_S = 0.5
 
 
@@ -43,8 +45,8 @@ class Routes:
         Opens the tunnels, and knows why one cannot be opened.
     probe_peer : Callable[[Target, int], Awaitable[Unreachable | None]]
         Probes the peer of a node on one way.
-    has_failed : Callable[[int], bool]
-        As in :class:`.MissingNodes`.
+    is_awaited : Callable[[Target, float], Awaitable[bool]]
+        Waits so many seconds for a tunnel to open; returns False if it has, or its node has failed.
     indirect : frozenset[int]
         As in :class:`...reachability.RelayAccess`; may be read in any thread.
     """
@@ -52,7 +54,7 @@ class Routes:
     context: RunContext
     own: OwnPeer
     probe_peer: Callable[[Target, int], Awaitable[Unreachable | None]]
-    has_failed: Callable[[int], bool]
+    is_awaited: Callable[[Target, float], Awaitable[bool]]
     indirect: frozenset[int] = frozenset()
     _began: float = field(default_factory=time.monotonic)
     _is_direct: dict[int, bool] = field(default_factory=dict)  # by the tests that have ended
@@ -69,12 +71,19 @@ class Routes:
         direct, access = target_of(self.context, node), self.context.relays
         if access is None or (node not in access.closed and await self._connects(direct, node)):
             return direct
-        while node in self._starting and time.monotonic() < self._began + access.start_s:
-            if not self.has_failed(node) and await self.own.diagnose(node, DIAGNOSE_S):
-                await asyncio.sleep(_PAUSE_S)
-            else:
-                self._starting.discard(node)
+        await self._wait_for_start(node, self._began + access.start_s)
         return direct if self._is_direct.get(node) else self._tunnel(node)
+
+    async def _wait_for_start(self, node: int, deadline: float) -> None:
+        """Wait until a node that is starting is at a relay. The tunnel that shows it stays open."""
+        asked_at = time.monotonic()
+        while node in self._starting and time.monotonic() < deadline:
+            if not await self.is_awaited(self._tunnel(node), _PAUSE_S):
+                self._starting.discard(node)
+            elif time.monotonic() > asked_at + _OPENING_S:
+                if not await self.own.diagnose(node, DIAGNOSE_S):  # the fetch shows what is wrong
+                    self._starting.discard(node)
+                asked_at = time.monotonic()
 
     async def fall_back(self, node: int) -> bool:
         """Give up a direct way that has fallen silent, if a relay leads to ``node``.
@@ -99,6 +108,9 @@ class Routes:
         """Return why ``node`` cannot be reached; a tunnel gets as much time as in a fetch."""
         target = await self.target(node)
         ends = time.monotonic() + silence_s + RECONNECT_S
+        # The relay is asked only after a failure, since that opens a tunnel of its own.
+        if target.gateway and await self.probe_peer(target, node) is None:
+            return None
         while target.gateway:
             if reason := await self.own.diagnose(node, DIAGNOSE_S):
                 found = Unreachable(self.context.node, node, target.address, "no-relay", reason)

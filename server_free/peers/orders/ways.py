@@ -7,6 +7,7 @@ while a client has told it to, and never serves a model to it.
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -53,7 +54,8 @@ class PeerAddress:
     @classmethod
     def of(cls, reply: JoinReply) -> PeerAddress:
         """Return the peer that a node has described."""
-        return cls(reply.peer, reply.certificate, reply.tls, reply.closed, reply.authority)
+        closed = reply.is_closed_to(socket.gethostname())
+        return cls(reply.peer, reply.certificate, reply.tls, closed, reply.authority)
 
     @property
     def is_secure(self) -> bool:

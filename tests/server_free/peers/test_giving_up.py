@@ -449,6 +449,14 @@ async def test_a_starting_site_gets_time_to_reach_its_relay(
 
 
 @skipping_time
+async def test_a_site_that_is_at_the_relay_is_not_awaited_for_a_tunnel_that_never_opens(site: Site):
+    site.start([], relays=relays(1, starting=[1]))
+    site.client.routes._began = asyncio.get_running_loop().time()
+    site.tunnel.methods["Fetch"] = in_turn(MODEL)
+    assert await site.fetch() == ("model", 10)
+
+
+@skipping_time
 async def test_a_silence_in_a_tunnel_names_the_problem_of_the_relay(site: Site) -> None:
     site.start([], relays=relays(1))
     site.relay_problem = "it is down"

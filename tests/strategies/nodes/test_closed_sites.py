@@ -1,0 +1,55 @@
+"""Which sites count as closed in a run with a relay, and what that does to their share of a mean."""
+
+import socket
+from itertools import permutations
+from types import SimpleNamespace
+
+import pytest
+
+from flwr_gossip.server_free.arrays import trees
+from flwr_gossip.server_free.messages import JoinReply
+from flwr_gossip.server_free.peers.orders.ways import PeerAddress
+from flwr_gossip.server_free.reports import Measured, Report, TrafficFacts
+from flwr_gossip.strategies.nodes.joining import Member
+from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
+from flwr_gossip.strategies.nodes.relays import Relays
+
+
+def site(name, host, peer):
+    numbers = {"partition": 0, "num_partitions": 3, "process": 1}
+    return Member(1, JoinReply(**numbers, name=name, host=host, peer=peer, simulated=False))
+
+
+@pytest.mark.parametrize(
+    ("host", "is_local"),
+    [
+        *((one, True) for one in ("127.0.0.9", "localhost", "[::1]", "[::ffff:127.0.0.1]")),
+        *((one, True) for one in ("0.0.0.0", "169.254.1.1", "[fe80::1]")),
+        *((one, False) for one in ("192.168.1.2", "203.0.113.7", "oslo.example.org")),
+    ],
+)
+def test_only_its_own_machine_dials_a_local_address(host, is_local, caplog):
+    oslo = site("oslo", "north", f"{host}:9400")
+    members = [site("paris", "west", "10.0.0.1:9400"), site("bergen", "north", "10.0.0.2:1"), oslo]
+    relays = Relays(SimpleNamespace(members=members, removed=()), {})
+    for _ in range(2):
+        assert relays.access("run", 0, (), 0.0).closed == ((2,) if is_local else ())
+        assert relays.access("run", 1, (), 0.0).closed == ()
+    assert caplog.text.count(f"oslo advertises {host}:9400") == is_local
+    assert PeerAddress.of(oslo.join_reply).closed == is_local
+    beside = site("rome", socket.gethostname(), f"{host}:9400")
+    assert not PeerAddress.of(beside.join_reply).closed
+
+
+@pytest.mark.parametrize("reads_directly", [False, True], ids=["hard NAT", "no --direct"])
+def test_a_site_that_needs_the_relay_owns_no_part_of_a_mean(reads_directly):
+    hard, relayed = {2, 5}, {reader: {} for reader in range(8)}
+    for reader, holder in permutations(range(8), 2):
+        if holder in hard or (reader in hard and not reads_directly):
+            relayed[reader][holder] = 1000
+    lines = LineSpeeds()
+    for reader, own in relayed.items():
+        lines.add({reader: Report(traffic=TrafficFacts(relayed=own), measured=Measured(fetches=7))})
+    speeds = lines.speeds()
+    assert speeds.keys() == hard
+    assert hard.isdisjoint(trees.tree(tuple(speeds.get(node, 1.0) for node in range(8)), 8).owners)
