@@ -43,6 +43,8 @@ from common.race_tuning import tune
 from support.machines import as_script
 
 SIDES = ("FedAvgM", "Gossip", "FedBuff (computed)")
+SEEDS = range(7100, 7140)
+"""Those of the race. With only ten, a speedup is uncertain by a fifth."""
 SETTINGS = {
     "equal": (
         Setting(0.1, 12, 0.3, 2, 2.0, 0.7),
@@ -116,8 +118,9 @@ def race(name: str, seeds: Sequence[int], is_computed: bool) -> dict[str, list[O
     for side, runs in outcomes.items():
         if side != "Gossip":
             ratio = median_s(runs) / median_s(outcomes["Gossip"])
-            note = aim("at least 3", ratio >= 3) if (name, side) == ("equal", "FedAvgM") else ""
-            print(f"  {side} over Gossip: {ratio:.2f}{note}")
+            pairs = zip(outcomes["Gossip"], runs, strict=True)
+            wins = sum(ours.seconds < theirs.seconds for ours, theirs in pairs)
+            print(f"  {side} over Gossip: {ratio:.2f}; Gossip leads on {wins} of {len(runs)} seeds")
     return outcomes
 
 
@@ -243,7 +246,7 @@ def main() -> None:
     modes.add_argument("--initial", action="store_true", help="time the initial model")
     modes.add_argument("--real", action="store_true", help="race on 16 real sites")
     modes.add_argument("--plot", type=Path, help="draw the first two cases into this file")
-    parser.add_argument("--seeds", nargs="+", type=int, help="by default 0 to 9; --real: 0 to 2")
+    parser.add_argument("--seeds", nargs="+", type=int, help="by default 40 seeds in the race")
     parser.add_argument("--open", action="store_true", help="real sites have open ports, no NAT")
     parser.add_argument("--logs", type=Path, help="keep the logs of Gossip's real sites here")
     parser.add_argument("--quick", action="store_true")
@@ -251,7 +254,8 @@ def main() -> None:
     names = options.cases or (["equal"] if options.quick else list(CASES))
     if unknown := set(names) - set(CASES):
         parser.error(f"unknown cases {sorted(unknown)}; allowed are {', '.join(CASES)}")
-    seeds = options.seeds or range(1 if options.quick else 3 if options.real else 10)
+    usual = range(3) if options.real else range(10) if options.averages or options.rare else SEEDS
+    seeds = options.seeds or (range(1) if options.quick else usual)
     logging.getLogger("flwr").setLevel(logging.ERROR)
     os.environ.update(FLWR_GOSSIP_RUNS="", OMP_NUM_THREADS="1")
     sys.stdout.reconfigure(line_buffering=True)
@@ -275,8 +279,7 @@ def main() -> None:
         for name in ("straggler", "deadline"):
             if {name, "equal"} <= set(races):
                 ratio = median_s(races[name]["Gossip"]) / median_s(races["equal"]["Gossip"])
-                figure = at_most(ratio, 1.2) if name == "deadline" else f"{ratio:.2f}"
-                print(f"Gossip, {name} over equal: {figure}")
+                print(f"Gossip, {name} over equal: {ratio:.2f}")
         if options.plot:
             plot(races, options.plot)
 

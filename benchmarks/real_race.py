@@ -47,6 +47,7 @@ from common.fashion_app import (
     trained_part,
 )
 from common.journal import Journal, work_through
+from common.race_cases import unequal_mbits
 from flwr_gossip.server_free.simulation import Network
 from harness.local_processes import private_folder
 from support.machines import as_script
@@ -157,9 +158,7 @@ def network(recipe: Recipe, links: str, server_mbits: float, sites: int, seed: i
     """Return the links, which are drawn as in race.py if they are unequal."""
     up = down = 100.0
     if links == "unequal":
-        rng = np.random.default_rng([seed, 7])
-        up = (up * rng.lognormal(0, 0.8, sites)).clip(20, 500)
-        down = (up * 4 ** rng.random(sites)).clip(max=1000)
+        up, down = unequal_mbits(np.random.default_rng([seed, 7]), sites)
     # Flower's arrays have no bfloat16, so such a server sends float32 at twice the rate.
     mbit = 250_000 if recipe.in_bf16 else 125_000
     return Network.sites(

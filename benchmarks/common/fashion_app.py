@@ -125,15 +125,18 @@ class ConvertedApp:
     def curve(
         self, recipe: Recipe, sites: int, config: Config, target: float
     ) -> list[tuple[int, float]]:
-        """Train until the target or the last round; return the evaluated rounds and accuracies."""
+        """Train until the target or the last round; return the evaluated rounds and accuracies.
+
+        This leaves out the weights that meet only padding, which halves the CPU time.
+        """
         server = self._server(recipe)
         evaluate = server.evaluate
         curve = []
 
-        def watch(config: Config, round: int, arrays: ArrayRecord) -> MetricRecord | None:
+        def watch(images: Any, labels: Any, round: int, arrays: ArrayRecord) -> MetricRecord | None:
             if not round:
                 return None
-            metrics = evaluate(config, round, arrays)
+            metrics = evaluate(images, labels, round, arrays)
             curve.append((round, metrics["accuracy"]))
             if metrics["accuracy"] >= target:
                 raise Reached
@@ -141,7 +144,10 @@ class ConvertedApp:
 
         server.evaluate = watch
         app = self._whole(server, recipe, config)
-        with suppress(Reached), TemporaryDirectory() as folder:
+        task, whole = self._task, self._task.ResNet18
+        initial = cropped(task.model_with(task.pretrained(self.files["weights"]))).state_dict()
+        smaller = {"ResNet18": lambda: cropped(whole()), "pretrained": lambda _: initial}
+        with suppress(Reached), TemporaryDirectory() as folder, patch.multiple(task, **smaller):
             _serve(app, sites, None, folder, runs="")
         return curve
 
@@ -226,6 +232,19 @@ def sent_bytes(run: Run, round: int) -> int:
     """Return the traffic until an evaluated round, through the server and between the sites."""
     segment = {one.last: one for one in run.segments}[round]
     return segment.bytes_through_server + segment.bytes_between_clients
+
+
+def cropped(model: Any) -> Any:
+    """Remove the weights of a ResNet-18 that meet only padding. Its outputs stay the same.
+
+    The last stage gets 2 x 2 pixels, and its first convolution leaves a single one.
+    """
+    first, second = model.layer4
+    for conv in (first.conv1, first.conv2, second.conv1, second.conv2):
+        used = slice(1, 3) if conv is first.conv1 else slice(1, 2)
+        conv.weight.data = conv.weight.data[:, :, used, used].contiguous()
+        conv.padding = (0, 0)
+    return model
 
 
 def trained_part(change: np.ndarray) -> np.ndarray:

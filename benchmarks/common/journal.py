@@ -57,7 +57,11 @@ class Journal:
 
 
 def work_through(tasks: Sequence[Callable[[], object]]) -> None:
-    """Call each task until it has returned. Those that raise ``Busy`` are put off."""
+    """Call each task until it has returned. Those that raise ``Busy`` are put off.
+
+    The wait needs no deadline: a job is free again as soon as its process ends.
+    """
+    num_awaited = 0
     while tasks:
         put_off = []
         for task in tasks:
@@ -66,5 +70,8 @@ def work_through(tasks: Sequence[Callable[[], object]]) -> None:
             except Busy:
                 put_off.append(task)
         if len(put_off) == len(tasks):
+            if num_awaited != len(tasks):
+                num_awaited = len(tasks)
+                print(f"Waiting for other processes, on whose jobs {num_awaited} results depend.")
             time.sleep(RETRY_S)
         tasks = put_off

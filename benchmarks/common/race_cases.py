@@ -27,6 +27,12 @@ MODEL_BYTES = 1 << 19
 """The padded size in simulations: large enough to be cut into parts like a large model."""
 
 
+def unequal_mbits(rng: np.random.Generator, sites: int) -> tuple[np.ndarray, np.ndarray]:
+    """Draw each site's uplink and downlink, in Mbit/s."""
+    up = (100 * rng.lognormal(0, 0.8, sites)).clip(20, 500)
+    return up, (up * 4 ** rng.random(sites)).clip(max=1000)
+
+
 @dataclass(frozen=True)
 class Case:
     """The conditions of a race. A relay has a link like the server's.
@@ -65,8 +71,7 @@ class Case:
         step_s[STRAGGLER] *= self.slowdown
         if self.is_unequal:
             rng = np.random.default_rng([seed, 7])
-            up = (up * rng.lognormal(0, 0.8, self.sites)).clip(20, 500)
-            down = (up * 4 ** rng.random(self.sites)).clip(max=1000)
+            up, down = unequal_mbits(rng, self.sites)
             step_s *= 2 ** rng.uniform(-1, 1, self.sites)
         if self.has_phones:
             links = device_tasks.network(

@@ -1,6 +1,8 @@
 """Test the bookkeeping of ``benchmarks/real_race.py``, with an app that does not train."""
 
+from copy import deepcopy
 from math import inf
+from runpy import run_path
 from types import SimpleNamespace
 
 import numpy as np
@@ -8,7 +10,7 @@ import pytest
 
 import real_race
 from common import journal
-from common.fashion_app import CONVERTED, EXAMPLE, STEPS, filled, to_bf16
+from common.fashion_app import CONVERTED, EXAMPLE, STEPS, cropped, filled, to_bf16
 from common.journal import Busy, Journal, work_through
 from flwr_gossip.server_free.runs.rows import SegmentRow, ServerEvaluationRow
 from real_race import FEDAVGM, GOSSIP, METHODS, TUNING_SEED, Race, Rules
@@ -107,6 +109,21 @@ def test_weights_that_meet_only_padding_get_the_changes_of_the_others():
     change[:, :, 1, 1] = [[0, 1], [2, 3]]
     assert np.bincount(filled(change).astype(int).ravel()).tolist() == [9, 9, 9, 9]
     assert not filled(np.zeros(4)).any()  # a constant array must stay one, as it does not travel
+
+
+def test_a_model_without_those_weights_trains_as_the_whole_one():
+    import torch
+
+    task = run_path(EXAMPLE / "fashion" / "task.py")
+    torch.manual_seed(0)
+    whole = task["ResNet18"]().double().eval()
+    small = cropped(deepcopy(whole))
+    images, labels = 255 * torch.rand(4, 28, 28, dtype=torch.float64), torch.arange(4)
+    for model in (whole, small):
+        task["train"](model, [(images, labels)] * 2, 0.15)
+    torch.testing.assert_close(small(images), whole(images))
+    sizes = [sum(weight.numel() for weight in model.parameters()) for model in (small, whole)]
+    assert round(1 - sizes[0] / sizes[1], 2) == 0.62
 
 
 def test_the_server_rounds_to_bf16_without_bias():

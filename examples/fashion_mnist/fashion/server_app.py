@@ -3,7 +3,7 @@
 from functools import partial
 
 import torch
-from flwr.app import ArrayRecord, Context, MetricRecord, UserConfig
+from flwr.app import ArrayRecord, Context, MetricRecord
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 
@@ -16,21 +16,23 @@ app = ServerApp()
 def main(grid: Grid, context: Context) -> None:
     """Train, and save the final model."""
     config = context.run_config
+    images, labels = data.load("t10k", config["data-dir"])
+    count = config["test-images"]
     strategy = FedAvg(fraction_evaluate=0.0)
     result = strategy.start(
         grid=grid,
         initial_arrays=ArrayRecord(task.pretrained(config["weights"])),
         num_rounds=config["num-server-rounds"],
-        evaluate_fn=partial(evaluate, config),
+        evaluate_fn=partial(evaluate, images[:count], labels[:count]),
     )
     torch.save(result.arrays.to_torch_state_dict(), "final_model.pt")
 
 
-def evaluate(config: UserConfig, server_round: int, arrays: ArrayRecord) -> MetricRecord:
+def evaluate(
+    images: torch.Tensor, labels: torch.Tensor, server_round: int, arrays: ArrayRecord
+) -> MetricRecord:
     """Test a global model on images that no site trains on."""
-    images, labels = data.load("t10k", config["data-dir"])
-    count = config["test-images"]
     model = task.model_with(arrays.to_torch_state_dict())
-    loss, accuracy = task.test(model, images[:count], labels[:count])
+    loss, accuracy = task.test(model, images, labels)
     print(f"Round {server_round}: accuracy {accuracy:.1%}")
     return MetricRecord({"loss": loss, "accuracy": accuracy})
