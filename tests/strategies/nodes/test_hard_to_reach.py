@@ -1,4 +1,4 @@
-"""Which sites count as closed in a run with a relay, and what that does to their share of a mean."""
+"""Which sites count as closed in a run with a relay, and which get no part of a mean."""
 
 import socket
 from itertools import permutations
