@@ -237,7 +237,7 @@ def real_race(seeds: Sequence[int], is_quick: bool, is_open: bool, logs: Path | 
 def main() -> None:
     """Run one mode."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("cases", nargs="*", help=f"by default all: {', '.join(CASES)}")
+    parser.add_argument("cases", nargs="*", help=f"by default the first two: {', '.join(CASES)}")
     modes = parser.add_mutually_exclusive_group()
     modes.add_argument("--tune", action="store_true", help="search for better settings")
     modes.add_argument("--estimate", action="store_true", help="only compute the times")
@@ -251,7 +251,7 @@ def main() -> None:
     parser.add_argument("--logs", type=Path, help="keep the logs of Gossip's real sites here")
     parser.add_argument("--quick", action="store_true")
     options = parser.parse_args()
-    names = options.cases or (["equal"] if options.quick else list(CASES))
+    names = options.cases or (["equal"] if options.quick else ["equal", "unequal"])
     if unknown := set(names) - set(CASES):
         parser.error(f"unknown cases {sorted(unknown)}; allowed are {', '.join(CASES)}")
     usual = range(3) if options.real else range(10) if options.averages or options.rare else SEEDS

@@ -123,6 +123,7 @@ METHODS = (
     FEDAVGM,
     replace(FEDAVGM, label="FedAvgM with bf16", in_bf16=True),
     replace(FEDAVGM, label="FedAvgM with 1 Gbit/s", server_mbits=1000.0),
+    replace(ORIGINAL, label="FedAvg with 1 Gbit/s", server_mbits=1000.0),
 )
 AIMS = ((ORIGINAL, DEFAULT, 5), (FEDAVGM, GOSSIP, 2))
 """On equal links, the second method should be so many times as fast as the first."""
@@ -275,7 +276,8 @@ def report(race: Race, methods: Sequence[Method], seeds: Sequence[int]) -> None:
         print(f"{word}: {recipe}: {arrival.seconds:.0f} s, {arrival.best_accuracy:.1%}")
     for links in LINKS:
         title = f"{race.rules.sites} sites, {links} links, to {race.rules.target:.0%}"
-        table = Table("method", "rounds", "simulated seconds", "GB", "missed", title=title)
+        columns = ("method", "rounds", "simulated seconds", "s per round", "GB", "missed")
+        table = Table(*columns, title=title)
         table.caption = f"medians and ranges of the seeds {list(seeds)}"
         seconds = {}
         for method in methods:
@@ -285,10 +287,11 @@ def report(race: Race, methods: Sequence[Method], seeds: Sequence[int]) -> None:
                 method.label,
                 spread([run.rounds for run in runs]),
                 spread(seconds[method.label]),
+                spread([run.seconds / run.rounds if run.rounds < inf else inf for run in runs], 1),
                 spread([run.sent / 1e9 for run in runs], 1),
                 str(seconds[method.label].count(inf)),
             )
-        Console(width=110).print(table)
+        Console(width=130).print(table)
         for slow, fast, factor in AIMS:
             theirs, ours = median(seconds[slow.label]), median(seconds[fast.label])
             if inf in (theirs, ours):

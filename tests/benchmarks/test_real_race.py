@@ -68,7 +68,7 @@ def test_the_race_tunes_shares_curves_and_resumes(tmp_path, capsys):
     assert CONVERTED in [recipe.line for recipe, _ in app.timed]
     assert race.best(FEDAVGM).steps == 16
     assert race.arrival(GOSSIP.recipes[2], TUNING_SEED).seconds == inf
-    servers = [race.result(method, 1, "equal") for method in METHODS[-3:]]
+    servers = [race.result(method, 1, "equal") for method in METHODS[-4:-1]]
     assert [(one.seconds, one.sent) for one in servers] == [(3, 3000), (1.5, 1500), (3 * 0.1, 3000)]
 
     again = FakeApp()
