@@ -26,7 +26,10 @@ class LineSpeeds:
         """Take note of the nodes' reports."""
         for reader, report in reports.items():
             if report.measured.fetches:
-                self._relayed[reader] = frozenset(report.traffic.relayed)
+                # A pair keeps its route while it is unused, as when neither of the two owns a part.
+                used = report.traffic.is_relayed
+                unused = self._relayed.get(reader, frozenset()).difference(used) if used else ()
+                self._relayed[reader] = frozenset(report.traffic.relayed).union(unused)
             for holder, rate in report.measured.peak_rates.items():
                 peaks = (
                     self._relayed_peak_rates

@@ -67,6 +67,7 @@ class Channel:
 
     def __init__(self, **methods: Callable[[Any], Iterable[Any]]) -> None:
         self.methods = methods
+        self.state = grpc.ChannelConnectivity.CONNECTING
         self.calls: list[tuple[str, Any, Call]] = []
 
     def requests(self, method: str) -> list[Any]:
@@ -98,6 +99,9 @@ class Channel:
 
     async def channel_ready(self) -> None:
         await asyncio.Future()  # only calls show that a scripted peer is there
+
+    def get_state(self) -> grpc.ChannelConnectivity:
+        return self.state
 
     async def close(self) -> None:
         pass

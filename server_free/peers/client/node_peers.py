@@ -18,7 +18,7 @@ from .fetch import Fetch, FetchState, Wanted
 from .own_peer import OwnPeer
 from .probe import PROBE_S, Prober, with_proxy_note
 from .redial import Line, RedialingChannel
-from .routes import DIRECT_S, RECONNECT_S, Routes
+from .routes import DIAGNOSE_S, DIRECT_S, RECONNECT_S, Routes
 
 RELAYED_S = 120.0
 """With ``--direct``, a relayed connection of this age is not kept for the next order. Only a new
@@ -140,14 +140,15 @@ class NodePeers:
             return Unreachable(self._context.node, node, target.address, "failed", one_line(error))
 
     async def _is_awaited(self, tunnel: Target, limit_s: float) -> bool:
-        if not self._missing.has_failed(tunnel.node):
-            try:
-                await asyncio.wait_for(self.channel(tunnel).line.channel.channel_ready(), limit_s)
-            except TimeoutError:
-                return True
-            except PeerError:  # the request itself reports unusable TLS files
-                pass
-        return False
+        if self._missing.has_failed(tunnel.node):
+            return False
+        try:
+            state = await self.channel(tunnel).connect(limit_s)
+        except PeerError:  # the request itself reports unusable TLS files
+            return False
+        if state == "failed":  # a node that is there may not know this one's key yet
+            return bool(await self._own.diagnose(tunnel.node, DIAGNOSE_S))
+        return state == "opening"
 
     def channel(self, target: Target) -> RedialingChannel:
         """Return the channel to a peer; raises ``PeerError`` if the TLS files are unusable."""

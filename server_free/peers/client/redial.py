@@ -27,7 +27,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 import grpc
 
@@ -137,6 +137,18 @@ class RedialingChannel:
         async with asyncio.timeout(None) as timer:
             with self.use(silence_s, partial(expire, timer)) as line:
                 yield line
+
+    async def connect(self, limit_s: float) -> Literal["open", "opening", "failed"]:
+        """Connect without a call, and return the state after at most ``limit_s``."""
+        channel = self.line.channel
+        try:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(channel.channel_ready(), limit_s)
+                return "open"
+            has_failed = channel.get_state() == grpc.ChannelConnectivity.TRANSIENT_FAILURE
+        except grpc.aio.UsageError:  # it was closed, which ends calls in the same way
+            raise asyncio.CancelledError from None
+        return "failed" if has_failed else "opening"
 
     @property
     def is_connected(self) -> bool:

@@ -46,7 +46,7 @@ class Routes:
     probe_peer : Callable[[Target, int], Awaitable[Unreachable | None]]
         Probes the peer of a node on one way.
     is_awaited : Callable[[Target, float], Awaitable[bool]]
-        Waits so many seconds for a tunnel to open; returns False if it has, or its node has failed.
+        Waits so many seconds for a tunnel to open, and returns whether a longer wait may help.
     indirect : frozenset[int]
         As in :class:`...reachability.RelayAccess`; may be read in any thread.
     """

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock, Mock
 
+import grpc
 import pytest
 
 from flwr_gossip.server_free import outages
@@ -448,12 +449,14 @@ async def test_a_starting_site_gets_time_to_reach_its_relay(
     assert await site.fetch() == ("model", seconds)
 
 
+@pytest.mark.parametrize(("state", "seconds"), [("CONNECTING", 10.5), ("TRANSIENT_FAILURE", 0.5)])
 @skipping_time
-async def test_a_site_that_is_at_the_relay_is_not_awaited_for_a_tunnel_that_never_opens(site: Site):
+async def test_a_site_at_the_relay_is_not_awaited_if_its_tunnel_never_opens(site, state, seconds):
+    site.tunnel.state = grpc.ChannelConnectivity[state]
     site.start([], relays=relays(1, starting=[1]))
     site.client.routes._began = asyncio.get_running_loop().time()
     site.tunnel.methods["Fetch"] = in_turn(MODEL)
-    assert await site.fetch() == ("model", 10)
+    assert await site.fetch() == ("model", pytest.approx(seconds, abs=0.6))
 
 
 @skipping_time

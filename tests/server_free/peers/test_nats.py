@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import socket
 import threading
 from contextlib import ExitStack, closing, contextmanager
 
@@ -81,10 +82,14 @@ def test_the_relay_carries_only_what_the_routers_force_on_it(
     assert relayed < 0.05 * len(DATA) if is_direct else relayed > 2 * len(DATA)
 
 
-def test_distant_sites_connect_through_routers_that_reset(tmp_path):
+def test_distant_sites_connect_through_routers_that_reset(tmp_path, monkeypatch):
     """Their requests have to cross on the way. A busy machine can delay one, hence the attempts."""
+    monkeypatch.setattr(punching, "MAX_DIALS", 1)  # later ones may cross by chance
     kinds = {"relay": nats.OPEN, "paris": nats.RESETTING, "perth": nats.RESETTING}
     with nats.internet(kinds, Link("1gbit", delay_s=0.05)) as far:
+        # This also fills the routers' ARP tables, which would delay the first request.
+        with far["paris"].machine.inside(), pytest.raises(ConnectionRefusedError):
+            socket.create_connection((far["perth"].public_address, 9), timeout=60)
         attempts = (relayed_bytes(far, "paris", "perth", tmp_path) for _ in range(8))
         assert any(relayed < 0.05 * len(DATA) for relayed in attempts)
 

@@ -1,7 +1,6 @@
 """Which sites count as closed in a run with a relay, and which get no part of a mean."""
 
 import socket
-from itertools import permutations
 from types import SimpleNamespace
 
 import pytest
@@ -42,14 +41,17 @@ def test_only_its_own_machine_dials_a_local_address(host, is_local, caplog):
 
 
 @pytest.mark.parametrize("reads_directly", [False, True], ids=["hard NAT", "no --direct"])
-def test_a_site_that_needs_the_relay_owns_no_part_of_a_mean(reads_directly):
-    hard, relayed = {2, 5}, {reader: {} for reader in range(8)}
-    for reader, holder in permutations(range(8), 2):
-        if holder in hard or (reader in hard and not reads_directly):
-            relayed[reader][holder] = 1000
-    lines = LineSpeeds()
-    for reader, own in relayed.items():
-        lines.add({reader: Report(traffic=TrafficFacts(relayed=own), measured=Measured(fetches=7))})
-    speeds = lines.speeds()
-    assert speeds.keys() == hard
-    assert hard.isdisjoint(trees.tree(tuple(speeds.get(node, 1.0) for node in range(8)), 8).owners)
+@pytest.mark.parametrize(("count", "hard"), [(8, {2, 5}), (8, {0, 1, 2}), (5, {1, 3})])
+def test_a_site_that_needs_the_relay_owns_no_part_of_later_means(count, hard, reads_directly):
+    lines, owners = LineSpeeds(), set(range(count))
+    for _ in range(4):
+        for reader in range(count):
+            holders = set(range(count)) if reader in owners else owners
+            reads_relayed = reader in hard and not reads_directly
+            routes = {holder: holder in hard or reads_relayed for holder in holders - {reader}}
+            relayed = {holder: 1000 for holder in routes if routes[holder]}
+            traffic = TrafficFacts(relayed=relayed, is_relayed=routes)
+            lines.add({reader: Report(traffic=traffic, measured=Measured(fetches=len(routes)))})
+        speeds = tuple(lines.speeds().get(node, 1.0) for node in range(count))
+        owners = set(trees.tree(speeds, count).owners)
+        assert owners == set(range(count)) - hard

@@ -318,9 +318,13 @@ def test_wait_for_does_not_wait_for_the_initial_model_of_a_slow_node() -> None:
     assert result.simulated_seconds < 20
 
 
-@pytest.mark.parametrize(("failed", "probed"), [([], [[4, 5], [0, 2]]), (["no-relay"], [[4, 5]])])
-def test_a_node_opens_its_tunnels_a_few_at_a_time_until_one_fails(failed, probed) -> None:
-    link = Mock(context=Mock(node=3, relays=Mock(closed=[0, 2, 3, 4, 5, 9])))
+@pytest.mark.parametrize(
+    ("num_nodes", "failed", "probed"),
+    [(32, [], [[4, 5], [0, 2]]), (32, ["no-relay"], [[4, 5]]), (16, [], [[4, 5, 0, 2]])],
+)
+def test_a_node_opens_its_tunnels_a_few_at_a_time_until_one_fails(num_nodes, failed, probed):
+    relays = Mock(closed=[0, 2, 3, 4, 5, 9])
+    link = Mock(context=Mock(node=3, relays=relays, addresses=[""] * num_nodes))
     link.probe.return_value = failed
     _open_tunnels(link, set(range(6)))
     assert [call.args[0] for call in link.probe.call_args_list] == probed

@@ -23,6 +23,7 @@ from msgspec import structs
 from flwr_gossip.addons.resume.supervised.training import working_on
 from flwr_gossip.server_free import outages
 from flwr_gossip.server_free.errors import PeerError, PeerUnreachable, PlanError, RosterError
+from flwr_gossip.server_free.messages import JoinReply
 from flwr_gossip.server_free.peers import late_models
 from flwr_gossip.server_free.peers.client import routes
 from flwr_gossip.server_free.peers.client.connect import connect
@@ -613,8 +614,10 @@ def test_an_invalid_address_is_refused(given: Any) -> None:
 @pytest.mark.parametrize(("num_nodes", "each"), [(8, 7), (32, 2), (100, 2)])
 def test_many_sites_probe_only_a_few_others_through_the_relay(num_nodes: int, each: int) -> None:
     nodes = set(range(num_nodes))
+    fields = {"partition": 0, "num_partitions": num_nodes, "name": "", "host": "a", "process": 1}
     for closed, expected in ((True, each), (False, num_nodes - 1)):
-        members = [SimpleNamespace(join_reply=SimpleNamespace(closed=closed))] * num_nodes
+        reply = JoinReply(**fields, peer="10.0.0.1:9400", closed=closed, simulated=False)
+        members = [SimpleNamespace(join_reply=reply)] * num_nodes
         relays = Relays(SimpleNamespace(members=members), {})
         probed = [other for node in nodes for other in relays.worth_probing(node, nodes - {node})]
         assert sorted(probed) == sorted([*nodes] * expected)
