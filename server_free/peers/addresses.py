@@ -7,9 +7,13 @@ import os
 import socket
 import sys
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from ..errors import PeerError
+
+if TYPE_CHECKING:
+    from ..messages import JoinReply
 
 MAX_UNIX_PATH_BYTES = 107 if sys.platform == "linux" else 103
 """Linux has room for 108 bytes, macOS and the BSDs for 104, including the terminating zero."""
@@ -78,6 +82,19 @@ def is_local(address: str) -> bool:
         return is_on_loopback(address)
     ip = getattr(ip, "ipv4_mapped", None) or ip
     return ip.is_loopback or ip.is_link_local or ip.is_unspecified
+
+
+def is_closed_to(host: str, reply: JoinReply) -> bool:
+    """Return whether the machine ``host`` does not dial a node's peer, in a run with a relay."""
+    return reply.closed or (host != reply.host and is_local(reply.peer))
+
+
+def open_port_of(address: str) -> int:
+    """Return the port of a peer's ``host:port``, or 0 if other machines cannot use it."""
+    try:
+        return 0 if is_local(address) else parse_host_port(address, "the address").port
+    except ValueError:
+        return 0
 
 
 def check_can_listen(address: HostPort, field: str) -> None:

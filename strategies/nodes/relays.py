@@ -17,6 +17,7 @@ from flwr.app import ConfigRecord
 from ...server_free import outages
 from ...server_free.errors import PeerUnreachable, RosterError
 from ...server_free.messages import RECORD
+from ...server_free.peers.addresses import is_closed_to
 from ...server_free.peers.tunnel.tickets import Token, find_token
 from ...server_free.reachability import USE_A_RELAY, RelayAccess, pair_list, tunnels_at_once
 from ...server_free.reports import Report
@@ -147,7 +148,7 @@ class Relays:
         """Return whether a reader must not dial a holder; warn if its address is the reason."""
         member = self.roster.members[holder]
         reply = member.join_reply
-        is_closed = reply.is_closed_to(self.roster.members[reader].join_reply.host)
+        is_closed = is_closed_to(self.roster.members[reader].join_reply.host, reply)
         if is_closed and not reply.closed:
             warn_once(self._warned, member.name, _LOCAL_ADDRESS, member.name, brief(reply.peer))
         return is_closed

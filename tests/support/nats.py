@@ -78,6 +78,16 @@ def run(machine: Machine, *command: str) -> str:
         return subprocess.check_output(command, text=True, timeout=COMMAND_S)
 
 
+def forward_port(host: Host, port: int) -> None:
+    """Let the router of a host pass connections to this port on to it."""
+    table = (
+        "table ip forwarded { chain in { type nat hook prerouting priority dstnat; "
+        f"iifname eth0 tcp dport {port} dnat to {host.machine.address}; }}; }}"
+    )
+    run(host.router, "nft", table)
+    run(host.router, "nft", "insert rule ip firewall forward ct status dnat accept")
+
+
 @contextmanager
 def internet(kinds: Mapping[str, str], link: Link = FAST) -> Iterator[dict[str, Host]]:
     """Create hosts by name, and delete them at the end.

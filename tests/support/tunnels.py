@@ -6,7 +6,7 @@ import asyncio
 import base64
 import socket
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +16,7 @@ from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
 from flwr_gossip.server_free.peers.tunnel import protocol
 from flwr_gossip.server_free.peers.tunnel.connection import Connection, cancel, serve
+from flwr_gossip.server_free.peers.tunnel.open_port import OpenPort
 from flwr_gossip.server_free.peers.tunnel.server import Limits, RelayServer
 from flwr_gossip.server_free.peers.tunnel.site import Site, gateway_channel
 from flwr_gossip.server_free.peers.tunnel.tickets import Ticket, Token
@@ -82,8 +83,13 @@ async def running_relay(
 
 
 @asynccontextmanager
-async def echo_site(*tickets: Ticket, direct: bool = False) -> AsyncIterator[tuple[Site, str]]:
-    """Yield a site and its gateway. Its "peer" sends its node as one byte, and then echoes."""
+async def echo_site(
+    *tickets: Ticket, direct: bool = False, port: int = 0, addresses: Sequence[str] = ()
+) -> AsyncIterator[tuple[Site, str]]:
+    """Yield a site and its gateway. Its "peer" sends its node as one byte, and then echoes.
+
+    ``port`` is its open one, if any, and ``addresses`` are those that the run lists.
+    """
 
     async def echo(connection: Connection, _host: str) -> None:
         with suppress(OSError):
@@ -94,7 +100,11 @@ async def echo_site(*tickets: Ticket, direct: bool = False) -> AsyncIterator[tup
     async with AsyncExitStack() as stack:
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         stack.push_async_callback(cancel, [asyncio.create_task(serve(listener, echo))])
-        site = Site(HostPort(*listener.getsockname()), direct)
+        own, open_port = HostPort(*listener.getsockname()), None
+        if port:
+            open_port = OpenPort(HostPort("0.0.0.0", port), own, 8)
+            stack.push_async_callback(open_port.close)
+        site = Site(own, direct, open_port, lambda run: addresses)
         stack.push_async_callback(site.close)
         yield site, await site.join(tickets)
 

@@ -18,7 +18,7 @@ import grpc
 from ...errors import PeerError
 from ...support.logs import brief
 from .. import peer_pb2 as pb
-from ..addresses import HostPort, parse_host_port
+from ..addresses import HostPort, is_closed_to, parse_host_port
 from ..client.channels import Target, open_node_channel, open_secure_channel
 from ..client.redial import ATTEMPT_S, KNOCK_S
 from ..peer_pb2_grpc import PeerStub
@@ -54,7 +54,7 @@ class PeerAddress:
     @classmethod
     def of(cls, reply: JoinReply) -> PeerAddress:
         """Return the peer that a node has described."""
-        closed = reply.is_closed_to(socket.gethostname())
+        closed = is_closed_to(socket.gethostname(), reply)
         return cls(reply.peer, reply.certificate, reply.tls, closed, reply.authority)
 
     @property

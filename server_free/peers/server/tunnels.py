@@ -16,7 +16,6 @@ import time
 from collections.abc import Sequence
 
 from ...errors import PeerError
-from ..addresses import HostPort
 from ..tunnel.dialling import try_relays
 from ..tunnel.protocol import Hold
 from ..tunnel.site import Site
@@ -29,10 +28,10 @@ MAX_ENDED = 4
 
 
 class Tunnels:
-    """The site's end of the tunnels, for the peer that listens at ``own``."""
+    """Decides for how long a peer's ``site`` stays in each run."""
 
-    def __init__(self, own: HostPort, has_tls: bool, direct: bool = False) -> None:
-        self.site = Site(own, direct)
+    def __init__(self, site: Site, has_tls: bool) -> None:
+        self.site = site
         self._has_tls = has_tls
         self._leaving: dict[str, asyncio.Task[None]] = {}  # by training
         self._ended: list[str] = []  # oldest first

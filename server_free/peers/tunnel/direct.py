@@ -24,6 +24,7 @@ from weakref import WeakSet
 from msgspec.structs import replace
 
 from .connection import Connection
+from .open_port import OpenPort
 from .protocol import Introduction, TunnelError
 from .punching import addresses_to_dial, punch
 
@@ -42,6 +43,7 @@ MAX_ATTEMPTS = 8
 class DirectPath:
     """This site's experience with direct connections to one node, in both directions."""
 
+    open_port: OpenPort | None = None
     _retry_at: float = -inf
     _pause_s: float = 0.0
     _broke_at: float = -inf  # when a direct connection has stalled, or was reset
@@ -55,9 +57,17 @@ class DirectPath:
         return time.monotonic() >= self._retry_at and self._num_attempts < MAX_ATTEMPTS
 
     async def connect(
-        self, tunnel: Connection, other: Introduction, is_reader: bool, dialled_at: float
+        self,
+        tunnel: Connection,
+        other: Introduction,
+        is_reader: bool,
+        dialled_at: float,
+        port: int = 0,
     ) -> Connection | None:
-        """Return the connection that replaces a new ``tunnel``, or None; raises ``FAULTS``."""
+        """Return the connection that replaces a new ``tunnel``, or None; raises ``FAULTS``.
+
+        ``port`` is the open one of the other node, if the run lists one.
+        """
         now = time.monotonic()
         if is_reader:
             self._note_stalls(now)
@@ -68,12 +78,15 @@ class DirectPath:
         # False claims must not add up to a port scan, but the node's own host may be tried.
         if other.local and other.local[0] != self._found_at and now < self._misled_at + REMEMBER_S:
             other = replace(other, local=None)
-        addresses = addresses_to_dial(other, tunnel.own_address[0])
+        addresses = addresses_to_dial(other, tunnel.own_address[0], 0 if is_reader else port)
         limit_s = PUNCH_S + min(now - dialled_at, PUNCH_S)
         reached = None
         self._num_attempts += 1
         try:
-            if direct := await punch(tunnel, addresses, other.secret, is_reader, limit_s):
+            direct = await punch(
+                tunnel, addresses, other.secret, is_reader, limit_s, self.open_port
+            )
+            if direct:
                 reached = direct.other_address
                 if reached == other.local:
                     self._found_at = reached[0]

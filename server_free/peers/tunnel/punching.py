@@ -11,6 +11,8 @@ connections may open, some of them to strangers, so the ends have to agree on on
 
 Greetings are hashes of a secret that the relay draws, so a member cannot choose what a stranger
 receives. They only pair the sockets: the peers' own TLS follows, as it would in the tunnel.
+
+If the reader has an open port, the holder dials that too; see :mod:`.open_port`.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from contextlib import ExitStack, closing, suppress
 
 from ..event_loop import Tasks
 from .connection import Connection, serve
+from .open_port import OpenPort
 from .protocol import Address, Introduction
 
 MAX_DIALS = 25
@@ -63,16 +66,27 @@ def is_in_subnet(address: Address, own_host: str) -> bool:
     return False
 
 
-def addresses_to_dial(other: Introduction, own_host: str) -> list[Address]:
-    """Return those of the other end's two addresses that this site may dial."""
-    addresses = [other.seen] if may_dial(other.seen[0]) else []
+def addresses_to_dial(other: Introduction, own_host: str, port: int = 0) -> list[Address]:
+    """Return those of the other end's addresses that this site may dial.
+
+    Its open ``port`` is dialled only on the host from which it has reached the relay.
+    """
+    host, _ = other.seen
+    addresses = [other.seen] if may_dial(host) else []
+    if addresses and port:
+        addresses.append((host, port))
     if other.local and is_in_subnet(other.local, own_host):
         addresses.append(other.local)
     return addresses
 
 
 async def punch(
-    tunnel: Connection, addresses: list[Address], secret: bytes, is_reader: bool, limit_s: float
+    tunnel: Connection,
+    addresses: list[Address],
+    secret: bytes,
+    is_reader: bool,
+    limit_s: float,
+    open_port: OpenPort | None = None,
 ) -> Connection | None:
     """Return a direct connection to the other end of ``tunnel``, or None; both ends get the same.
 
@@ -101,10 +115,20 @@ async def punch(
         with suppress(OSError):
             if not is_reader:
                 await connection.send(of_holder)
-            if await connection.receive_exactly(len(expected)) == expected and not chosen.done():
-                chosen.set_result(connection)
-                if is_reader:
-                    await connection.send(of_reader)
+            if await connection.receive_exactly(len(expected)) == expected:
+                await choose(connection)
+
+    async def choose(connection: Connection) -> None:
+        if not chosen.done():
+            chosen.set_result(connection)
+            if is_reader:
+                await connection.send(of_reader)
+
+    async def accept(port: OpenPort) -> None:
+        connection = sockets.enter_context(closing(await port.accept(of_holder)))
+        with suppress(OSError):
+            if connection.other_address[0] in dict(addresses):
+                await choose(connection)
 
     async def dial(address: Address) -> None:
         for _ in range(MAX_DIALS):
@@ -121,6 +145,8 @@ async def punch(
                     listener = on_tunnels_port().sock
                     listener.listen()
                     tasks.start(serve(listener, greet))
+            if open_port and is_reader:
+                tasks.start(accept(open_port))
             for address in addresses:
                 tasks.start(dial(address))
             if is_reader:

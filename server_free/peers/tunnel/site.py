@@ -21,16 +21,18 @@ import secrets
 import socket
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from http import HTTPStatus
 
 from ...support.logs import RateLimitedLog, log, warn_once
-from ..addresses import HostPort
+from ..addresses import HostPort, open_port_of
 from ..event_loop import Tasks
 from .connection import Connection, cancel, forward, serve
 from .dialling import DIAL_S, NO_ANSWER, dial, try_relays
 from .direct import DirectPath
+from .open_port import OpenPort
 from .protocol import (
     FAULTS,
     REDIAL_S,
@@ -77,11 +79,20 @@ def gateway_channel(url: str, node: int) -> tuple[str, tuple[tuple[str, str | in
 class Site:
     """The tunnels of the peer that listens at ``own``. All methods belong to one event loop.
 
-    ``direct`` is the operator's consent to replace tunnels with direct connections.
+    ``direct`` is the operator's consent to replace tunnels with direct connections. For these,
+    ``open_port`` is the site's own, and ``addresses`` returns those of the peers of a run.
     """
 
-    def __init__(self, own: HostPort, direct: bool = False) -> None:
+    def __init__(
+        self,
+        own: HostPort,
+        direct: bool = False,
+        open_port: OpenPort | None = None,
+        addresses: Callable[[str], Sequence[str]] = lambda run: (),
+    ) -> None:
         self._direct = direct
+        self._open_port = open_port
+        self._addresses = addresses
         loopback = "::1" if ":" in own.host else "127.0.0.1"
         self._own = HostPort(loopback, own.port) if own.is_wildcard else own
         self._runs: dict[str, _Run] = {}
@@ -94,7 +105,10 @@ class Site:
         if len({(ticket.run, ticket.node) for ticket in tickets}) != 1:
             raise ValueError(f"tickets are {tickets}, must be those of one node of one run")
         name = tickets[0].run
-        run = self._runs[name] = self._runs.get(name) or _Run(self._own, self._direct)
+        if name not in self._runs:
+            addresses = partial(self._addresses, name)
+            self._runs[name] = _Run(self._own, self._direct, self._open_port, addresses)
+        run = self._runs[name]
         run.use(tickets)
         return run.url
 
@@ -138,12 +152,19 @@ class Site:
 class _Run:
     """The gateway and the control connections of one run."""
 
-    def __init__(self, own: HostPort, direct: bool) -> None:
+    def __init__(
+        self,
+        own: HostPort,
+        direct: bool,
+        open_port: OpenPort | None,
+        addresses: Callable[[], Sequence[str]],
+    ) -> None:
         self.tickets: dict[str, Ticket] = {}  # by relay
         self.direct_ports: set[str] = set()  # from which direct connections are led to the peer
         self._own = own
         self._direct = direct
-        self._paths: defaultdict[int, DirectPath] = defaultdict(DirectPath)  # by node
+        self._addresses = addresses
+        self._paths: defaultdict[int, DirectPath] = defaultdict(lambda: DirectPath(open_port))
         self._warned: set[str] = set()  # the relays that cannot introduce this site
         self._holding: dict[tuple[str, bytes, int, tuple[int, ...]], asyncio.Task[None]] = {}
         self._connected: set[str] = set()
@@ -282,7 +303,9 @@ class _Run:
         with closing(tunnel):
             if other:
                 path, is_reader = self._paths[other.node], isinstance(hello, Read)
-                if connection := await path.connect(tunnel, other, is_reader, dialled_at):
+                listed = self._addresses()
+                port = open_port_of(listed[other.node]) if other.node < len(listed) else 0
+                if connection := await path.connect(tunnel, other, is_reader, dialled_at, port):
                     return connection, True
             return tunnel.hand_over(), False
 

@@ -33,8 +33,8 @@ def attempts(monkeypatch):
     allow_loopback(monkeypatch)
     made = []
 
-    async def recording(tunnel, addresses, secret, is_reader, limit_s):
-        connection = await punching.punch(tunnel, addresses, secret, is_reader, limit_s)
+    async def recording(tunnel, addresses, secret, is_reader, *others):
+        connection = await punching.punch(tunnel, addresses, secret, is_reader, *others)
         if not is_reader:
             made.append((len(addresses), connection is not None))
         return connection
@@ -126,7 +126,7 @@ async def test_an_older_relay_carries_the_tunnel(tmp_path, attempts, monkeypatch
 )
 def test_a_site_never_dials(host):
     other = Introduction(1, b"", (host, 80), (host, 80))
-    assert punching.addresses_to_dial(other, "127.0.0.2") == []
+    assert punching.addresses_to_dial(other, "127.0.0.2", port=9400) == []
 
 
 @pytest.mark.parametrize("host", ["203.0.113.7", "10.0.0.2", "2001:db8::1"])

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 
 from flwr_gossip.server_free.peers.addresses import HostPort
-from flwr_gossip.server_free.peers.tunnel import direct, punching
+from flwr_gossip.server_free.peers.tunnel import direct, open_port, punching
 from support import nats
 from support.machines import Link
 from support.tunnels import echo_site, open_tunnel, running_relay
@@ -94,14 +94,29 @@ def test_distant_sites_connect_through_routers_that_reset(tmp_path, monkeypatch)
         assert any(relayed < 0.05 * len(DATA) for relayed in attempts)
 
 
-def relayed_bytes(hosts, reader, holder, folder):
+@pytest.mark.parametrize(("reader", "holder"), [("oslo", "berlin"), ("berlin", "oslo")])
+def test_a_forwarded_port_also_serves_what_its_site_reads(
+    hosts, reader, holder, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(direct, "PUNCH_S", 60.0)
+    monkeypatch.setattr(punching, "VERDICT_S", 120.0)
+    monkeypatch.setattr(open_port, "EARLY_S", 60.0)
+    nats.forward_port(hosts[reader], 9400)
+    assert relayed_bytes(hosts, reader, holder, tmp_path, port=9400) < 0.05 * len(DATA)
+
+
+def relayed_bytes(hosts, reader, holder, folder, port=0):
     """Echo the data on a new connection, and return what the relay's machine has received."""
+    listed = [f"{hosts[reader].public_address}:{port}"] if port else []
     address = HostPort(hosts["relay"].public_address, 0)
     before = hosts["relay"].traffic()
     with (
         on(hosts["relay"], running_relay(folder, address=address)) as (relay, _),
-        on(hosts[holder], echo_site(relay.ticket(1), direct=True)),
-        on(hosts[reader], echo_site(relay.ticket(0), direct=True)) as ((_, gateway), run),
+        on(hosts[holder], echo_site(relay.ticket(1), direct=True, addresses=listed)),
+        on(hosts[reader], echo_site(relay.ticket(0), direct=True, port=port)) as (
+            (_, gateway),
+            run,
+        ),
     ):
         assert run(echoed(gateway)) == DATA
     return (hosts["relay"].traffic() - before).received

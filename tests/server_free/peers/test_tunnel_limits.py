@@ -305,8 +305,8 @@ async def test_a_peer_stays_at_its_relays_for_active_runs_and_the_latest_ended_o
     monkeypatch.setattr(site, "dial", never)
     monkeypatch.setattr(tunnels, "MAX_ENDED", 1)
     with pytest.raises(PeerError, match="needs TLS"):
-        await tunnels.Tunnels(HERE, has_tls=False).join("run", [TICKET.encode()], False)
-    peer = tunnels.Tunnels(HERE, has_tls=True)
+        await tunnels.Tunnels(site.Site(HERE), False).join("run", [TICKET.encode()], False)
+    peer = tunnels.Tunnels(site.Site(HERE), has_tls=True)
     for name in "abc":
         await join(name, final=name != "c")
     assert await runs_after(0.6) == "bc"

@@ -1,0 +1,85 @@
+"""The open port of a site with ``--direct``, which then also serves the models that the site reads.
+
+Such a site dials a holder without a port in vain if either has a difficult NAT. The holder can dial
+the open port instead, but gRPC would take that for a request. So this listens in gRPC's place. It
+passes TLS on to the peer, and keeps a holder's greeting for the reader that expects it; see
+:mod:`.punching`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import closing, suppress
+
+from ..addresses import HostPort
+from .connection import Connection, cancel, forward, serve
+
+GREETING_BYTES = 32
+"""The first message of TLS is longer."""
+FIRST_BYTES_S = 20.0
+EARLY_S = 2.5
+"""How long a greeting is kept, since the relay's introduction may reach the reader later."""
+_TLS_HANDSHAKE = b"\x16\x03"
+
+
+class OpenPort:
+    """Listens at ``listen`` for the peer at ``own``. All methods belong to one event loop."""
+
+    def __init__(self, listen: HostPort, own: HostPort, max_connections: int) -> None:
+        self._own = own
+        self._num_free = max_connections
+        self._greeted: dict[bytes, Connection] = {}
+        self._arrival = asyncio.Condition()
+        self._listener = _listen(listen)
+        self.number: int = self._listener.getsockname()[1]
+        self._serving = asyncio.create_task(serve(self._listener, self._handle))
+
+    async def accept(self, greeting: bytes) -> Connection:
+        """Wait for a connection that has begun with ``greeting``, and hand it over."""
+        async with self._arrival:
+            await self._arrival.wait_for(lambda: greeting in self._greeted)
+            return self._greeted.pop(greeting).hand_over()
+
+    async def close(self) -> None:
+        """Stop listening, and close the connections that were not handed over."""
+        with self._listener:
+            await cancel([self._serving])
+
+    async def _handle(self, connection: Connection, _host: str) -> None:
+        if not self._num_free:
+            return
+        self._num_free -= 1
+        try:
+            with suppress(OSError):
+                async with asyncio.timeout(FIRST_BYTES_S):
+                    first = await connection.receive_exactly(GREETING_BYTES)
+                if first.startswith(_TLS_HANDSHAKE):
+                    await self._pass_on(connection, first)
+                elif first not in self._greeted:
+                    await self._offer(connection, first)
+        finally:
+            self._num_free += 1
+
+    async def _pass_on(self, connection: Connection, first: bytes) -> None:
+        with closing(await Connection.open(self._own)) as inner:
+            await inner.send(first)
+            await forward(connection, inner)
+
+    async def _offer(self, connection: Connection, greeting: bytes) -> None:
+        self._greeted[greeting] = connection
+        try:
+            async with self._arrival:
+                self._arrival.notify_all()
+            await asyncio.sleep(EARLY_S)
+        finally:
+            self._greeted.pop(greeting, None)
+
+
+def _listen(address: HostPort) -> socket.socket:
+    if address.is_wildcard and socket.has_dualstack_ipv6():  # as gRPC does
+        return socket.create_server(
+            ("::", address.port), family=socket.AF_INET6, backlog=1024, dualstack_ipv6=True
+        )
+    family = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)[0][0]
+    return socket.create_server((address.host, address.port), family=family, backlog=1024)
