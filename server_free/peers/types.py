@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from enum import StrEnum
@@ -350,6 +351,26 @@ class Traffic:
     peak_rates: Mapping[int, float] = field(default_factory=dict)
     is_relayed: Mapping[int, bool] = field(default_factory=dict)
     repeated_s: float = 0.0
+
+    def followed_by(self, later: Traffic) -> Traffic:
+        """Return the counters of a client together with those of the one that has replaced it."""
+        links = dict(self.links)
+        for node, (number, seconds) in later.links.items():
+            number_before, before_s = links.get(node, (0, 0.0))
+            links[node] = number_before + number, before_s + seconds
+        return Traffic(
+            self.bytes_fetched + later.bytes_fetched,
+            self.bytes_published + later.bytes_published,
+            self.fetches + later.fetches,
+            links,
+            self.waited_s + later.waited_s,
+            dict(Counter(self.relayed) + Counter(later.relayed)),
+            later.indirect,
+            {**self.rates, **later.rates},
+            dict(Counter(self.peak_rates) | Counter(later.peak_rates)),
+            {**self.is_relayed, **later.is_relayed},
+            self.repeated_s + later.repeated_s,
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ process, everything else uses gRPC.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from ...support.platforms import check_peers_can_run
 from ..types import PeerInfo, RunContext
@@ -58,13 +58,22 @@ def connect(
         return InProcessPeerClient(local, context)
     check_peers_can_run(f"a client of the peer at {local!r}")
     from .link import GrpcPeerClient
+    from .moving import MovingPeerClient
     from .subprocess import PeerClientProcess
 
-    kind = PeerClientProcess if overlaps else GrpcPeerClient
     spares = current_spares.get()
-    return kind(
-        local, context, timeout_s=timeout_s, return_s=return_s, spares=spares, pausing=pausing
+
+    def make(kind: Callable[..., PeerClient]) -> PeerClient:
+        return kind(
+            local, context, timeout_s=timeout_s, return_s=return_s, spares=spares, pausing=pausing
+        )
+
+    if overlaps:
+        return make(PeerClientProcess)
+    has_tunnels = context.relays is not None and any(
+        n != context.node for n in context.relays.closed
     )
+    return MovingPeerClient(make, spares) if has_tunnels else make(GrpcPeerClient)
 
 
 def describe(local: str, *, timeout_s: float = 10.0) -> PeerInfo:

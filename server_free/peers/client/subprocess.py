@@ -66,8 +66,16 @@ class _Reply(msgspec.Struct):
     error: tuple[int, str] | None = None
     pause: tuple[PauseState | None] | None = None
     """If it is set, this is no result, but a call of ``on_pause`` that the parent answers."""
-    asks_failed: bool = False
-    """The same for a call of ``failed``."""
+    asks_news: bool = False
+    """The same for a question, which the parent answers with :class:`_News`."""
+
+
+class _News(msgspec.Struct):
+    """The latest values of the functions in :class:`.Pausing`, which only the parent can call."""
+
+    failed: frozenset[int] = frozenset()
+    unheard: frozenset[int] = frozenset()
+    is_hung_up: bool = False
 
 
 class _ChildProcess:
@@ -225,9 +233,12 @@ class PeerClientProcess(PeerClient):
 
     def _next_reply(self, line: socket.socket) -> tuple[_Reply, Model | None]:
         reply, model = _receive(line, _Reply)
-        while (reply.pause or reply.asks_failed) and self._pausing:
-            nodes = self._pausing.on_pause(*reply.pause) if reply.pause else self._pausing.failed()
-            _send(line, sorted(nodes))
+        while (reply.pause or reply.asks_news) and (pausing := self._pausing):
+            if reply.pause:
+                _send(line, sorted(pausing.on_pause(*reply.pause)))
+            else:
+                failed, unheard = frozenset(pausing.failed()), frozenset(pausing.unheard())
+                _send(line, _News(failed, unheard, pausing.is_hung_up()))
             reply, model = _receive(line, _Reply)
         return reply, model
 
@@ -299,6 +310,8 @@ class _Child:
 
     def __init__(self) -> None:
         self._spares = Spares()
+        self._news = _News()
+        self._may_pause = False
         self._line: ContextVar[socket.socket] = ContextVar("line")  # of each thread's call
 
     def answer(self, line: socket.socket) -> None:
@@ -319,14 +332,26 @@ class _Child:
                 _send(line, _Reply(error=(kind, one_line(error) if kind < 0 else str(error))))
 
     def _on_pause(self, pause: PauseState | None) -> frozenset[int]:
-        return self._ask_parent(_Reply(pause=(pause,)))
+        return frozenset(self._ask_parent(_Reply(pause=(pause,)), list[int]))
 
-    def _failed(self) -> frozenset[int]:
-        return self._ask_parent(_Reply(asks_failed=True))
+    def _renew_news(self) -> _News:
+        """Ask the parent. This happens before each fetch, and once a second while that waits."""
+        news: _News = self._ask_parent(_Reply(asks_news=True), _News)
+        self._news = news
+        return news
 
-    def _ask_parent(self, question: _Reply) -> frozenset[int]:
+    def _ask_parent(self, question: _Reply, kind: Any) -> Any:
         _send(self._line.get(), question)
-        return frozenset(_receive(self._line.get(), list[int])[0])
+        return _receive(self._line.get(), kind)[0]
+
+    def _pausing(self, voters: frozenset[int]) -> Pausing:
+        return Pausing(
+            voters,
+            self._on_pause,
+            unheard=lambda: self._news.unheard,
+            failed=lambda: self._renew_news().failed,
+            is_hung_up=lambda: self._news.is_hung_up,
+        )
 
     def _results(self, line: socket.socket) -> Iterator[Any]:
         (name, encoded), model = _receive(line, tuple[str, msgspec.Raw])
@@ -334,20 +359,20 @@ class _Child:
         if name == "close":
             self.is_closed = True
         if name == "fetch_each":
+            if self._may_pause:
+                self._renew_news()
             # Closing breaks the transfers under way, for which their holders are not to blame.
             yield from takewhile(lambda _: not self.is_closed, self.link.fetch_each(*arguments))
         elif name == "connect":
             local, context, timeout_s, return_s, voters = arguments
-            pausing = (
-                None if voters is None else Pausing(voters, self._on_pause, failed=self._failed)
-            )
+            self._news, self._may_pause = _News(), voters is not None
             self.link = GrpcPeerClient(
                 local,
                 context,
                 timeout_s=timeout_s,
                 return_s=return_s,
                 spares=self._spares,
-                pausing=pausing,
+                pausing=None if voters is None else self._pausing(voters),
             )
             self.is_closed = False
             yield None

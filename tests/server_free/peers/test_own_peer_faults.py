@@ -367,6 +367,22 @@ def test_an_error_in_the_child_reaches_the_caller_and_ends_the_child(connect: An
         client.begin(1)
 
 
+def test_the_child_learns_before_each_fetch_whom_the_serverapp_does_not_hear(connect: Any) -> None:
+    def fetch_each(*_):
+        theirs = subprocess.GrpcPeerClient.call_args.kwargs["pausing"]
+        seen.append((theirs.unheard(), theirs.is_hung_up()))
+        yield SMALL[1]
+
+    seen, unheard = [], set()
+    subprocess.GrpcPeerClient.return_value.fetch_each = fetch_each
+    pausing = Pausing(frozenset({0}), set, lambda: unheard, is_hung_up=lambda: bool(unheard))
+    with connect(pausing=pausing) as client:
+        client.fetch([SMALL[0]], FetchTimeouts())
+        unheard.add(2)
+        client.fetch([SMALL[0]], FetchTimeouts())
+    assert seen == [(set(), False), ({2}, True)]
+
+
 def test_a_dead_child_is_reported_and_not_used_again(connect: Any) -> None:
     with connect() as client:
         pass

@@ -1,0 +1,142 @@
+"""A peer client that moves to a child process once this process has forked.
+
+A fork closes all connections of :mod:`.link`, and a DataLoader with workers forks in every epoch.
+A new tunnel takes dozens of round trips, so runs with tunnels then use :mod:`.subprocess`. Only
+then, since the child takes memory, and each model is copied once more.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from ...arrays.models import Model
+from ...reachability import Unreachable
+from ..types import FetchTimeouts, Missing, ModelId, PeerInfo, RunContext, Traffic
+from .interface import NO_DESTINATIONS, Destinations, PeerClient, Publication
+from .link import GrpcPeerClient
+from .spares import Spares
+from .subprocess import PeerClientProcess
+
+_num_forks = 0
+
+
+def _count_fork() -> None:
+    global _num_forks
+    _num_forks += 1
+
+
+os.register_at_fork(after_in_parent=_count_fork)
+
+
+@dataclass(frozen=True, slots=True)
+class _ForkWatch:
+    """Notices the forks from now on. As a spare, it passes from one client to the next."""
+
+    before: int = field(default_factory=lambda: _num_forks)
+
+    @property
+    def has_forked(self) -> bool:
+        return _num_forks > self.before
+
+    def close(self) -> None:
+        """Do nothing."""
+
+
+class MovingPeerClient(PeerClient):
+    """Passes all calls on to the client that ``make`` returns for the class in use."""
+
+    def __init__(self, make: Callable[[type], PeerClient], spares: Spares | None) -> None:
+        self._make = make
+        self._watch = (spares and spares.take(_ForkWatch)) or _ForkWatch()
+        if spares:
+            spares.put(self._watch)
+        self._moving = threading.Lock()
+        self._link = make(PeerClientProcess if self._watch.has_forked else GrpcPeerClient)
+        self._earlier = Traffic()  # of the client before the move
+
+    @property
+    def context(self) -> RunContext:  # type: ignore[override]
+        """The role of the client."""
+        return self._link.context
+
+    @property
+    def info(self) -> PeerInfo:  # type: ignore[override]
+        """The own peer's description of itself."""
+        return self._link.info
+
+    @property
+    def known_missing(self) -> Mapping[int, str]:
+        """Node -> reason: the missing nodes."""
+        return self._link.known_missing
+
+    @property
+    def traffic(self) -> Traffic:
+        """Transfer counters up to now, also from before the move."""
+        return self._earlier.followed_by(self._link.traffic)
+
+    @property
+    def peak_bytes(self) -> int:
+        """The most memory that the child has had, once the client is closed."""
+        return getattr(self._link, "peak_bytes", 0)
+
+    def fetch_each(
+        self,
+        wants: Sequence[ModelId],
+        timeouts: FetchTimeouts,
+        oldest: int = 0,
+        into: Destinations = NO_DESTINATIONS,
+    ) -> Iterator[Model | Missing]:
+        """Move if that is due, and fetch. Readers have their models by then, and do not wait."""
+        self._move_if_due()
+        answers = self._link.fetch_each(wants, timeouts, oldest, into)
+        del into  # or the first model would stay in memory until the last has arrived
+        yield from answers
+
+    def publish(
+        self,
+        id: ModelId,
+        model: Model,
+        readers: Collection[int],
+        replaces: Collection[ModelId] = (),
+        *,
+        keep: bool = False,
+    ) -> None:
+        """Send ``model`` to the own peer."""
+        self._link.publish(id, model, readers, replaces, keep=keep)
+
+    def publish_all(self, publications: Sequence[Publication], *, keep: bool = False) -> None:
+        """Send the models to the own peer."""
+        self._link.publish_all(publications, keep=keep)
+
+    def begin(self, round: int) -> None:
+        """Announce a round to the own peer."""
+        self._link.begin(round)
+
+    def begin_soon(self, round: int) -> None:
+        """Let the next publication announce a round."""
+        self._link.begin_soon(round)
+
+    def report_missing(self, missing: Mapping[int, str]) -> None:
+        """Report missing nodes to the own peer."""
+        self._link.report_missing(missing)
+
+    def probe(self, nodes: Collection[int]) -> list[Unreachable]:
+        """Probe all ``nodes`` concurrently."""
+        return self._link.probe(nodes)
+
+    def close(self, failure: str | None = None) -> None:
+        """Detach from the own peer."""
+        with self._moving:
+            link = self._link
+        link.close(failure)
+
+    def _move_if_due(self) -> None:
+        with self._moving:
+            old = self._link
+            if self._watch.has_forked and isinstance(old, GrpcPeerClient) and old.is_replaceable:
+                new = self._make(PeerClientProcess)  # first, so that the node stays attached
+                self._earlier, self._link = old.traffic, new
+                old.close()
