@@ -14,6 +14,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.server_free.support import versions
 from flwr_gossip.tools.cli.app import app as cli
 from support.apps import initial, quadratic_app, to_vector
+from support.source_tree import ROOT
 
 
 def imitate_polling(monkeypatch, has_time_left):
@@ -89,3 +90,9 @@ def test_a_command_names_an_untested_flower_once(command, version, count, monkey
     result = CliRunner().invoke(cli, command)
     assert result.stderr.count(f"Flower {version} is untested") == count
     assert "is untested" not in result.stdout
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/install.md"])
+def test_the_install_command_takes_a_tested_flower(page):
+    _, upper_bound = versions.TESTED_FLOWER.split(",")
+    assert f'/flwr-gossip "flwr{upper_bound}"' in (ROOT / page).read_text()
