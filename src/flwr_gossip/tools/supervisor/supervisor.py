@@ -16,7 +16,7 @@ from ...server_free.flower_internals.bundles import app_files, build_bundle, fil
 from ...server_free.runs.reader import STOP
 from ...server_free.support.logs import time_text
 from ..deploy.installed_apps import remove_if_partial
-from .attempts import RunEnd, ending_of, look
+from .attempts import RunEnd, Seen, ending_of, look
 from .flwr_cli import FlowerRun, Flwr, FlwrError, LogStream, Unavailable
 from .submission import SubmissionFile
 
@@ -95,17 +95,30 @@ class _Log:
             self._show(line)
 
 
+def _plain_end(seen: Seen | None, stream: LogStream) -> RunEnd | None:
+    """Return the end of a run whose ServerApp and then its log have ended in good order.
+
+    Only the other ends need a question to the SuperLink.
+    """
+    if seen is None or seen.is_alive or seen.state not in ("completed", "stopped"):
+        return None
+    is_whole = not stream.has_ended() and stream.has_ended(_LAST_LINES_S)
+    return ending_of(None, seen, has_progress=True) if is_whole else None
+
+
 class Supervisor:
-    """Works on a training until it has ended."""
+    """Works on a training until it has ended. The SuperLink ``is_up`` if it is known to run."""
 
     def __init__(
-        self, flwr: Flwr, job: Submitted, record: SubmissionFile, terminal: Terminal
+        self, flwr: Flwr, job: Submitted, record: SubmissionFile, terminal: Terminal, is_up: bool
     ) -> None:
         self._flwr = flwr
         self._job = job
         self._record = record
         self._terminal = terminal
         self._folder = trainings_folder() / record.content.training  # if it is on this machine
+        # The list shows whether the SuperLink is there, and has an earlier run of this training.
+        self._needs_list = not (is_up and record.is_new)
         self._has_answered = False
         self._has_begun = False
         self._has_waited = False  # in the latest call of _runs
@@ -141,7 +154,8 @@ class Supervisor:
         deadline = time.monotonic() + outages.OUTAGE_S
         refusals = 0
         while True:
-            runs = self._runs()
+            runs = self._runs() if self._needs_list else []
+            self._needs_list = True
             # The answer to an earlier submission may have been lost.
             live = [one for one in runs if one.fab_hash == self._job.bundle and one.is_live]
             if live:
@@ -170,6 +184,7 @@ class Supervisor:
                 # It has accepted this app before, so its database may only be busy.
                 self._terminal.say(f"{error} Trying again.")
                 self._pause(_RETRY_S * 2**refusals)
+        self._has_answered = True
         self._record.update(run_id=self.run_id)
         self._terminal.say(f"Started run {self.run_id}.")
         return True
@@ -182,6 +197,8 @@ class Supervisor:
                 time.sleep(_LOOK_S)
                 self._pass_on_interrupts()
                 seen = look(self._folder, self.run_id)
+                if ending := _plain_end(seen, log.stream):
+                    return ending, log.has_progress
                 is_over = log.stream.has_ended() or (seen is not None and not seen.is_alive)
                 if time.monotonic() - asked_at < (_RETRY_S if is_over else _ASK_S):
                     continue
