@@ -2,13 +2,15 @@
 
 The ServerApps of its SuperLink read it, so that an app needs no edit. They take its relay, number
 the nodes as a simulation does, and neither wait for a revoked site nor keep it in a run. Beside
-the record, they leave the status of each site for ``flwr-gossip sites``.
+the record, they leave the status of each site for ``flwr-gossip sites``, and a mark for each
+site that was offline when a run began. The coordinator takes it away when the site comes online.
 """
 
 from __future__ import annotations
 
 import os
 import time
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -107,6 +109,34 @@ def note_status(node_id: int, **news: object) -> None:
 def note_error(node_id: int, error: str) -> None:
     """Make this the last error in a site's status."""
     note_status(node_id, error=brief(with_names(error), 500), error_at=time.time())
+
+
+def stayed_offline() -> set[int]:
+    """Return the Flower node ids of the sites that have been offline since the latest run."""
+    record = Path(os.environ.get(RECORD_VARIABLE, ""))
+    node_ids = (site.node_id for site in invited_sites().values())
+    return {node_id for node_id in node_ids if _offline_mark(record, node_id).exists()}
+
+
+def note_offline(node_ids: Collection[int]) -> None:
+    """Mark these sites as offline at the beginning of a run, and no others."""
+    record = Path(os.environ.get(RECORD_VARIABLE, ""))
+    for site in invited_sites().values():
+        if site.node_id in node_ids:
+            with suppress(OSError):  # the next run then waits longer
+                _offline_mark(record, site.node_id).touch()
+        else:
+            forget_offline(record, site.node_id)
+
+
+def forget_offline(record: Path, node_id: int) -> None:
+    """Let the next run of the coordinator with this ``record`` wait for a site as usual."""
+    with suppress(OSError):
+        _offline_mark(record, node_id).unlink()
+
+
+def _offline_mark(record: Path, node_id: int) -> Path:
+    return record.with_name(f"offline-{node_id}")
 
 
 def revoked_identities() -> set[str]:

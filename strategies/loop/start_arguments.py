@@ -21,7 +21,7 @@ from ..records.recording import Recording
 from ..records.run_log import RunLog
 from ..results import GossipResult
 from ..runtimes.deployment import lease_known_nodes
-from ..settings import Settings
+from ..settings import DEFAULT_JOIN_S, Settings
 from ..values.initial import InitialModel
 from ..values.outcome import Change
 from ..values.spec import RunSpec
@@ -136,7 +136,7 @@ class StartArguments:
         """Wait for the nodes, by default for ``least`` of them or more, and return them."""
         if earlier := self.resuming.roster(grid, settings, self.timeout_s):
             return earlier
-        lease_known_nodes(grid, settings, self.timeout_s, self.initial.shared)
+        lease_known_nodes(grid, settings, self.timeout_s)
         usual = SMALLEST_GROUP if settings.secure else 0
         members = assemble(
             grid,
@@ -145,6 +145,7 @@ class StartArguments:
             least,
             usual,
             self.can_begin_with,
+            is_default_wait=settings.join_timeout is DEFAULT_JOIN_S,
         )
         return Roster(grid, members, Connections(settings.unreachable))
 

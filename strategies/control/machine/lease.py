@@ -19,9 +19,10 @@ from .actions import Answer, LeaseSite, PackedMessage
 AGAIN_S = 1.0
 """Seconds before a lease that has failed is asked for again, so that failures do not race."""
 
-AHEAD_S = 20.0
+AHEAD_S = 35.0
 """Seconds for which a node that has begun its lease waits for the others to join. Two runs that
-each held some of the nodes would otherwise block each other."""
+each held some of the nodes would otherwise block each other. It outlasts the wait for a site that
+has stayed offline."""
 
 
 class Phase(Enum):

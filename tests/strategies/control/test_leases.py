@@ -29,6 +29,7 @@ from flwr_gossip.server_free.flower_internals import ErrorCode, pack
 from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD
 from flwr_gossip.server_free.peers.orders import lines
 from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
+from flwr_gossip.server_free.requests import InitialRequest
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
@@ -843,15 +844,34 @@ def test_a_file_of_peers_that_cannot_be_used_costs_only_a_message(content, super
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("supernodes")
-@pytest.mark.parametrize("reason", ["a large model", "a short join_timeout"])
-def test_known_nodes_join_through_flower_if_time_could_run_out(reason: str, monkeypatch) -> None:
-    if reason == "a large model":
-        monkeypatch.setattr(runtime, "_POOR_LINE_BYTES_PER_S", 0.1)
-    options = {} if reason == "a large model" else {"peer_timeout": 50.0, "join_timeout": 200.0}
+def test_known_nodes_join_through_flower_if_time_could_run_out() -> None:
     with deployment(quadratic_app()) as grid:
         train(grid)
-        train(grid, **options)
+        train(grid, peer_timeout=50.0, join_timeout=200.0)
     assert grid.carried == [{JOIN: 2, LEASE: 2}] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("supernodes")
+@pytest.mark.parametrize("is_large", [False, True])
+def test_known_nodes_get_a_large_model_before_their_first_order(is_large, monkeypatch) -> None:
+    """Within that order, the neighbours' deadlines would run during the download."""
+    sent, packed = [], leases._packed
+
+    def noting(message: Message) -> Any:
+        sent.append((message.content[RECORD]["kind"], INITIAL_RECORD in message.content))
+        return packed(message)
+
+    if is_large:
+        monkeypatch.setattr(runtime, "_POOR_LINE_BYTES_PER_S", 0.1)
+    with deployment(quadratic_app()) as grid:
+        train(grid)
+        carried_since(grid)
+        monkeypatch.setattr(leases, "_packed", noting)
+        assert_exact(train(grid))
+    assert grid.carried == [{LEASE: 1}] * 2
+    assert sent.count((InitialRequest.KIND, False)) == (2 if is_large else 0)
+    assert sum(has_model for _, has_model in sent) == (0 if is_large else 2)
 
 
 @pytest.mark.usefixtures("supernodes")

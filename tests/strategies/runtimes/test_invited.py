@@ -1,17 +1,24 @@
 """Runs of a ServerApp that ``flwr-gossip coordinator`` has started, with threads as SuperNodes."""
 
+import logging
+import time
 from contextlib import ExitStack
 
 import numpy as np
 import pytest
+from flwr.serverapp.strategy import FedAvg
 
-from flwr_gossip import Gossip, Teleportation
+from flwr_gossip import Gossip, Teleportation, serverless
 from flwr_gossip.server_free.errors import RosterError
 from flwr_gossip.server_free.invited import RECORD_VARIABLE, CoordinatorRecord, InvitedSite
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
 from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.strategies.nodes import joining
 from flwr_gossip.strategies.nodes.joining import assemble
+from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
+from flwr_gossip.tools.deploy.coordinator import Coordinator
+from flwr_gossip.tools.deploy.sites import RECORD
 from support.apps import Calls, initial, local_update, play, quadratic_app, to_vector
 from support.reference import dense
 from support.tapped_relay import running
@@ -22,11 +29,11 @@ NAMES = ["paris", "berlin", "oslo", "lima"]
 @pytest.fixture
 def record(tmp_path, monkeypatch):
     """Write the coordinator's record, anew with each call."""
-    monkeypatch.setenv(RECORD_VARIABLE, str(tmp_path / "record"))
+    monkeypatch.setenv(RECORD_VARIABLE, str(tmp_path / RECORD))
 
     def write(revoked=(), relay="10.0.0.1:9443", names=NAMES):
         sites = {name: InvitedSite(n, 4, n, name in revoked) for n, name in enumerate(names)}
-        CoordinatorRecord("10.0.0.1:8000", relay, sites).write(tmp_path / "record")
+        CoordinatorRecord("10.0.0.1:8000", relay, sites).write(tmp_path / RECORD)
 
     return write
 
@@ -58,6 +65,55 @@ def test_a_run_waits_for_invited_sites_by_name_but_not_for_revoked_ones(record):
         record(revoked={"rome"}, names=[*NAMES, "rome"])
         with pytest.raises(RosterError, match="4 are needed"):
             assemble(grid, None, 60.0)
+
+
+@pytest.mark.parametrize(
+    ("between", "options", "wait_s"),
+    [
+        ("nothing", {}, joining.OFFLINE_S),
+        ("nothing", {"join_timeout": 300.0}, 300.0),
+        ("it was online", {}, 300.0),
+        ("it took part", {}, 300.0),
+        ("another one leaves", {}, 300.0),
+    ],
+)
+@pytest.mark.parametrize("kind", [Gossip, serverless])
+def test_a_site_that_has_stayed_offline_is_awaited_briefly(
+    record, kind, between, options, wait_s, monkeypatch, tmp_path
+):
+    waits, offline = [], {1004}
+
+    class Impatient(PendingMessages):
+        def poll_until(self, deadline):
+            began, limit = time.monotonic(), lambda: deadline() if self.messages else 0.0
+            yield from super().poll_until(limit)
+            waits.append(deadline() - began)
+
+    class Sites(InProcessGrid):
+        def get_node_ids(self):
+            return [one for one in super().get_node_ids() if one not in offline]
+
+    def run():
+        own = {"strategy": FedAvg(fraction_evaluate=0.0)}
+        kind(**own, **options).start(grid, initial("float64"), 1)
+
+    names = [*NAMES, "rome"]
+    sites = {name: InvitedSite(n, 5, 1000 + n) for n, name in enumerate(names)}
+    CoordinatorRecord("10.0.0.1:8000", "10.0.0.1:9443", sites).write(tmp_path / RECORD)
+    monkeypatch.setattr(joining, "PendingMessages", Impatient)
+    with Sites(quadratic_app(), 5, node_config=lambda n: {"peer-name": names[n]}) as grid:
+        run()
+        if between == "it was online":
+            line = "[Fleet.ActivateNode] Activated node_id=1004"
+            Coordinator(*[None] * 4, say=list)._note(logging.NullHandler(), tmp_path, line)
+        elif between == "it took part":
+            offline.clear()
+            run()
+            offline.add(1004)
+        elif between == "another one leaves":
+            offline.add(1003)
+        run()
+    assert (waits[0], waits[-1]) == pytest.approx((300.0, wait_s), abs=10.0)
 
 
 @pytest.mark.slow

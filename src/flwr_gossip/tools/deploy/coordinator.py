@@ -28,7 +28,7 @@ from ...server_free.files import (
     read_text,
     write_whole,
 )
-from ...server_free.invited import RECORD_VARIABLE, CoordinatorRecord, read_record
+from ...server_free.invited import RECORD_VARIABLE, CoordinatorRecord, forget_offline, read_record
 from ...server_free.peers.addresses import HostPort, check_can_listen
 from ...server_free.support.versions import flower_version
 from ..cli.peer import find_program
@@ -95,6 +95,8 @@ class Coordinator:
             new = [name for name in self.names if name not in record.sites]
             sites.check_new(new, record, self.out)
             servers = self._servers(folder)
+            for site in record.sites.values():  # any of them may have come meanwhile
+                forget_offline(folder / sites.RECORD, site.node_id)
             if not record.sites:  # no invitation has the CA or the addresses yet
                 record.write(folder / sites.RECORD)
                 certificates.create_authority(folder)
@@ -180,6 +182,7 @@ class Coordinator:
         """Write a program's line to its log, and tell the operator of sites that come and go."""
         log.handle(logging.makeLogRecord({"msg": line}))
         if found := _ACTIVATION.search(line):
+            forget_offline(folder / sites.RECORD, int(found[2]))
             with suppress(RunError):  # the program would block if its output were not read
                 for name, site in read_record(folder / sites.RECORD).sites.items():
                     if site.node_id == int(found[2]):
