@@ -3,7 +3,7 @@
 The ServerApps of its SuperLink read it, so that an app needs no edit. They take its relay, number
 the nodes as a simulation does, and neither wait for a revoked site nor keep it in a run. Beside
 the record, they leave the status of each site for ``flwr-gossip sites``, and a mark for each
-site that was offline when a run began. The coordinator takes it away when the site comes online.
+site that was offline when a run began. It stays until the site connects anew, or answers a run.
 """
 
 from __future__ import annotations
@@ -119,14 +119,17 @@ def stayed_offline() -> set[int]:
 
 
 def note_offline(node_ids: Collection[int]) -> None:
-    """Mark these sites as offline at the beginning of a run, and no others."""
-    record = Path(os.environ.get(RECORD_VARIABLE, ""))
-    for site in invited_sites().values():
-        if site.node_id in node_ids:
+    """Mark these sites as offline at the beginning of a run."""
+    if record := os.environ.get(RECORD_VARIABLE):
+        for node_id in node_ids:
             with suppress(OSError):  # the next run then waits longer
-                _offline_mark(record, site.node_id).touch()
-        else:
-            forget_offline(record, site.node_id)
+                _offline_mark(Path(record), node_id).touch()
+
+
+def note_online(node_id: int) -> None:
+    """Take the mark of a site away. After an outage, it comes back without a line in any log."""
+    if record := os.environ.get(RECORD_VARIABLE):
+        forget_offline(Path(record), node_id)
 
 
 def forget_offline(record: Path, node_id: int) -> None:

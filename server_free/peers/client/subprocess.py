@@ -228,7 +228,8 @@ class PeerClientProcess(PeerClient):
         except (OSError, EOFError) as error:
             raise PeerError(
                 f"the process that exchanges this node's models has ended ({one_line(error)}). If "
-                "it was killed, check the machine's memory, or leave overlap out."
+                "it was killed, check the machine's memory. Only overlap and training code that "
+                "forks need this process."
             ) from None
 
     def _next_reply(self, line: socket.socket) -> tuple[_Reply, Model | None]:

@@ -219,14 +219,20 @@ async def serve(
         await cancel(tasks)
 
 
-async def forward(one: Connection, other: Connection, idle_s: float = IDLE_S) -> None:
-    """Move bytes both ways until both have ended, or none has moved for ``idle_s`` seconds."""
+async def forward(
+    one: Connection, other: Connection, idle_s: float = IDLE_S, ends_with_other: bool = False
+) -> None:
+    """Move bytes both ways until both have ended, or none has moved for ``idle_s`` seconds.
+
+    If it ``ends_with_other``, it does not wait for the end of ``one``.
+    """
     one.hear()  # the time in which they were opened does not count
     both_ended = asyncio.Barrier(2)
 
     async def run(source: Connection, sink: Connection) -> None:
         await _Direction(source, sink).run()
-        await both_ended.wait()
+        if not (ends_with_other and source is other):
+            await both_ended.wait()
 
     async def watch() -> None:
         while (left_s := max(one.heard_at, other.heard_at) + idle_s - time.monotonic()) > 0:

@@ -64,7 +64,7 @@ class OpenPort:
     async def _pass_on(self, connection: Connection, first: bytes) -> None:
         with closing(await Connection.open(self._own)) as inner:
             await inner.send(first)
-            await forward(connection, inner)
+            await forward(connection, inner, ends_with_other=True)  # so gRPC's time limits hold
 
     async def _offer(self, connection: Connection, greeting: bytes) -> None:
         self._greeted[greeting] = connection

@@ -22,7 +22,7 @@ async def shared(max_connections=8):
     """Yield a port in front of a peer that echoes, and a function that sends it some bytes."""
 
     async def echo(connection, _host):
-        while data := await connection.receive(1000):
+        while (data := await connection.receive(1000)) not in (b"", b"close"):
             await connection.send(data)
 
     async def call(first):
@@ -64,6 +64,18 @@ async def test_other_callers_get_nothing_and_leave_their_place(first, monkeypatc
             assert await client.receive_exactly(len(TLS)) == TLS
             with await call(b"") as surplus:
                 assert await surplus.receive(1) == b""
+
+
+@in_loop
+async def test_a_caller_loses_its_place_when_the_peer_closes_the_connection():
+    async with shared(max_connections=1) as (port, call):
+        with await call(TLS) as lingering:
+            await lingering.receive_exactly(len(TLS))
+            await lingering.send(b"close")
+            async with asyncio.timeout(120):
+                while not port._num_free:
+                    await asyncio.sleep(0.01)
+            assert await lingering.receive(1) == b""
 
 
 @pytest.mark.parametrize(

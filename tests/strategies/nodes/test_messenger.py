@@ -1,5 +1,6 @@
 """How long the ServerApp waits for replies, and whom it then takes for absent."""
 
+import math
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -162,7 +163,7 @@ def test_only_a_valid_answer_shows_that_a_node_has_the_initial_model(nodes, capl
     requests = {node: request_to(node) for node in range(NODES)}
     model, signature = SimpleNamespace(shared=initial()), requests[0].run.signature
     spec = SimpleNamespace(timeout_s=TIMEOUT_S, initial=model, signature=signature)
-    assert InitialBroadcast(nodes.roster, spec, requests, []).run() == {0}
+    assert InitialBroadcast(nodes.roster, spec, requests, []).run(math.inf, requests) == {0}
     assert "so the server sends it: no power" in caplog.text
     assert nodes.now < TIMEOUT_S
 

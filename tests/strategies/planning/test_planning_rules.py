@@ -192,18 +192,15 @@ def test_a_segment_ends_for_leases_or_its_minimum_once_a_loss_is_known(
 
 
 def test_leases_begin_ahead_only_if_no_deadline_is_at_risk():
-    assert _may_lease_ahead(Gossip().settings, 900, initial())
-    assert not _may_lease_ahead(Gossip(join_timeout=20).settings, 900, initial())
-    assert not _may_lease_ahead(Gossip().settings, 900, Mock(count_bytes=lambda: 10**10))
+    assert _may_lease_ahead(Gossip().settings)
+    assert not _may_lease_ahead(Gossip(join_timeout=20).settings)
 
 
 @pytest.mark.parametrize(("join_timeout", "is_asked"), [(20, False), (3600, True)])
 def test_known_nodes_are_asked_ahead_only_then(monkeypatch, join_timeout, is_asked):
     monkeypatch.setattr(deployment, "patch_of", Mock())
     monkeypatch.setattr(deployment, "known_peers", known := Mock(return_value={}))
-    deployment.lease_known_nodes(
-        object(), Gossip(join_timeout=join_timeout).settings, 900, initial()
-    )
+    deployment.lease_known_nodes(object(), Gossip(join_timeout=join_timeout).settings, 900)
     assert known.called == is_asked
 
 

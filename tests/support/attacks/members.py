@@ -89,10 +89,10 @@ class HostilePeer(PeerHost):
         super().__init__(**options)
         self._behaviour, self._first = behaviour, first
 
-    async def _start_network(self) -> None:
+    async def _start_network(self) -> Any:
         hostile = partial(_HostileService, self._behaviour, self._first)
         with patch.object(host, "NetworkService", hostile):
-            await super()._start_network()
+            return await super()._start_network()
 
 
 async def any_behaviour(attack: Attack) -> None:

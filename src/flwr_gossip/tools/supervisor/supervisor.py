@@ -95,12 +95,12 @@ class _Log:
             self._show(line)
 
 
-def _plain_end(seen: Seen | None, stream: LogStream) -> RunEnd | None:
+def _plain_end(seen: Seen, stream: LogStream) -> RunEnd | None:
     """Return the end of a run whose ServerApp and then its log have ended in good order.
 
     Only the other ends need a question to the SuperLink.
     """
-    if seen is None or seen.is_alive or seen.state not in ("completed", "stopped"):
+    if seen.state not in ("completed", "stopped"):
         return None
     is_whole = not stream.has_ended() and stream.has_ended(_LAST_LINES_S)
     return ending_of(None, seen, has_progress=True) if is_whole else None
@@ -193,12 +193,15 @@ class Supervisor:
         """Show the log of the run; return its end, and whether it has got further."""
         with closing(_Log(self._flwr, self.run_id, self._show)) as log:
             began = asked_at = time.monotonic()
+            may_end_plainly = True
             while True:
                 time.sleep(_LOOK_S)
                 self._pass_on_interrupts()
                 seen = look(self._folder, self.run_id)
-                if ending := _plain_end(seen, log.stream):
-                    return ending, log.has_progress
+                if may_end_plainly and seen and not seen.is_alive:
+                    may_end_plainly = False
+                    if ending := _plain_end(seen, log.stream):
+                        return ending, log.has_progress
                 is_over = log.stream.has_ended() or (seen is not None and not seen.is_alive)
                 if time.monotonic() - asked_at < (_RETRY_S if is_over else _ASK_S):
                     continue
