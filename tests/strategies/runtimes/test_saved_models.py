@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 from safetensors import safe_open
@@ -96,6 +97,35 @@ def saved(folder: Path) -> dict[int, tuple[Path, ModelInfo]]:
             ((path, info),) = models.items()
             found[int(own.name)] = path, info
     return found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("evaluate_fn", [None, lambda *_: None], ids=["unread", "read"])
+@pytest.mark.parametrize("codec", ["update:int8", "bf16"])
+def test_sites_with_counters_of_their_own_save_the_results(codec, evaluate_fn, tmp_path):
+    app = ClientApp(mods=[gossip_mod])
+
+    @app.train()
+    def train(message, context):
+        size = 1 + context.node_config["partition-id"]
+        arrays = {name: one.numpy() + size for name, one in message.content["arrays"].items()}
+        content = {"arrays": record(arrays), "metrics": MetricRecord({"num-examples": size})}
+        return Message(RecordDict(content), reply_to=message)
+
+    def record(arrays):
+        return ArrayRecord({name: Array(np.asarray(one)) for name, one in arrays.items()})
+
+    class Logging(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            return super().aggregate_train(server_round, replies)
+
+    start = record({"w": np.zeros(100, np.float32), "bn.num_batches_tracked": 0})
+    with ExitStack() as stack:
+        folders = [tmp_path / str(node) for node in range(3)]
+        hosts = [stack.enter_context(PeerHost(save_models=str(one))) for one in folders]
+        strategy = serverless(Logging(fraction_evaluate=0.0), codec=codec)
+        result = play(strategy, app, 3, 3, start, grid=over_grpc(hosts), evaluate_fn=evaluate_fn)
+    assert [info.digest for _, info in saved(tmp_path).values()] == [result.digest] * 3
 
 
 @pytest.mark.parametrize(
