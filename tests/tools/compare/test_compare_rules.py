@@ -1,6 +1,7 @@
 """The decisions of ``flwr-gossip compare``, on trials whose results are made up."""
 
 import math
+import re
 from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
@@ -312,7 +313,8 @@ def test_a_lucky_draw_of_a_dropped_entrant_does_not_turn_the_answer(tmp_path):
     found = answer(tmp_path, MadeUp(sides((0.6, 2.0, 2.0), (0.5, 1.0, 1.0))))
 
     assert found.verdict == "drop-server"
-    assert "would hardly change the result" in found.turning
+    times = re.search(r"would need about ([\d.]+) s, against ([\d.]+) s", found.turning)
+    assert float(times[1]) > float(times[2])
 
 
 @pytest.mark.slow

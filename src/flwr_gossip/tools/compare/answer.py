@@ -304,9 +304,9 @@ def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
     if cut := [one.result.curve[-1].round for one in standings.results[OWN] if one.result.was_cut]:
         found.append(
             f"The budget has ended {strategy.name} after {min(cut)} of its {strategy.num_rounds} "
-            "rounds, so the target is an early one."
+            "rounds, so the target is an early one. For a later one, raise --budget-seconds."
         )
-    if standings.forecast.own_rounds <= _TOO_FEW_ROUNDS:
+    elif standings.forecast.own_rounds <= _TOO_FEW_ROUNDS:
         found.append(
             f"{strategy.name} reaches the target within {_TOO_FEW_ROUNDS} rounds, which says "
             "little about a longer run. Give the app more rounds, or choose a harder --target."

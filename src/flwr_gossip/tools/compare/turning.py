@@ -28,13 +28,19 @@ def turning_point(standings: Standings) -> tuple[float | None, str]:
     if len(sides) < 2 or inf in (standings.score(one) for one in sides.values()):
         return None, ""
 
-    def server_wins(mbits: float) -> bool:
+    def seconds(mbits: float) -> tuple[float, float]:
         rate = mbits * BYTES_PER_MBIT
         with_server_s = _with_server_s(standings, sides[True], rate)
-        return with_server_s <= _without_s(standings, sides[False], rate)
+        return with_server_s, _without_s(standings, sides[False], rate)
 
-    if not server_wins(_FASTEST_MBITS):
-        return None, f"A faster link at the server would hardly change the result. {_CHECK}"
+    def server_wins(mbits: float) -> bool:
+        with_server_s, without_s = seconds(mbits)
+        return with_server_s <= without_s
+
+    if not server_wins(_FASTEST_MBITS):  # it may still come close
+        theirs, ours = map(time_text, seconds(_FASTEST_MBITS))
+        text = f"With a very fast link, the server would need about {theirs}, against {ours}."
+        return None, f"{text} {_CHECK}"
     if server_wins(_SLOWEST_MBITS):
         return None, f"The server stays ahead even with {_SLOWEST_MBITS:g} Mbit/s. {_CHECK}"
     mbits = float(f"{_bisect(server_wins, _SLOWEST_MBITS, _FASTEST_MBITS):.2g}")
