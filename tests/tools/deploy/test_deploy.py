@@ -394,6 +394,12 @@ def test_a_site_gives_up_once_that_must_have_expired(invitation, monkeypatch):
         serve(invitation, monkeypatch, [REFUSED, REFUSED, ONLINE])
 
 
+def test_a_supernode_whose_port_was_taken_meanwhile_starts_again(invitation, monkeypatch):
+    taken = "[Errno 98] error while attempting to bind on address ('127.0.0.1', 20474)"
+    again, _ = serve(invitation, monkeypatch, [taken, ONLINE])
+    assert again.startswith("Starting again in 0 s: the SuperNode did not start.")
+
+
 def test_a_supernode_that_never_starts_is_quoted(invitation, monkeypatch):
     with pytest.raises(RunError, match=r"did not start.*\n    no such flag"):
         serve(invitation, monkeypatch, ["no such flag"])

@@ -44,6 +44,7 @@ _PEER_READY = "peer ready:"
 _ONLINE = "SuperNode ID:"
 _REFUSED = "Failed to activate"
 _WRONG_CLOCK = "Invalid timestamp"  # Flower 1.38 and 1.39
+_PORT_TAKEN = "error while attempting to bind"  # each start of a SuperNode gets another one
 
 _NOT_ONLINE = (
     f"Still waiting for the SuperNode's line '{_ONLINE}'. The SuperLink may not answer, or this "
@@ -162,7 +163,7 @@ class Site:
                     if output.is_online or output.has_run_long:  # its last lines were shown
                         was_online = True
                         failure = f"the {part} {ending.splitlines()[0]}"
-                    may_pass = was_online or (folder / _JOINED).exists()
+                    may_pass = was_online or (folder / _JOINED).exists() or output.has(_PORT_TAKEN)
                 if not may_pass:
                     raise RunError(failure)
                 pause_s = next_pause(pause_s, time.monotonic() - began)
