@@ -382,7 +382,7 @@ async def test_a_node_gets_few_attempts_at_once(monkeypatch):
     path, other = direct.DirectPath(), Introduction(1, b"s", ("127.0.0.1", 1))
     monkeypatch.setattr(direct, "punch", punch := Mock(side_effect=lambda *_: asyncio.sleep(1)))
     await asyncio.gather(*(path.connect(Scripted(), other, False, 0) for _ in range(20)))
-    limits_s = [call.args[-1] for call in punch.call_args_list]
+    limits_s = [call.args[4] for call in punch.call_args_list]
     assert limits_s.count(direct.PUNCH_S) == direct.MAX_ATTEMPTS
 
 
