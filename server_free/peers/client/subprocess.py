@@ -15,10 +15,9 @@ import subprocess
 import sys
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from contextvars import ContextVar
 from dataclasses import replace
-from itertools import takewhile
 from typing import Any
 
 import msgspec
@@ -43,6 +42,7 @@ from .link import GrpcPeerClient
 from .spares import Spares
 
 POLL_S = 0.2
+_GIVE_UP_S = 5.0
 
 _ARGUMENTS: Mapping[str, Any] = {
     "connect": tuple[str, RunContext, float, float, frozenset[int] | None],
@@ -223,14 +223,30 @@ class PeerClientProcess(PeerClient):
                 with theirs:
                     socket.send_fds(self._child.control, [b"."], [theirs.fileno()])
                 _send(mine, (name, arguments), model)
-                for _ in range(count):
-                    yield self._result(*self._next_reply(mine))
+                for left in reversed(range(count)):
+                    try:
+                        yield self._result(*self._next_reply(mine))
+                    except GeneratorExit:
+                        self._give_up(mine, left)
+                        raise
+                    if left:
+                        mine.sendall(b".")  # asks for the next one
         except (OSError, EOFError) as error:
             raise PeerError(
                 f"the process that exchanges this node's models has ended ({one_line(error)}). If "
                 "it was killed, check the machine's memory. Only overlap and training code that "
                 "forks need this process."
             ) from None
+
+    def _give_up(self, line: socket.socket, num_left: int) -> None:
+        """End a fetch whose further answers are not needed, so that the child can be used again."""
+        if num_left and self._child.is_ours:
+            with suppress(OSError):
+                line.shutdown(socket.SHUT_WR)
+                line.settimeout(_GIVE_UP_S)
+                line.recv(1)  # the child closes its end when it has cancelled the rest
+                with self._lock:
+                    self._num_unanswered -= num_left
 
     def _next_reply(self, line: socket.socket) -> tuple[_Reply, Model | None]:
         reply, model = _receive(line, _Reply)
@@ -354,16 +370,32 @@ class _Child:
             is_hung_up=lambda: self._news.is_hung_up,
         )
 
+    def _fetch_each(
+        self, line: socket.socket, wants: list[ModelId], timeouts: FetchTimeouts, oldest: int
+    ) -> Iterator[Model | Missing]:
+        """Yield each further answer only if the parent asks for it."""
+        if self._may_pause:
+            self._renew_news()
+        with closing(self.link.fetch_each(wants, timeouts, oldest)) as answers:
+            for left in reversed(range(len(wants))):
+                answer = next(answers)
+                if not left:  # the parent may close the client as soon as it has this one
+                    answers.close()
+                # Closing breaks the transfers under way, for which their holders are not to blame.
+                if self.is_closed:
+                    return
+                yield answer
+                del answer
+                if left and not line.recv(1):
+                    return
+
     def _results(self, line: socket.socket) -> Iterator[Any]:
         (name, encoded), model = _receive(line, tuple[str, msgspec.Raw])
         arguments = msgspec.msgpack.decode(encoded, type=_ARGUMENTS[name])
         if name == "close":
             self.is_closed = True
         if name == "fetch_each":
-            if self._may_pause:
-                self._renew_news()
-            # Closing breaks the transfers under way, for which their holders are not to blame.
-            yield from takewhile(lambda _: not self.is_closed, self.link.fetch_each(*arguments))
+            yield from self._fetch_each(line, *arguments)
         elif name == "connect":
             local, context, timeout_s, return_s, voters = arguments
             self._news, self._may_pause = _News(), voters is not None

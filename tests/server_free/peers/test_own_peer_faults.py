@@ -383,6 +383,23 @@ def test_the_child_learns_before_each_fetch_whom_the_serverapp_does_not_hear(con
     assert seen == [(set(), False), ({2}, True)]
 
 
+def test_a_fetch_that_is_left_unfinished_is_cancelled_and_spares_the_child(connect, monkeypatch):
+    def fetch_each(wants, *_):
+        try:
+            yield from (SMALL[1] for _ in wants)
+        finally:
+            ended.append(len(wants))
+
+    ended = []
+    monkeypatch.setattr(subprocess, "_GIVE_UP_S", 120.0)
+    subprocess.GrpcPeerClient.return_value.fetch_each = fetch_each
+    with connect() as client:
+        next(client.fetch_each([SMALL[0]] * 3, FetchTimeouts()))
+        assert ended == [3]
+        assert len(client.fetch([SMALL[0]] * 2, FetchTimeouts())) == 2
+    assert client._child.is_alive
+
+
 def test_a_dead_child_is_reported_and_not_used_again(connect: Any) -> None:
     with connect() as client:
         pass
