@@ -127,7 +127,7 @@ def note_offline(node_ids: Collection[int]) -> None:
 
 
 def note_online(node_id: int) -> None:
-    """Take the mark of a site away. After an outage, it comes back without a line in any log."""
+    """Unmark a site that has answered. The coordinator misses one that returns by heartbeat."""
     if record := os.environ.get(RECORD_VARIABLE):
         forget_offline(Path(record), node_id)
 

@@ -18,6 +18,7 @@ from .connection import Connection, cancel, forward, serve
 GREETING_BYTES = 32
 """The first message of TLS is longer."""
 FIRST_BYTES_S = 20.0
+"""As long as gRPC waits for a handshake."""
 EARLY_S = 2.5
 """How long a greeting is kept, since the relay's introduction may reach the reader later."""
 _TLS_HANDSHAKE = b"\x16\x03"

@@ -79,8 +79,8 @@ def gateway_channel(url: str, node: int) -> tuple[str, tuple[tuple[str, str | in
 class Site:
     """The tunnels of the peer that listens at ``own``. All methods belong to one event loop.
 
-    ``direct`` is the operator's consent to replace tunnels with direct connections. For these,
-    ``open_port`` is the site's own, and ``addresses`` returns those of the peers of a run.
+    ``direct`` is the operator's consent to replace tunnels with direct connections. These can also
+    use this site's ``open_port``, or another site's: ``addresses`` returns those that a run lists.
     """
 
     def __init__(
