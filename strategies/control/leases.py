@@ -27,7 +27,12 @@ from .machine.actions import LeaseSite, PackedMessage
 from .machine.terms import Terms
 
 _END_S = 10.0
-"""Seconds for which the end of a run waits for the leases of idle nodes to end."""
+"""Seconds for which the end of a run waits for the leases of idle nodes to end.
+
+Only their replies through Flower show that each ClientApp has left its lifespan, and has stored its
+context. Without the wait, ``run --local`` could stop a site before that, and a project that pulls
+all replies after ``start`` would get ours.
+"""
 
 _LOOK_S = 2.0
 """Seconds between two looks at the sites whose leases are missing."""
