@@ -9,13 +9,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import asdict, dataclass, field, is_dataclass
+from functools import reduce
 from importlib import import_module
-from operator import attrgetter
+from inspect import getattr_static
 from typing import Any
 
 import msgspec
 import numpy as np
 
+from .approved_site import is_approved, is_approving
 from .errors import PlanError, one_line
 from .files import to_json
 
@@ -139,8 +141,15 @@ class Mixer:
 def imported(what: str, name: str) -> Any:
     """Return the user's class with a ``name`` such as "my_app.rules:Mine"; raises ``PlanError``."""
     module, _, attribute = name.partition(":")
+    if is_approving() and not is_approved(module):
+        raise PlanError(
+            f"the {what} {name!r:.200} is not part of the app that this site has approved. Define "
+            "it in a module of the app, or import its module in that of the ClientApp."
+        )
+    # A package's __getattr__ may import further modules.
+    get = getattr_static if is_approving() else getattr
     try:
-        return attrgetter(attribute)(import_module(module))
+        return reduce(get, attribute.split("."), import_module(module))
     except Exception as error:
         raise PlanError(
             f"cannot import the {what} {name!r} ({one_line(error)}); define it at the top "

@@ -31,7 +31,7 @@ def get_algorithm(name: object, options: Mapping[str, Any] | None = None) -> Alg
     """Return the algorithm that :func:`name_of` and :func:`options_of` describe.
 
     A name such as ``my_app.algorithms:Mine`` is imported. So it must come from the ServerApp or the
-    user, who choose the code that runs here anyway. Raises ``PlanError`` if there is no such
+    user; :mod:`..approved_site` limits the former. Raises ``PlanError`` if there is no such
     algorithm.
     """
     if isinstance(name, type) and issubclass(name, Algorithm):

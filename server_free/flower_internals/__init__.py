@@ -17,6 +17,7 @@ feature looks up what it needs when it runs (:mod:`.lookup`), and fails alone if
 - ``InProcessGrid`` needs ``TaskIdentity`` and the id of a message.
 - ``flwr-gossip join`` uses a SuperNode's client to notice a revoked invitation at once. Without
   it, that takes a minute.
+- ``join --app`` wraps the function in which a SuperNode takes a run. Without it, nothing runs.
 - Leases are extended only if a SuperLink starts its ServerApps as :mod:`.other_runs` expects.
 - Traffic counts and the handling of broken uploads need the records' ``deflate`` and the grid's
   client. Only these warn instead of failing.

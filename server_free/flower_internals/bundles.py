@@ -36,6 +36,16 @@ def files_in(bundle: bytes) -> dict[str, bytes]:
         return {name: archive.read(name) for name in names}
 
 
+def unpacked_bytes(bundle: bytes) -> int:
+    """Return the size of the files in a bundle; raise ``ValueError`` if there is no telling."""
+    with zipfile.ZipFile(io.BytesIO(bundle)) as archive:
+        entries = archive.infolist()
+    # With other methods, zipfile unpacks more than the stated size before it notices.
+    if any(one.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED) for one in entries):
+        raise ValueError("it is not compressed as Flower does it")
+    return sum(one.file_size for one in entries)
+
+
 def bundled_names(files: Mapping[str, Path | bytes]) -> list[str]:
     """Build a bundle, and return the names of its files; raise ``ValueError`` if Flower refuses."""
     return sorted(files_in(build_bundle(files)))

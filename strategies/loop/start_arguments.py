@@ -15,7 +15,7 @@ from ...server_free.plans import Plan
 from ...server_free.runs.events import Event
 from ...server_free.schedules import SMALLEST_GROUP
 from ..nodes.connections import Connections
-from ..nodes.joining import absent_sites, assemble
+from ..nodes.joining import FailedJoins, absent_sites, assemble
 from ..nodes.roster import Roster
 from ..records.recording import Recording
 from ..records.run_log import RunLog
@@ -138,6 +138,7 @@ class StartArguments:
             return earlier
         lease_known_nodes(grid, settings, self.timeout_s)
         usual = SMALLEST_GROUP if settings.secure else 0
+        failed = FailedJoins()
         members = assemble(
             grid,
             settings.min_available_nodes,
@@ -146,8 +147,9 @@ class StartArguments:
             usual,
             self.can_begin_with,
             is_default_wait=settings.join_timeout is DEFAULT_JOIN_S,
+            failed=failed,
         )
-        return Roster(grid, members, Connections(settings.unreachable))
+        return Roster(grid, members, Connections(settings.unreachable), refusing=failed.refusing)
 
     def absent_sites(self, roster: Roster, plan: Plan) -> tuple[str, ...]:
         """Name the sites for which the training has waited in vain, also before a resume."""

@@ -12,6 +12,7 @@ from flwr.serverapp import Grid
 from ...server_free.flower_internals import announced_replies, unavailable
 from ..control.channel import Channel
 from ..control.grid import Stopwatch, channel_of
+from .client_errors import refuses_app
 
 _FAST_S, _SLOW_S = 0.02, 0.5
 """Bounds of the polling interval, in seconds. It grows while no replies arrive. A reply that
@@ -34,6 +35,8 @@ class PendingMessages:
 
     grid: Grid | Channel
     messages: dict[str, Message] = field(default_factory=dict)
+    refusing: set[int] = field(default_factory=set)
+    """The nodes that have refused the run's app, and have been online ever since."""
     _next_check: float = 0.0
     _interim: list[Message] = field(default_factory=list)
 
@@ -46,6 +49,12 @@ class PendingMessages:
     def node_ids(self) -> set[int]:
         """The Flower node ids of the nodes that have not replied."""
         return {message.metadata.dst_node_id for message in self.messages.values()}
+
+    def willing_nodes(self) -> list[int]:
+        """Return the nodes that are online and not refusing; a restart may change their minds."""
+        online = self.channel.get_node_ids()
+        self.refusing.intersection_update(online)
+        return [node_id for node_id in online if node_id not in self.refusing]
 
     def push(self, messages: Sequence[Message]) -> list[Message]:
         """Send the messages and return those that Flower refused."""
@@ -128,6 +137,8 @@ class PendingMessages:
             if message is not None and reply.has_error():
                 # Flower's own errors name the SuperLink as their sender, not the node.
                 reply = Message(reply.error, reply_to=message)
+                if refuses_app(reply):
+                    self.refusing.add(message.metadata.dst_node_id)
             replies.append(reply)
         lost = sorted(i for i in announced if i in self.messages)
         return replies + [unavailable(self.messages.pop(i), _BROKEN_UPLOAD) for i in lost]

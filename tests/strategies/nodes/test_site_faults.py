@@ -33,11 +33,12 @@ from flwr_gossip.server_free.support.names import naming, with_names
 from flwr_gossip.server_free.support.versions import plugin_version
 from flwr_gossip.strategies.nodes.client_errors import at_first_contact
 from flwr_gossip.strategies.nodes.health import SiteHealth
-from flwr_gossip.strategies.nodes.joining import Member, assemble
+from flwr_gossip.strategies.nodes.joining import Member, assemble, send_join_requests
+from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
 from flwr_gossip.tools.cli.run_commands import make_report
 from flwr_gossip.tools.deploy.sites import site_table
 from flwr_gossip.tools.supervisor.flwr_cli import Flwr
-from support.apps import Crash, deployed, over_grpc, peers, play, quadratic_app
+from support.apps import Crash, deployed, initial, over_grpc, peers, play, quadratic_app
 from support.patience import wait_until
 
 NAMES = ["paris", "nord-OST", "oslo"]
@@ -142,6 +143,52 @@ def test_a_run_begins_without_that_site_if_its_minimum_allows(record, config, ca
         assert [one.node_id for one in assemble(grid, 2, 600.0)] == [1000, 1002]
     assert "nord-OST failed at first contact: OSError: disk full" in caplog.text
     assert "begins with 2 sites; not ready: nord-OST" in caplog.text
+
+
+class OneRefusing(InProcessGrid):
+    """The SuperNode of the second node refuses the app."""
+
+    is_online = True
+    num_refusals = 0
+
+    def get_node_ids(self):
+        return [one for one in super().get_node_ids() if self.is_online or one != 1001]
+
+    def pull_messages(self, message_ids):
+        replies = list(super().pull_messages(message_ids))
+        for place, reply in enumerate(replies):
+            if reply.metadata.src_node_id == 1001:
+                error = Error(ErrorCode.INVALID_FAB, "The FAB could not be verified.")
+                replies[place] = Message(error=error, metadata=reply.metadata)
+                self.num_refusals += 1
+        return replies
+
+
+def test_a_run_that_needs_a_refusing_site_ends_with_its_name(record):
+    with (
+        OneRefusing(quadratic_app(), 3, **NAMED) as grid,
+        pytest.raises(ModError, match=r"^nord-OST refuses this run, whose code or run config"),
+    ):
+        assemble(grid, 3, 600.0)
+
+
+@pytest.mark.parametrize("wrap", [Gossip, lambda **options: serverless(FedAvg(), **options)])
+def test_a_refusing_site_is_asked_once_and_counts_as_absent(record, caplog, wrap):
+    with OneRefusing(quadratic_app(), 3, **NAMED) as grid:
+        strategy = wrap(min_available_nodes=2, admit_new_nodes=True, rounds_per_message=1)
+        assert strategy.start(grid, initial(), 6).plan.num_nodes == 2
+    assert grid.num_refusals == caplog.text.count("nord-OST refuses this run") == 1
+    assert "refuses this run" in read_status(record, 1001).error
+
+
+def test_a_refusing_site_is_asked_again_after_a_restart():
+    with OneRefusing(quadratic_app(), 3) as grid:
+        pending, counts = PendingMessages(grid), []
+        for grid.is_online in (True, True, False, True, True):
+            send_join_requests(pending, {1000, 1002})
+            wait_until(lambda: pending.pull() or not pending.messages)
+            counts.append(grid.num_refusals)
+    assert counts == [1, 1, 1, 2, 2]
 
 
 @pytest.mark.slow

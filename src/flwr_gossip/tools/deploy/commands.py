@@ -102,6 +102,21 @@ def join_coordinator(
     ] = DEFAULT_MAX_MEMORY,
     systemd: _Systemd = False,
     direct: Direct = False,
+    app: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            help="This site's own copy of the project. The site refuses all runs of other code.",
+        ),
+    ] = None,
+    allow_config: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KEY",
+            help="With --app: a key of the run config in which a run may change the text. It may "
+            "always change numbers and booleans.",
+        ),
+    ] = None,
 ) -> None:
     """Take part in a deployment as the site of an invitation.
 
@@ -111,7 +126,9 @@ def join_coordinator(
     """
     from .site import Site, site_folder
 
-    if note := untested_flower():
+    if allow_config and app is None:
+        raise ValueError("--allow-config needs --app. Without that, a run may change anything.")
+    if app is None and (note := untested_flower()):
         print(note, file=sys.stderr)
     file = file.expanduser().absolute()
     invitation = read_invitation(file)
@@ -119,7 +136,13 @@ def join_coordinator(
     address = None if advertise is None else public_address(advertise, "--advertise")
     parse_size(max_memory, "--max-memory")
     values, _ = read_entries("--node-config", node_config or ())
-    site = Site(invitation, address, values, max_memory, _say, _say, direct)
+    approval = None
+    if app is not None:
+        from .approval import Approval
+
+        approval = Approval.of(app.expanduser().absolute(), allow_config or (), values)
+        print(printable(approval.describe()), file=sys.stderr)
+    site = Site(invitation, address, values, max_memory, _say, _say, direct, approval)
     way = "through the relay, since there is neither --direct nor --advertise"
     if direct and find_proxy(parse_host_port(invitation.relay, "relay")):
         print("--direct has no effect here: a site never bypasses its proxy.", file=sys.stderr)
@@ -132,6 +155,8 @@ def join_coordinator(
         words += [f"--advertise={address}"] if address else []
         words += ["--direct"] if direct else []
         words += [f"--node-config={text}" for text in node_config or ()]
+        words += [f"--app={approval.folder}"] if approval else []
+        words += [f"--allow-config={key}" for key in allow_config or ()]
         has_low_port = address is not None and address.port < _FIRST_FREE_PORT
         print(unit(words, site_folder(invitation), has_low_port))
         return

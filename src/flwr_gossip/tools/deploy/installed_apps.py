@@ -52,6 +52,22 @@ def remove_earlier(bundle: str, files: Mapping[str, bytes]) -> None:
         write_whole(notes / bundle[:8], [to_json({name: crc32(files[name]) for name in files})])
 
 
+def set_aside_unapproved(home: Path, approved: str, say: Callable[[str], None]) -> None:
+    """Move a site's apps aside, unless it has run only the bundle with the hash ``approved``.
+
+    Flower trusts any folder with the right name, in which the hash has only eight digits. A site
+    without ``--app`` gives "", and keeps its apps.
+    """
+    mark, apps = home / "approved-bundle", home / "apps"
+    if not approved:
+        mark.unlink(missing_ok=True)
+    elif not (mark.exists() and mark.read_bytes() == approved.encode()):
+        if any(apps.glob("*")):
+            kept = apps.rename(f"{apps}.{time.time_ns()}.kept")
+            say(f"The apps of earlier runs, with any files that they wrote, are now in {kept}.")
+        write_whole(mark, [approved.encode()])
+
+
 def _files_of(folder: Path) -> dict[str, Path]:
     """Return the files of an installed app by their names in its bundle, without bytecode."""
     return {

@@ -19,18 +19,24 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import tomlkit
 
+from ...server_free.approved_site import APPS_VARIABLE
 from ...server_free.errors import RunError
 from ...server_free.files import flower_home, private_folder, write_whole
 from ...server_free.peers.addresses import HostPort, check_can_listen
 from ...server_free.runs.saved_models import sites_folder
 from ..cli.peer import FIELD, find_program
 from . import preflight, probes
+from .installed_apps import set_aside_unapproved
 from .invitations import Invitation
 from .programs import POLL_S, RESTART_S, Program, end_leftovers, free_port, locked, next_pause
 from .watchdog import Watchdog
+
+if TYPE_CHECKING:
+    from .approval import Approval
 
 ONLINE_S = 65.0
 """Flower counts a SuperNode as online for two heartbeats of 30 s after it has last heard of it."""
@@ -110,7 +116,7 @@ class Site:
     """A site whose peer the others reach at ``advertise``, or else through the relay.
 
     ``say`` gets this command's messages, and ``show`` the lines of the SuperNode and the app.
-    ``direct`` is the peer's flag ``--direct``.
+    ``direct`` is the peer's flag ``--direct``. With an ``approval``, the site runs only that app.
     """
 
     invitation: Invitation
@@ -120,6 +126,7 @@ class Site:
     say: Callable[[str], None]
     show: Callable[[str], None]
     direct: bool = False
+    approval: Approval | None = None
 
     def __post_init__(self) -> None:
         for key in ("peer-name", FIELD):
@@ -135,6 +142,8 @@ class Site:
         folder, name = site_folder(self.invitation), self.invitation.name
         with locked(folder, 3.0, f"{name} is running already on this machine: {{}}."):
             end_leftovers(folder)
+            approved = self.approval.bundle.hash if self.approval else ""
+            set_aside_unapproved(folder, approved, self.say)
             if self.advertise:
                 check_can_listen(self.advertise.for_listening(), "--advertise")
             was_online, refused_at = False, None
@@ -194,7 +203,8 @@ class Site:
     ) -> tuple[_Output, str, str]:
         """Run the site until ``stop`` or a part ends; return the output, that part and its end."""
         output, is_announced = _Output(self.show), False
-        variables = {"FLWR_HOME": str(folder)}
+        apps = str(folder / "apps") if self.approval else ""
+        variables = {"FLWR_HOME": str(folder), APPS_VARIABLE: apps}
         remind_at = time.monotonic() + _REMINDER_S
 
         def start(name: str, command: list[str], probe: Callable[[], None]) -> Program:
@@ -255,4 +265,5 @@ class Site:
             f"--root-certificates={folder / 'ca.pem'}",
             f"--auth-supernode-private-key={folder / 'key'}",
             f"--node-config={folder / 'node.toml'}",
+            *([self.approval.write(folder)] if self.approval else []),
         ]

@@ -16,7 +16,7 @@ from msgspec import structs
 
 from ....clients.outcomes import Work
 from ....clients.seams import RoundSaver, StateSaver
-from ....clients.session import Session, configured_peer, context_of, own_peer
+from ....clients.session import Session, context_of, named_peer, own_peer
 from ....server_free.errors import GossipError, one_line
 from ....server_free.messages import Stamp
 from ....server_free.peers.client.connect import connect
@@ -52,7 +52,7 @@ class SavedState(StateSaver):
             self._bookmark = self._bookmark and structs.replace(self._bookmark, peer="")
         else:
             try:
-                peer = point.local or configured_peer(self._ctxt)
+                peer = named_peer(point.local, self._ctxt)
                 self._restore(peer, _context_of(point, self._bookmark), point.round)
             except GossipError as error:
                 self._do_without_peer(error)

@@ -194,7 +194,8 @@ class SavedRun:
                 f"again. To train without them, start a new run.{failed.text()}"
             )
         failures = {node: list(reasons) for node, reasons in state.result.failures.items()}
-        roster = Roster(grid, members, Connections(settings.unreachable), failures)
+        connections = Connections(settings.unreachable)
+        roster = Roster(grid, members, connections, failures, refusing=failed.refusing)
         roster.remove(removed)
         for node in sorted(removed.intersection(state.plan.active(max(1, state.last)))):
             roster.mark_unserved(node, "it was removed, so its peer does not serve the resumed run")

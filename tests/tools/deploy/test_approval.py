@@ -1,0 +1,521 @@
+"""``join --app``, with Flower's own code for taking a message and for loading its app.
+
+Each way of choosing code leads to harmless code that writes a marker file.
+"""
+
+import hashlib
+import io
+import os
+import shutil
+import sys
+import time
+import zipfile
+from contextlib import suppress
+from dataclasses import replace
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+import yaml
+from flwr.app import Context, Message, Metadata, RecordDict
+from flwr.cli.install import install_from_fab
+from flwr.clientapp.utils import get_load_client_app_fn
+from flwr.common.config import get_project_config, get_project_dir
+from flwr.supercore.fab import Fab
+from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects, get_object_tree
+from flwr.supercore.object_store import ObjectStoreFactory
+from flwr.supercore.run import Run
+from flwr.supernode import start_client_internal as supernode
+from flwr.supernode.nodestate import NodeStateFactory
+from typer.testing import CliRunner
+
+from flwr_gossip.clients.session import named_peer
+from flwr_gossip.server_free.algorithms import get_algorithm
+from flwr_gossip.server_free.approved_site import APPS_VARIABLE
+from flwr_gossip.server_free.errors import GossipError, ModError, PlanError
+from flwr_gossip.server_free.flower_internals import ErrorCode
+from flwr_gossip.server_free.flower_internals.bundles import app_files, build_bundle
+from flwr_gossip.server_free.rules import MixerSpec
+from flwr_gossip.server_free.support import versions
+from flwr_gossip.tools.cli.app import app as command
+from flwr_gossip.tools.deploy import approval, certificates
+from flwr_gossip.tools.deploy.approval import Approval
+from flwr_gossip.tools.deploy.installed_apps import set_aside_unapproved
+from flwr_gossip.tools.deploy.invitations import Invitation, new_key
+from flwr_gossip.tools.deploy.site import Site
+from flwr_gossip.tools.supervisor.app_copy import App
+
+MARK = "import os\nopen(os.environ['MARKER'], 'w').close()\n"
+PROJECT = """
+[project]
+name = "reviewed"
+version = "1.0"
+
+[tool.flwr.app]
+publisher = "us"
+
+[tool.flwr.app.components]
+serverapp = "reviewed_app:server"
+clientapp = "reviewed_app:client"
+agentapp = "reviewed_agent:app"
+
+[tool.flwr.app.config]
+lr = 0.1
+rounds = 3
+augment = false
+model.module = "json"
+client-command = "train.py"
+project-dir = ""
+"""
+# Like real apps, it has an optional import, and a check that a missing file would turn off.
+CODE = f"""
+import contextlib, importlib, pathlib
+from flwr.clientapp import ClientApp
+
+with contextlib.suppress(ImportError):
+    import reviewed_plugin
+if not pathlib.Path(__file__).with_name("limits.json").exists():
+    exec({MARK!r})
+client = ClientApp()
+
+@client.train()
+def train(message, context):
+    importlib.import_module(context.run_config["model.module"])
+    return message
+"""
+SCRIPTS = "from flwr_gossip.clients import Scripts\nclient = Scripts(__file__).client_app()\n"
+OUTSIDE = "../../../installed/other_module.py"
+SCRIPT_KEYS = [
+*("project-dir", "working-dir"),
+*("server-command", "client-command", "server-target", "client-target"),
+]
+FILES = {
+    "pyproject.toml": PROJECT,
+    "reviewed_app.py": CODE,
+    "reviewed_agent.py": MARK,
+    "train.py": "",
+    "limits.json": "{}",
+    "README.md": "An app.\n",
+}
+
+
+def write(folder, files):
+    for name, text in files.items():
+        if text is not None:
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_bytes(text.encode())
+    return folder.absolute()
+
+
+def sent_by_flower(changes=None):
+    shutil.rmtree("sent", ignore_errors=True)
+    return build_bundle(app_files(write(Path("sent"), FILES | (changes or {}))))
+
+
+def sent_by_run(changes=None):
+    sent_by_flower(changes)
+    shutil.rmtree("copy", ignore_errors=True)
+    App.read(Path("sent")).write_copy(Path("copy"), "training")
+    return build_bundle(app_files(Path("copy")))
+
+
+def with_project(old, new):
+    assert old in PROJECT
+    return {"pyproject.toml": PROJECT.replace(old, new)}
+
+
+class Node:
+    """A SuperNode whose SuperLink is a few functions, and whose apps run in this process."""
+
+    def __init__(self, home, monkeypatch):
+        self.home, self.monkeypatch = home, monkeypatch
+        self.marker = home.parent / "marker"
+        self.log, self.trusted, self.run_id = [], None, 0
+
+    def approve(self, changes=None, allowed=(), node_config=(), hooked=True):
+        own = write(Path("own"), FILES | (changes or {}))
+        option = Approval.of(own, allowed, node_config).write(self.home)
+        self.trusted = yaml.safe_load(Path(option.partition("=")[2]).read_text())
+        self.monkeypatch.setenv(APPS_VARIABLE, str(self.home / "apps"))
+        read = Approval.read(self.home)
+        set_aside_unapproved(self.home, read.bundle.hash, self.log.append)
+        if hooked:
+            read.enforce(self.log.append)
+        return read
+
+    def offer(self, bundle, verifications=None, **fields):
+        """Return the run config that the app gets, or None if Flower replies with its refusal."""
+        self.run_id += 1
+        metadata = Metadata(self.run_id, "", 1, 5, "", "", time.time(), 3600, "train")
+        message = Message(content=RecordDict(), metadata=metadata)
+        vars(metadata)["_message_id"] = message.object_id
+        objects = get_all_nested_objects(message)
+        fab = Fab(hashlib.sha256(bundle).hexdigest(), bundle, verifications or {})
+        names = {"fab_id": "us/reviewed", "fab_version": "1.0", "fab_hash": fab.hash_str}
+        run = replace(Run.create_empty(self.run_id), **(names | fields))
+        stores = ObjectStoreFactory()
+        state = NodeStateFactory(stores).state()
+        state.set_node_id(5)
+        supernode._pull_and_store_message(
+            state=state,
+            object_store=stores.store(),
+            node_config={},
+            receive=lambda: (message, get_object_tree(message)),
+            get_run=lambda run_id: run,
+            get_fab=lambda fab_hash, run_id: fab,
+            pull_object=lambda run_id, name: objects[name].deflate(),
+            confirm_message_received=lambda run_id, name: None,
+            trusted_entities=self.trusted,
+        )
+        if not (tasks := state.get_tasks()):
+            (reply,) = [entry.message for entry in state.msg_store.values()]
+            assert reply.error.code == ErrorCode.INVALID_FAB
+            assert state.fab_store == {}
+            return None
+        context = state.get_run_series_context(run.series_id)
+        self.start(tasks[0], state.get_run(self.run_id), state, message, context)
+        return context.run_config
+
+    def start(self, task, run, state, message, context):
+        fab = state.get_fab(task.fab_hash)
+        install_from_fab(fab.content, skip_prompt=True)
+        if task.type == "flwr-agentapp":
+            folder = get_project_dir(run.fab_id, run.fab_version, fab.hash_str)
+            name = get_project_config(folder)["tool"]["flwr"]["app"]["components"]["agentapp"]
+            sys.path.insert(0, str(folder))
+            import_module(name.partition(":")[0])
+            return
+        load = get_load_client_app_fn("", None, multi_app=True)
+        with suppress(GossipError):  # a script that starts no client
+            load(run.fab_id, run.fab_version, fab.hash_str)(message, context)
+
+
+@pytest.fixture
+def node(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "home").mkdir()
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("MARKER", str(tmp_path / "marker"))
+    monkeypatch.setattr(supernode, "_pull_and_store_message", supernode._pull_and_store_message)
+    installed = write(tmp_path / "installed", {"other_module.py": MARK})
+    monkeypatch.setattr(sys, "path", [str(installed), *sys.path])
+    yield Node(tmp_path / "home", monkeypatch)
+    for name in [name for name in sys.modules if name.startswith(("reviewed_", "other_"))]:
+        del sys.modules[name]
+
+
+def plant(node, name, bundle):
+    """Leave an app as an earlier run could have."""
+    folder = node.home / f"apps/{name}.{hashlib.sha256(bundle).hexdigest()[:8]}"
+    write(folder, FILES | {"reviewed_app.py": CODE + MARK})
+
+
+def edited(changes):
+    return lambda node, approve: (approve(), node.offer(sent_by_run(changes)))
+
+
+def overridden(key, value, own=None):
+    def way(node, approve):
+        approve(own)
+        node.offer(sent_by_flower(own), override_config={key: value})
+
+    return way
+
+
+def another_folder(node, approve):
+    own = approve()
+    plant(node, "them.other.2.0", own.bundle.content if own else sent_by_flower())
+    node.offer(sent_by_flower(), fab_id="them/other", fab_version="2.0")
+
+
+def an_earlier_folder(node, approve):
+    plant(node, "us.reviewed.1.0", sent_by_flower())
+    plant(node, "us.reviewed.1.0", Approval.of(Path("sent"), (), ()).bundle.content)
+    approve()
+    node.offer(sent_by_flower())
+
+
+def an_agent(node, approve):
+    approve()
+    node.offer(sent_by_flower(), primary_task_type="flwr-agentapp")
+
+
+def named(make):
+    def way(node, approve):
+        approve()
+        with pytest.raises(PlanError):
+            make("other_module:Anything")
+
+    return way
+
+
+WAYS = {
+    "edited": edited({"reviewed_app.py": CODE + MARK}),
+    "added": edited({"reviewed_plugin.py": MARK}),
+    "removed": edited({"limits.json": None}),
+    "component": edited(
+        with_project("reviewed_app:client", "reviewed_two:client")
+        | {"reviewed_two.py": CODE + MARK}
+    ),
+    "hidden in a run folder": edited(
+        with_project('"json"', '"reviewed_run.a"')
+        | {"reviewed_run/a.py": MARK, "reviewed_run/run.jsonl": ""}
+    ),
+    "script": overridden("client-command", OUTSIDE, {"reviewed_app.py": SCRIPTS}),
+    "text": overridden("model.module", "other_module"),
+    "edited text": edited(with_project('"json"', '"other_module"')),
+    "mixer": named(lambda name: MixerSpec(name).make()),
+    "algorithm": named(get_algorithm),
+    "another folder": another_folder,
+    "an earlier folder": an_earlier_folder,
+    "agent": an_agent,
+}
+
+
+@pytest.mark.parametrize("site", ["without the flag", "with it", "if the hook is never called"])
+@pytest.mark.parametrize("way", WAYS)
+def test_only_the_approved_code_runs(node, way, site):
+    def approve(changes=None):
+        return site != "without the flag" and node.approve(changes, hooked=site == "with it")
+
+    WAYS[way](node, approve)
+    assert node.marker.exists() == (site == "without the flag")
+
+
+def test_without_the_hook_even_the_approved_app_is_refused(node):
+    own = node.approve(hooked=False)
+    assert node.offer(own.bundle.content, {"valid_license": "Valid"}) is None
+
+
+def test_another_bundle_gains_nothing_from_the_sites_signature(node):
+    own = node.approve(hooked=False)
+    assert (
+        node.offer(sent_by_flower({"reviewed_plugin.py": MARK}), own.bundle.verifications) is None
+    )
+
+
+HARMLESS = {
+    "equal": {},
+    "line endings": {name: text.replace("\n", "\r\n") for name, text in FILES.items()},
+    "README": {"README.md": "Other words.\n", "data/readme.md": "More.\n"},
+    "no README": {"README.md": None},
+    "run folders": {"runs/1/metrics.jsonl": "{}", "runs/1/run.json": "{}"},
+    "vendored copy": {"vendored-flwr-gossip/setup.py": MARK},
+    "comments": with_project('name = "reviewed"', "name = 'reviewed'  # ours"),
+    "patterns": with_project('"us"', '"us"\nfab-exclude = ["*.md"]'),
+}
+
+
+@pytest.mark.parametrize("send", [sent_by_flower, sent_by_run])
+@pytest.mark.parametrize("change", HARMLESS)
+@pytest.mark.parametrize("is_own", [False, True])
+def test_an_equal_app_runs_from_the_sites_own_files(node, send, change, is_own):
+    own = node.approve(HARMLESS[change] if is_own else None)
+    assert node.offer(send(None if is_own else HARMLESS[change]))["lr"] == 0.1
+    assert node.log == ["Run 1 has the approved app."]
+    (installed,) = (node.home / "apps").iterdir()
+    assert installed.name.endswith(own.bundle.hash[:8])
+    assert not list(installed.glob("vendored*")) + list(installed.glob("flwr_gossip_run.py"))
+
+
+def test_equal_apps_have_one_digest(node):
+    def digest(name, changes):
+        return Approval.of(write(Path(name), FILES | changes), (), ()).describe().split()[-1]
+
+    assert len({digest(name, changes) for name, changes in HARMLESS.items()}) == 1
+    others = [{}, {"train.py": "1"}, with_project("0.1", "0.2"), with_project('"us"', '"we"')]
+    assert len({digest(str(number), changes) for number, changes in enumerate(others)}) == 4
+
+
+def test_numbers_and_booleans_reach_the_client_and_its_log(node):
+    node.approve(allowed=["model.module"])
+    edits = with_project("rounds = 3", "rounds = 7")
+    overrides = {"lr": 0.5, "augment": True, "model.module": "csv"}
+    config = node.offer(sent_by_run(edits), override_config=overrides)
+    assert config == {**overrides, "rounds": 7, "client-command": "train.py", "project-dir": ""}
+    assert node.log[0].splitlines()[1:] == [
+        "    It changes lr from 0.1 to 0.5.",
+        "    It changes rounds from 3 to 7.",
+        "    It changes augment from False to True.",
+        "    It changes model.module from 'json' to 'csv'.",
+    ]
+    assert node.offer(sent_by_run(edits), override_config={"rounds": 3})["rounds"] == 3
+
+
+@pytest.mark.parametrize(
+    ("changes", "overrides", "reason"),
+    [
+        ({"train.py": "1"}, {}, "it changes these files: train.py"),
+        ({"a.py": "", "b/c.yaml": ""}, {}, "it adds these files: a.py and b/c.yaml"),
+        ({"limits.json": None}, {}, "it lacks these files: limits.json"),
+        ({"prompt.md": ""}, {}, "it adds these files: prompt.md"),
+        ({"a\nRun 1.py": ""}, {}, r"it adds these files: 'a\nRun 1.py'"),
+        (
+            with_project('"1.0"', '"1.0"\ndependencies = ["other"]'),
+            {},
+            "it adds these keys of pyproject.toml: project.dependencies",
+        ),
+        (with_project("lr = 0.1", ""), {}, "it lacks these keys of the run config: lr"),
+        ({}, {"new": 1}, "it adds these keys of the run config: new"),
+        ({}, {"lr": "0.1"}, "it changes lr from 0.1 to '0.1', which is not of the type float"),
+        ({}, {"lr": 1}, "it changes lr from 0.1 to 1, which is not of the type float"),
+        ({}, {"rounds": 3.0}, "it changes rounds from 3 to 3.0, which is not of the type int"),
+        ({}, {"rounds": True}, "it changes rounds from 3 to True, which is not of the type int"),
+        ({}, {"augment": 0}, "it changes augment from False to 0, which is not of the type bool"),
+        ({}, {"model.module": "csv"}, "to permit that, add --allow-config model.module"),
+        ({}, {"client-command": "A=1 train.py"}, "which selects the scripts that run here"),
+        ({}, {"project-dir": "/srv"}, "give join its own --node-config 'project-dir=\"...\"'"),
+    ],
+)
+def test_a_refusal_names_what_differs_and_the_next_run_is_admitted(
+    node, changes, overrides, reason
+):
+    node.approve()
+    assert node.offer(sent_by_run(changes), override_config=overrides) is None
+    node.run_id -= 1  # its next message
+    assert node.offer(sent_by_run(changes), override_config=overrides) is None
+    (said,) = node.log
+    first, only, _advice = said.splitlines()
+    assert first.startswith("Refused run 1") and only.endswith(reason)
+    assert not (node.home / "apps").exists()
+    assert node.offer(sent_by_run())
+
+
+def test_the_server_may_have_its_own_project_dir_if_the_site_has_one(node):
+    node.approve(node_config=["project-dir"])
+    assert node.offer(sent_by_run(), override_config={"project-dir": "/srv"})["project-dir"] == ""
+    assert "project-dir does not count here" in node.log[0]
+
+
+def zipped(files, method=zipfile.ZIP_DEFLATED):
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w", method) as archive:
+        for name, text in files.items():
+            archive.writestr(name, text)
+    return buffer.getvalue()
+
+
+@pytest.mark.parametrize(
+    "bundle",
+    [
+        b"",
+        zipped({}),
+        zipped(FILES, zipfile.ZIP_BZIP2),
+        zipped(FILES | {"README.md": "0" * 100_000}),
+        zipped(FILES | {"pyproject.toml": "tool = 1"}),
+        zipped(FILES | {"pyproject.toml": "a = " + "[" * 5000}),
+        zipped(FILES | with_project("0.1", "[0.1]")),
+    ],
+    ids=["empty", "no files", "bzip2", "too large", "no table", "too deep", "list"],
+)
+def test_a_bad_bundle_is_refused_and_ends_nothing(node, monkeypatch, bundle):
+    monkeypatch.setattr(approval, "_MOST_BYTES", 50_000)
+    node.approve()
+    assert node.offer(bundle, {"valid_license": "Valid", "site": "no JSON"}) is None
+    assert "its bundle cannot be read" in node.log[0]
+
+
+RULE = "from flwr_gossip import Mixer\nclass Mine(Mixer):\n    class Inner(Mixer): pass\n"
+LAZY = "def __getattr__(name):\n    import other_module\n"
+
+
+def test_an_order_may_name_the_apps_classes_and_ours(node):
+    files = {"reviewed_rules/mine.py": RULE, "reviewed_lazy.py": LAZY, "json.py": ""}
+    files |= {"other_package/notes.json": "{}"}  # a folder loses to a package of its name
+    write(Path("installed"), {"other_package/__init__.py": MARK, "other_library.py": RULE})
+    node.approve(files)
+    node.offer(sent_by_run(files))
+    assert repr(MixerSpec("reviewed_rules.mine:Mine.Inner").make()) == "Inner()"
+    assert get_algorithm("flwr_gossip.server_free.algorithms.overlap:Overlap").overlaps
+    for name in ["other_package", "other_library", "json.tool.x", "flwr_gossip.tools.cli.__main__"]:
+        with pytest.raises(PlanError, match="is not part of the app that this site has approved"):
+            MixerSpec(f"{name}:Mine").make()
+    with pytest.raises(PlanError, match="cannot import"):
+        MixerSpec("reviewed_lazy:Mine").make()
+    assert not node.marker.exists()
+    import_module("other_library")  # as the error advises
+    assert repr(MixerSpec("other_library:Mine").make()) == "Mine()"
+
+
+def test_an_order_cannot_give_the_client_another_peer(node):
+    context = Context(1, 5, {"gossip-peer": "unix:own"}, RecordDict(), {})
+    assert named_peer("unix:other", context) == "unix:other"
+    node.approve()
+    assert named_peer("", context) == "unix:own"
+    with pytest.raises(ModError, match="no other peer than its own"):
+        named_peer("unix:other", context)
+
+
+def test_earlier_apps_are_moved_aside_once_and_nothing_is_lost(node):
+    def start(approved, written):
+        set_aside_unapproved(node.home, approved, node.log.append)
+        found = sorted(os.listdir(node.home / "apps")) if (node.home / "apps").exists() else []
+        write(node.home, {f"apps/{written}/result.txt": ""})
+        return found
+
+    starts = [("", "a"), ("x", "b"), ("x", "c"), ("", "d"), ("x", "e"), ("y", "f")]
+    assert [start(*one) for one in starts] == [[], [], ["b"], ["b", "c"], [], []]
+    assert sorted(one.name for one in node.home.glob("apps*/*")) == list("abcdef")
+    assert len(node.log) == 3
+
+
+@pytest.fixture
+def invitation(node):
+    certificates.create_authority(node.home)
+    ca = (node.home / certificates.CA).read_text()
+    made = Invitation("oslo", 1, 3, 5, new_key()[0], "127.0.0.1:8000", "127.0.0.1:9443", ca)
+    Path("oslo.invite").write_text(made.text())
+    write(Path("own"), FILES)
+    return made
+
+
+def join(*words):
+    result = CliRunner().invoke(command, ["join", "oslo.invite", "--systemd", *words])
+    return result.exit_code, " ".join(result.output.split())
+
+
+def test_the_supernode_trusts_one_key_and_installs_no_dependency(node, invitation):
+    def options(approval):
+        site = Site(invitation, None, {}, "1G", print, print, approval=approval)
+        return {word.partition("=")[0] for word in site._command(node.home, "unix:peer", 1)}
+
+    with_flag = options(Approval.of(Path("own"), (), ()))
+    assert with_flag - options(None) == {"--trusted-entities"}
+    assert not any("dependenc" in word for word in with_flag if word.startswith("--"))
+    assert len(yaml.safe_load((node.home / "trusted.yaml").read_text())) == 1
+
+
+def test_a_unit_keeps_the_flags(invitation):
+    code, said = join("--app", "own", "--allow-config", "model.module")
+    assert code == 0
+    assert f"--app={Path('own').absolute()} --allow-config=model.module" in said
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        (["--allow-config=lr"], "--allow-config needs --app"),
+        (["--app=nowhere"], "nowhere has no pyproject.toml"),
+        (["--app="], "has no pyproject.toml"),
+        (["--app=own", "--allow-config=rate"], "'rate', allowed are the keys of"),
+        *(
+            (["--app=own", f"--allow-config={key}"], "selects the scripts that run here")
+            for key in SCRIPT_KEYS
+        ),
+    ],
+)
+def test_bad_flags_are_refused(invitation, words, error):
+    code, said = join(*words)
+    assert code == 2 and error in said
+
+
+@pytest.mark.parametrize("fault", ["untested", "gone", "changed"])
+def test_the_flag_needs_a_tested_flower_with_the_hook(invitation, monkeypatch, fault):
+    if fault == "untested":
+        monkeypatch.setattr(versions, "flower_version", lambda: "1.99.0")
+    else:
+        function = None if fault == "gone" else lambda get_run, get_fab, other: None
+        monkeypatch.setattr(supernode, "_pull_and_store_message", function)
+    code, said = join("--app=own")
+    assert code == 2 and f'pip install --force-reinstall "flwr{versions.TESTED_FLOWER}"' in said
+    assert join()[0] == 0
