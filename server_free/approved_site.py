@@ -12,7 +12,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 
 APPS_VARIABLE = "FLWR_GOSSIP_APPROVED_APPS"
-"""Has the folder in which the approved app is installed, in the environment of such a site."""
+"""The environment variable with the folder in which such a site installs its app."""
 
 _BUILT_IN = f"{__package__}.algorithms"
 

@@ -30,9 +30,9 @@ ALGORITHMS: dict[str, type[Algorithm]] = {
 def get_algorithm(name: object, options: Mapping[str, Any] | None = None) -> Algorithm:
     """Return the algorithm that :func:`name_of` and :func:`options_of` describe.
 
-    A name such as ``my_app.algorithms:Mine`` is imported. So it must come from the ServerApp or the
-    user; :mod:`..approved_site` limits the former. Raises ``PlanError`` if there is no such
-    algorithm.
+    A name such as ``my_app.algorithms:Mine`` is imported, within the limits of
+    :mod:`..approved_site`. So it must come from the ServerApp or the user. Raises ``PlanError`` if
+    there is no such algorithm.
     """
     if isinstance(name, type) and issubclass(name, Algorithm):
         raise PlanError(f"algorithm is a class, allowed is an object: {name.__name__}().")

@@ -31,7 +31,7 @@ texts and mods, ``clients/user/adapters.py`` knows the records of ``client_fn``,
 from __future__ import annotations
 
 from .endings import is_exit_of_flower, is_flowers_handler, is_from_superlink, is_refusal
-from .error_replies import ErrorCode, unavailable
+from .error_replies import REFUSES, ErrorCode, refuses_app, unavailable
 from .grids import announced_replies, empty_run, is_simulation, set_message_id, set_task_identity
 from .lookup import find_function, is_flowers, missing, warn_missing
 from .loop_log import QuietRounds, without_routine_lines
@@ -74,6 +74,7 @@ from .run_config import flatten_dict, parse_config_args
 from .sizes import content_bytes
 
 __all__ = [
+    "REFUSES",
     "ClientAppCallable",
     "ErrorCode",
     "Mod",
@@ -113,6 +114,7 @@ __all__ = [
     "pack",
     "parse_config_args",
     "record_with",
+    "refuses_app",
     "refuses_key",
     "running_server",
     "set_message_id",

@@ -84,6 +84,7 @@ def admit_runs(own: SignedBundle, decide: Callable[[ArrivingRun], UserConfig | N
 
     That function returns the changes to the run config of ``own``, or None to refuse a run.
     """
+    check_flower()  # it may have been upgraded since join began
     pull = _pull_function()
 
     def pull_own(*, get_run: Any, get_fab: Any, **others: Any) -> Any:

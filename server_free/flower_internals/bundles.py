@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 import warnings
 import zipfile
 from collections.abc import Callable, Mapping
@@ -29,21 +30,16 @@ def build_bundle(files: Mapping[str, Path | bytes]) -> bytes:
     return content
 
 
-def files_in(bundle: bytes) -> dict[str, bytes]:
-    """Return the app's files in a bundle, by their names."""
-    with zipfile.ZipFile(io.BytesIO(bundle)) as archive:
-        names = [name for name in archive.namelist() if not name.startswith(".info/")]
-        return {name: archive.read(name) for name in names}
-
-
-def unpacked_bytes(bundle: bytes) -> int:
-    """Return the size of the files in a bundle; raise ``ValueError`` if there is no telling."""
+def files_in(bundle: bytes, most_bytes: float = math.inf) -> dict[str, bytes]:
+    """Return the app's files in a bundle, by their names; raise ``ValueError`` if too large."""
     with zipfile.ZipFile(io.BytesIO(bundle)) as archive:
         entries = archive.infolist()
-    # With other methods, zipfile unpacks more than the stated size before it notices.
-    if any(one.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED) for one in entries):
-        raise ValueError("it is not compressed as Flower does it")
-    return sum(one.file_size for one in entries)
+        # With later methods, zipfile unpacks more than the stated size before it notices.
+        is_bounded = all(one.compress_type <= zipfile.ZIP_DEFLATED for one in entries)
+        if not is_bounded or sum(one.file_size for one in entries) > most_bytes:
+            raise ValueError(f"its files may have more than {most_bytes:,} bytes")
+        names = [name for name in archive.namelist() if not name.startswith(".info/")]
+        return {name: archive.read(name) for name in names}
 
 
 def bundled_names(files: Mapping[str, Path | bytes]) -> list[str]:

@@ -4,6 +4,12 @@ from __future__ import annotations
 
 from flwr.app import Error, Message
 
+REFUSES = (
+    "refuses this run, whose code or run config it has not approved. With join --app, its log "
+    "names the files or keys that differ"
+)
+"""Follows the name of a site that has replied with ``INVALID_FAB``."""
+
 
 class ErrorCode:
     """The codes of ``Error``. They travel between Flower's releases, so they cannot change."""
@@ -17,6 +23,11 @@ class ErrorCode:
     MOD_FAILED_PRECONDITION = 6
     INVALID_FAB = 7
     CLIENT_APP_CRASHED = 8
+
+
+def refuses_app(reply: Message) -> bool:
+    """Return whether a SuperNode has refused the app, so that asking it again is in vain."""
+    return reply.has_error() and reply.error.code == ErrorCode.INVALID_FAB
 
 
 def unavailable(message: Message, reason: str = "the node is offline") -> Message:

@@ -281,6 +281,7 @@ class DrivenRun:
         may_wait = len(members) < wanted or (run.spec.absent_sites and has_own_code)
         admits = run.planner.arrivals.admits and (run.spec.orders_models or may_wait)
         offered = [id for id in online if members.get(id) not in roster.removed]
+        offered = [id for id in offered if id not in run.planner.arrivals.requests.refusing]
         offered = [id for id in offered if admits or id in members]
         present = set(offered)
         away = sorted(members.keys() - present, key=lambda id: members[id] in roster.removed)

@@ -10,10 +10,12 @@ from unittest.mock import patch
 from flwr.app import ArrayRecord, ConfigRecord, Error, Message
 from flwr.serverapp import Grid
 
-from ...server_free.errors import WireError
-from ...server_free.flower_internals import ErrorCode, message_with
+from ...server_free.errors import ModError, WireError
+from ...server_free.flower_internals import REFUSES, ErrorCode, message_with, refuses_app
 from ...server_free.flower_internals.joined_arrays import JOINED, joined, separated
+from ...server_free.invited import invited_name
 from ...server_free.messages import RECORD
+from ...server_free.support.logs import listed
 from .channel import Channel, is_own_grid
 
 
@@ -35,13 +37,26 @@ class SuperLinkChannel(Channel):
 
 
 def joining_first_model(grid: Grid) -> AbstractContextManager[object]:
-    """Return a block in which the old API's ``get_parameters`` also brings a single array."""
+    """Return a block in which the old API's ``get_parameters`` also brings a single array.
+
+    If the site that Flower has picked for it refuses the app, the others are asked in turn.
+    """
     if is_own_grid(grid):
         return nullcontext()
     send = grid.send_and_receive
 
     def send_and_receive(messages: Iterable[Message], **options: Any) -> list[Message]:
-        return [_incoming(reply) for reply in send(_outgoing(messages), **options)]
+        messages, asked = list(messages), set()
+        while True:
+            replies = [_incoming(reply) for reply in send(_outgoing(messages), **options)]
+            if len(messages) != 1 or not any(map(refuses_app, replies)):
+                return replies
+            metadata = messages[0].metadata
+            asked.add(metadata.dst_node_id)
+            if not (others := set(grid.get_node_ids()) - asked):
+                names = listed([invited_name(id) or f"Flower node {id}" for id in sorted(asked)])
+                raise ModError(f"no site gives the first model, since each of {names} {REFUSES}.")
+            messages = [Message(messages[0].content, min(others), metadata.message_type)]
 
     return patch.object(grid, "send_and_receive", send_and_receive)
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import re
 
-from flwr.app import Error, Message
+from flwr.app import Error
 
 from ...server_free.errors import ModError
-from ...server_free.flower_internals import ErrorCode
+from ...server_free.flower_internals import REFUSES, ErrorCode
 from ...server_free.needs_server import why_unsupported
 from ...server_free.support.logs import brief
 
@@ -29,21 +29,11 @@ NO_MOD = (
 
 NO_EVALUATE = "Write one with @app.evaluate() above it, or set fraction_evaluate=0."
 
-_REFUSES = (
-    "refuses this run, whose code or run config it has not approved. With join --app, its log "
-    "names the files or keys that differ"
-)
-
-
-def refuses_app(reply: Message) -> bool:
-    """Return whether a SuperNode has refused the app, so that asking it again is in vain."""
-    return reply.has_error() and reply.error.code == ErrorCode.INVALID_FAB
-
 
 def reason_of(error: Error) -> str:
     """Return the reason for a client's failure as one line."""
     if error.code == ErrorCode.INVALID_FAB:  # Flower says only that it "could not be verified"
-        return f"it {_REFUSES}"
+        return f"it {REFUSES}"
     text = error.reason or f"error code {error.code}"
     inner, trace, _ = text.partition(_CAUSE)
     if trace:  # a traceback from another process: the exception follows the last frame
@@ -63,7 +53,7 @@ def at_first_contact(node: str, error: Error, is_loaded: bool = False) -> ModErr
     ``is_loaded``, or that has looked for a model in the message, lacks the mod.
     """
     if error.code == ErrorCode.INVALID_FAB:
-        return ModError(f"{node} {_REFUSES}.")
+        return ModError(f"{node} {REFUSES}.")
     reason = reason_of(error)
     advice = "See the log of its SuperNode."
     if error.code in (ErrorCode.LOAD_CLIENT_APP_EXCEPTION, ErrorCode.CLIENT_APP_CRASHED):

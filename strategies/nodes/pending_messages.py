@@ -9,10 +9,9 @@ from dataclasses import dataclass, field
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from ...server_free.flower_internals import announced_replies, unavailable
+from ...server_free.flower_internals import announced_replies, refuses_app, unavailable
 from ..control.channel import Channel
 from ..control.grid import Stopwatch, channel_of
-from .client_errors import refuses_app
 
 _FAST_S, _SLOW_S = 0.02, 0.5
 """Bounds of the polling interval, in seconds. It grows while no replies arrive. A reply that

@@ -6,7 +6,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from flwr.app import Error, Message
+from flwr.app import Error, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg
 from msgspec.structs import replace
 
@@ -31,9 +31,10 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.support.logs import node_list
 from flwr_gossip.server_free.support.names import naming, with_names
 from flwr_gossip.server_free.support.versions import plugin_version
+from flwr_gossip.strategies.control.superlink import joining_first_model
 from flwr_gossip.strategies.nodes.client_errors import at_first_contact
 from flwr_gossip.strategies.nodes.health import SiteHealth
-from flwr_gossip.strategies.nodes.joining import Member, assemble, send_join_requests
+from flwr_gossip.strategies.nodes.joining import Member, assemble, reassemble, send_join_requests
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
 from flwr_gossip.tools.cli.run_commands import make_report
 from flwr_gossip.tools.deploy.sites import site_table
@@ -172,13 +173,48 @@ def test_a_run_that_needs_a_refusing_site_ends_with_its_name(record):
         assemble(grid, 3, 600.0)
 
 
-@pytest.mark.parametrize("wrap", [Gossip, lambda **options: serverless(FedAvg(), **options)])
+class Strict(FedAvg):
+    def configure_train(self, server_round, arrays, config, grid):
+        assert sorted(grid.get_node_ids()) == [1000, 1002]
+        return super().configure_train(server_round, arrays, config, grid)
+
+
+@pytest.mark.parametrize("wrap", [Gossip, lambda **options: serverless(Strict(), **options)])
 def test_a_refusing_site_is_asked_once_and_counts_as_absent(record, caplog, wrap):
     with OneRefusing(quadratic_app(), 3, **NAMED) as grid:
         strategy = wrap(min_available_nodes=2, admit_new_nodes=True, rounds_per_message=1)
         assert strategy.start(grid, initial(), 6).plan.num_nodes == 2
     assert grid.num_refusals == caplog.text.count("nord-OST refuses this run") == 1
     assert "refuses this run" in read_status(record, 1001).error
+
+
+def test_a_resume_does_not_wait_for_a_refusing_site(record, caplog):
+    roster = [member.join_reply for member in MEMBERS]
+    with OneRefusing(quadratic_app(), 3, **NAMED) as grid:
+        found, failed = reassemble(grid, roster, range(3), 1e6, waits_on=lambda found: True)
+    assert list(found) == [0, 2] and failed.refusing == {1001} and grid.num_refusals == 1
+    assert "nord-OST refuses this run" in failed.text() and "asked again" not in caplog.text
+
+
+@pytest.mark.parametrize("refusing", [{1000}, {1000, 1001}, {1000, 1001, 1002}])
+def test_the_old_api_gets_its_first_model_from_a_site_that_does_not_refuse(record, refusing):
+    def reply(message):
+        refuses = message.metadata.dst_node_id in refusing
+        return Message(Error(ErrorCode.INVALID_FAB) if refuses else RecordDict(), reply_to=message)
+
+    grid = SimpleNamespace(
+        get_node_ids=lambda: [1000, 1001, 1002],
+        send_and_receive=lambda messages: [reply(one) for one in messages],
+    )
+    # The first grid gives the messages a run.
+    with InProcessGrid(quadratic_app(), 1), joining_first_model(grid):
+        question = [Message(RecordDict(), 1000, "get_parameters")]
+        if len(refusing) < 3:
+            (answer,) = grid.send_and_receive(question)
+            assert answer.metadata.src_node_id == 1000 + len(refusing)
+        else:
+            with pytest.raises(ModError, match="each of paris, nord-OST and oslo refuses this run"):
+                grid.send_and_receive(question)
 
 
 def test_a_refusing_site_is_asked_again_after_a_restart():

@@ -86,8 +86,8 @@ def train(message, context):
 SCRIPTS = "from flwr_gossip.clients import Scripts\nclient = Scripts(__file__).client_app()\n"
 OUTSIDE = "../../../installed/other_module.py"
 SCRIPT_KEYS = [
-*("project-dir", "working-dir"),
-*("server-command", "client-command", "server-target", "client-target"),
+    *("project-dir", "working-dir"),
+    *("server-command", "client-command", "server-target", "client-target"),
 ]
 FILES = {
     "pyproject.toml": PROJECT,
@@ -299,7 +299,7 @@ HARMLESS = {
     "line endings": {name: text.replace("\n", "\r\n") for name, text in FILES.items()},
     "README": {"README.md": "Other words.\n", "data/readme.md": "More.\n"},
     "no README": {"README.md": None},
-    "run folders": {"runs/1/metrics.jsonl": "{}", "runs/1/run.json": "{}"},
+    "run folders": {"runs/1/metrics.jsonl": "{}", "runs/2/config.json": '{"flower_run": 1}'},
     "vendored copy": {"vendored-flwr-gossip/setup.py": MARK},
     "comments": with_project('name = "reviewed"', "name = 'reviewed'  # ours"),
     "patterns": with_project('"us"', '"us"\nfab-exclude = ["*.md"]'),
@@ -318,6 +318,13 @@ def test_an_equal_app_runs_from_the_sites_own_files(node, send, change, is_own):
     assert not list(installed.glob("vendored*")) + list(installed.glob("flwr_gossip_run.py"))
 
 
+def test_a_site_may_delete_the_vendored_copy_that_the_patterns_name(node):
+    copy = "vendored-flwr-gossip/setup.py"
+    files = with_project('"us"', f'"us"\nfab-include = ["*.py", "*.json", "{copy}"]')
+    node.approve(files)
+    assert node.offer(sent_by_flower(files | {copy: MARK}))
+
+
 def test_equal_apps_have_one_digest(node):
     def digest(name, changes):
         return Approval.of(write(Path(name), FILES | changes), (), ()).describe().split()[-1]
@@ -334,10 +341,10 @@ def test_numbers_and_booleans_reach_the_client_and_its_log(node):
     config = node.offer(sent_by_run(edits), override_config=overrides)
     assert config == {**overrides, "rounds": 7, "client-command": "train.py", "project-dir": ""}
     assert node.log[0].splitlines()[1:] == [
-        "    It changes lr from 0.1 to 0.5.",
-        "    It changes rounds from 3 to 7.",
         "    It changes augment from False to True.",
+        "    It changes lr from 0.1 to 0.5.",
         "    It changes model.module from 'json' to 'csv'.",
+        "    It changes rounds from 3 to 7.",
     ]
     assert node.offer(sent_by_run(edits), override_config={"rounds": 3})["rounds"] == 3
 
@@ -348,6 +355,7 @@ def test_numbers_and_booleans_reach_the_client_and_its_log(node):
         ({"train.py": "1"}, {}, "it changes these files: train.py"),
         ({"a.py": "", "b/c.yaml": ""}, {}, "it adds these files: a.py and b/c.yaml"),
         ({"limits.json": None}, {}, "it lacks these files: limits.json"),
+        ({"a/run.jsonl": "", "a/config.json": "{}"}, {}, "it adds these files: a/config.json"),
         ({"prompt.md": ""}, {}, "it adds these files: prompt.md"),
         ({"a\nRun 1.py": ""}, {}, r"it adds these files: 'a\nRun 1.py'"),
         (
@@ -357,11 +365,11 @@ def test_numbers_and_booleans_reach_the_client_and_its_log(node):
         ),
         (with_project("lr = 0.1", ""), {}, "it lacks these keys of the run config: lr"),
         ({}, {"new": 1}, "it adds these keys of the run config: new"),
-        ({}, {"lr": "0.1"}, "it changes lr from 0.1 to '0.1', which is not of the type float"),
-        ({}, {"lr": 1}, "it changes lr from 0.1 to 1, which is not of the type float"),
-        ({}, {"rounds": 3.0}, "it changes rounds from 3 to 3.0, which is not of the type int"),
-        ({}, {"rounds": True}, "it changes rounds from 3 to True, which is not of the type int"),
-        ({}, {"augment": 0}, "it changes augment from False to 0, which is not of the type bool"),
+        ({}, {"lr": "0.1"}, "it changes lr from 0.1 to '0.1', which has another type"),
+        ({}, {"lr": 1}, "it changes lr from 0.1 to 1, which has another type"),
+        ({}, {"rounds": 3.0}, "it changes rounds from 3 to 3.0, which has another type"),
+        ({}, {"rounds": True}, "it changes rounds from 3 to True, which has another type"),
+        ({}, {"augment": 0}, "it changes augment from False to 0, which has another type"),
         ({}, {"model.module": "csv"}, "to permit that, add --allow-config model.module"),
         ({}, {"client-command": "A=1 train.py"}, "which selects the scripts that run here"),
         ({}, {"project-dir": "/srv"}, "give join its own --node-config 'project-dir=\"...\"'"),
@@ -376,7 +384,7 @@ def test_a_refusal_names_what_differs_and_the_next_run_is_admitted(
     assert node.offer(sent_by_run(changes), override_config=overrides) is None
     (said,) = node.log
     first, only, _advice = said.splitlines()
-    assert first.startswith("Refused run 1") and only.endswith(reason)
+    assert first.startswith("Refused run 1") and reason in only
     assert not (node.home / "apps").exists()
     assert node.offer(sent_by_run())
 
@@ -384,7 +392,7 @@ def test_a_refusal_names_what_differs_and_the_next_run_is_admitted(
 def test_the_server_may_have_its_own_project_dir_if_the_site_has_one(node):
     node.approve(node_config=["project-dir"])
     assert node.offer(sent_by_run(), override_config={"project-dir": "/srv"})["project-dir"] == ""
-    assert "project-dir does not count here" in node.log[0]
+    assert "to '/srv', but the node config's counts here" in node.log[0]
 
 
 def zipped(files, method=zipfile.ZIP_DEFLATED):

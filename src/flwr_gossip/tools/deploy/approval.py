@@ -10,8 +10,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
-from pathlib import Path, PurePosixPath
+from functools import lru_cache, partial
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -27,23 +27,38 @@ from ...server_free.flower_internals.admission import (
     check_flower,
     sign,
 )
-from ...server_free.flower_internals.bundles import files_in, unpacked_bytes
+from ...server_free.flower_internals.bundles import files_in
 from ...server_free.support.logs import brief, listed
+from ..convert.packaging.dependency import COPY
 from ..supervisor.app_copy import PROJECT, WRAPPER_FILE, App
 
 _FILE, _TRUSTED = "approval.json", "trusted.yaml"
 
 _PROJECT_DIR = "project-dir"
-_SCRIPT_KEYS = frozenset(
-    {_PROJECT_DIR, "working-dir"}
-    | {f"{side}-{what}" for side in ("server", "client") for what in ("command", "target")}
+_SCRIPT_KEYS = (
+    *(_PROJECT_DIR, "working-dir"),
+    *("server-command", "client-command", "server-target", "client-target"),
 )
 """The keys of the run config with which a project of scripts selects them."""
+
+_IGNORED = ("readme.md", "metrics.jsonl", "pending.json", "run.jsonl")
+"""Files that count in no folder: the README, and those of run folders and checkpoints."""
 
 _MOST_BYTES = 1 << 28
 """The limit on the files in a bundle that arrives; Flower's 10 MB are those after compression."""
 
 _MOST_NAMED = 20
+
+
+def _counts(path: str, content: bytes) -> bool:
+    """Return whether a file belongs to the approved app."""
+    name = path.rpartition("/")[2].lower()
+    is_runs_config = name == "config.json" and b'"flower_run":' in content
+    return not (is_runs_config or name in _IGNORED or path in (COPY, WRAPPER_FILE))
+
+
+def _essential(app: App) -> App:
+    return App({path: content for path, content in app.files.items() if _counts(path, content)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,21 +72,14 @@ class _Content:
 
     @staticmethod
     def of(bundle: bytes) -> _Content:
-        app = App(files_in(bundle)).without_vendored_copy()
+        app = _essential(App(files_in(bundle, _MOST_BYTES)))
         project = app.project()
         table = project["tool"]["flwr"]["app"]
         table["components"].pop("serverapp", None)  # flwr-gossip run replaces it
         config = flatten_dict(table.pop("config", {}))
-        files = {
-            name: content.replace(b"\r\n", b"\n")
-            for name, content in app.without_outputs().files.items()
-            if name not in (PROJECT, WRAPPER_FILE) and not _is_readme(name)
-        }
-        return _Content(files, dict(sorted(_leaves(project))), config)
-
-
-def _is_readme(name: str) -> bool:
-    return PurePosixPath(name).name.lower() == "readme.md"
+        files = {name: content.replace(b"\r\n", b"\n") for name, content in app.files.items()}
+        del files[PROJECT]
+        return _Content(files, dict(sorted(_leaves(project))), dict(sorted(config.items())))
 
 
 def _leaves(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
@@ -82,18 +90,10 @@ def _leaves(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, s
             yield prefix + key, repr(value)
 
 
-@dataclass(frozen=True, slots=True)
-class Verdict:
-    """The changes to the run config, or None for a refusal, and the text for the site's log."""
-
-    config: UserConfig | None
-    text: str
-
-
 class Approval(msgspec.Struct, frozen=True):
     """A site's own bundle, and the keys of the run config in which a run may change the text.
 
-    If the site ``has_project_dir`` in its node config, the run's is only the ServerApp's.
+    ``has_project_dir`` is True if the node config has that key, which overrides the run config's.
     """
 
     folder: str
@@ -105,7 +105,7 @@ class Approval(msgspec.Struct, frozen=True):
     def of(folder: Path, allowed: Collection[str], node_config: Collection[str]) -> Approval:
         """Approve the app in a folder; raises ``PlanError`` and ``FlowerVersionError``."""
         check_flower()
-        app = App.read(folder).without_vendored_copy()
+        app = _essential(App.read(folder, {COPY: b""}))  # fab-include may name a deleted copy
         project = app.project()
         table = project["tool"]["flwr"]["app"]
         config = flatten_dict(table.get("config", {}))
@@ -137,60 +137,45 @@ class Approval(msgspec.Struct, frozen=True):
 
     def describe(self) -> str:
         """Return a line with the digest, which is the same at all sites with this app."""
-        own = _Content.of(self.bundle.content)
-        digest = hashlib.sha256(
-            repr((own.files, own.settings, sorted(own.config.items()))).encode()
-        )
-        return f"This site runs only the app in {self.folder}, digest {digest.hexdigest()[:12]}."
+        digest = hashlib.sha256(repr(_Content.of(self.bundle.content)).encode()).hexdigest()
+        return f"This site runs only the app in {self.folder}, digest {digest[:12]}."
 
     def enforce(self, say: Callable[[str], None]) -> None:
         """Have the SuperNode of this process admit only this app's runs, and explain why."""
         say_once = lru_cache(maxsize=16)(say)  # Flower asks again for each message of a refused run
+        admit_runs(self.bundle, partial(self._judge, say=say_once))
 
-        def decide(run: ArrivingRun) -> UserConfig | None:
-            verdict = self.judge(run)
-            say_once(verdict.text)
-            return verdict.config
-
-        admit_runs(self.bundle, decide)
-
-    def judge(self, run: ArrivingRun) -> Verdict:
-        """Compare a run with the approved app."""
-        if not run.is_of_server_app:
-            return self._refusal(run, ["it is not the run of a ServerApp"])
+    def _judge(self, run: ArrivingRun, say: Callable[[str], None]) -> UserConfig | None:
+        """Return the changes to the run config, or None if the run is refused."""
+        own = _Content.of(self.bundle.content)
         try:
-            if unpacked_bytes(run.bundle) > _MOST_BYTES:
-                raise ValueError(f"its files have more than {_MOST_BYTES >> 20} MiB")
             theirs = _Content.of(run.bundle)
         except Exception as error:  # another machine has made it
-            return self._refusal(run, [f"its bundle cannot be read: {brief(one_line(error), 200)}"])
-        own = _Content.of(self.bundle.content)
+            say(self._refusal(run, [f"its bundle cannot be read: {brief(one_line(error), 200)}"]))
+            return None
         config = {**theirs.config, **run.overrides}
-        notes = []
-        if self.has_project_dir and _PROJECT_DIR in own.config:
-            config[_PROJECT_DIR] = own.config[_PROJECT_DIR]
-            notes.append(f"Its {_PROJECT_DIR} does not count here, since the node config has one.")
-        changed = {
-            key: value
-            for key, value in config.items()
-            if key in own.config and repr(value) != repr(own.config[key])
-        }
-        changes = {
-            key: f"{key} from {own.config[key]!r} to {brief(repr(value), 200)}"
-            for key, value in changed.items()
-        }
         objections = [
             *_differences("files", own.files, theirs.files),
             *_differences(f"keys of {PROJECT}", own.settings, theirs.settings),
             *_differences("keys of the run config", *map(dict.fromkeys, (own.config, config))),
         ]
-        for key, value in changed.items():
-            if objection := self._objection(key, own.config[key], value):
-                objections.append(f"it changes {changes[key]}, {objection}")
-        if objections:
-            return self._refusal(run, objections)
-        notes += [f"It changes {change}." for change in changes.values()]
-        return Verdict(changed, "\n    ".join([f"Run {run.id} has the approved app.", *notes]))
+        if not run.is_of_server_app:
+            objections.append("it is not the run of a ServerApp")
+        lines, changed = [f"Run {run.id} has the approved app."], {}
+        for key, approved in own.config.items():
+            value = config.get(key, approved)
+            if repr(value) == repr(approved):  # unlike ==, this tells 1 from 1.0 and from true
+                continue
+            change = f"changes {key} from {approved!r} to {brief(repr(value), 200)}"
+            if key == _PROJECT_DIR and self.has_project_dir:
+                lines.append(f"It {change}, but the node config's counts here.")
+            elif objection := self._objection(key, approved, value):
+                objections.append(f"it {change}, {objection}")
+            else:
+                lines.append(f"It {change}.")
+                changed[key] = value
+        say(self._refusal(run, objections) if objections else "\n    ".join(lines))
+        return None if objections else changed
 
     def _objection(self, key: str, approved: object, value: object) -> str:
         """Return why a run may not change a value of the run config, or ""."""
@@ -199,15 +184,15 @@ class Approval(msgspec.Struct, frozen=True):
         if key in _SCRIPT_KEYS:
             return "which selects the scripts that run here"
         if type(value) is not type(approved):
-            return f"which is not of the type {type(approved).__name__}"
+            return "which has another type; write a float as in 1.0, and an integer as in 1"
         if isinstance(value, str) and key not in self.allowed:
             return f"which is text; to permit that, add --allow-config {key}"
         return ""
 
-    def _refusal(self, run: ArrivingRun, objections: list[str]) -> Verdict:
+    def _refusal(self, run: ArrivingRun, objections: list[str]) -> str:
         lines = [f"Refused run {run.id}, which differs from the app in {self.folder}:", *objections]
         advice = "This site stays online. To approve a new version, update that folder and restart."
-        return Verdict(None, "\n    ".join(lines) + f"\n{advice}")
+        return "\n    ".join(lines) + f"\n{advice}"
 
 
 def _differences(what: str, own: Mapping[str, object], theirs: Mapping[str, object]) -> list[str]:

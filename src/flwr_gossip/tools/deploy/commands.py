@@ -113,8 +113,8 @@ def join_coordinator(
         list[str] | None,
         typer.Option(
             metavar="KEY",
-            help="With --app: a key of the run config in which a run may change the text. It may "
-            "always change numbers and booleans.",
+            help="With --app: a key of the run config in which a run may change the text. "
+            "Numbers and booleans need no such permission.",
         ),
     ] = None,
 ) -> None:

@@ -84,7 +84,8 @@ class _Output:
 
     def add(self, line: str) -> None:
         with self.lock:  # the peer's lines arrive in another thread
-            if line.startswith(_PEER_READY):
+            # Later lines are the SuperNode's too, which may quote the coordinator.
+            if line.startswith(_PEER_READY) and not self.peer_address:
                 self.peer_address = line.partition(" local=")[2]
             self.is_online = self.is_online or _ONLINE in line
             self.held.append(line)

@@ -22,7 +22,8 @@ from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.serverapp import Grid
 
 from ...server_free.errors import PlanError
-from ...server_free.flower_internals import old
+from ...server_free.flower_internals import REFUSES, old, refuses_app
+from ...server_free.invited import invited_name
 from ...server_free.simulation.in_process import FIRST_NODE_ID, InProcessGrid
 from ...server_free.support.logs import brief, counted, log
 from .calls import StartCall
@@ -95,6 +96,8 @@ def _ask(grid: Grid, node_ids: Iterable[int], count: int) -> dict[int, int]:
     found = {}
     for node_id in node_ids:
         reply = by_node.get(node_id)
+        if reply and refuses_app(reply):
+            raise PlanError(f"{invited_name(node_id) or f'node {node_id}'} {REFUSES}.")
         if reply is None or reply.has_error():
             reason = brief(reply.error.reason or "", 300) if reply else "no reply came"
             raise PlanError(f"node {node_id} has not told its partition-id: {reason}")
