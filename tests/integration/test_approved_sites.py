@@ -78,7 +78,7 @@ def test_a_site_refuses_one_run_and_resumes_the_next(strategy="serverless"):
         assert said.count("Receiving: ") == 1
 
         (folder / "hold").touch()
-        config = ["-c", "num-server-rounds=22"]
+        config = ["--run-config", "num-server-rounds=22"]
         run = stack.enter_context(hub.start("run", "app", *config))
         run.wait_ready(lambda: any("held" in read(one.log) for one in joins.values()), CALL_S)
         hub.crash()
