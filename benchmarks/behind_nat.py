@@ -21,8 +21,8 @@ relayed between sites are those that arrive at the relay's port on the coordinat
 those that leave this port on loopback. The rest of that interface's traffic is the server's own.
 The bytes between sites are all that their interfaces receive, less those that the server has sent.
 
-The script exits with 1 if a digest is not the simulation's. It only prints the aims for time and
-traffic. It needs iproute2, nftables and nginx, and takes about 30 minutes.
+The script exits with 1 if a digest is not the simulation's. It needs iproute2, nftables and nginx,
+and takes about 30 minutes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from common.aims import aim
 from common.nat_variants import VARIANTS, join_options, kinds_of
 from common.real_sites import HUB, STRATEGIES, Deployment, Project, Result, Timing, call, convert
 from harness.local_processes import LocalError, private_folder
@@ -48,8 +47,6 @@ from support.sites import RELAY_PORT
 
 LINK = Link("16mbit", tcp="cubic", burst="32kb")
 AVERAGE_EVERY = 4
-MOST_SLOWDOWN = 1.15
-MOST_RELAYED = 0.05
 COUNTERS = f"""table ip relay {{
     counter from_sites {{ }}
     counter to_server {{ }}
@@ -126,25 +123,21 @@ def measure(
             yield Measurement(strategy, result, timing, counters, call(deployment.hub, "sites"))
 
 
-def describe(measured: Measurement, with_open_ports: Timing | None, has_aims: bool) -> str:
+def describe(measured: Measurement, with_open_ports: Timing | None) -> str:
     """Return a run's figures, and what the commands say about its routes."""
     timing = measured.timing
     speed = f"a round takes {timing.round_s:.2f} s"
     if with_open_ports:
         ratio = timing.round_s / with_open_ports.round_s
         speed += f", {ratio:.2f} times as long as with open ports"
-        if has_aims:
-            speed += aim(f"at most {MOST_SLOWDOWN}", ratio <= MOST_SLOWDOWN)
     counters = measured.counters
     share = counters.relayed / counters.between_sites
     relay = f"the relay carries {share:.1%} of {counters.between_sites / 1e6:.0f} MB between sites"
-    if has_aims:
-        relay += aim(f"under {MOST_RELAYED:.0%}", share < MOST_RELAYED)
     server = counters.server
     lines = [
         speed,
-        f"first round after {timing.rounds[0]:.0f} s, finished after {timing.total_s:.0f} s; "
-        f"load {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores",
+        f"first round after {timing.rounds[0]:.0f} s, finished after {timing.total_s:.0f} s "
+        f"on {os.cpu_count()} cores",
         relay,
         f"the server itself sends {server.sent / 1e6:.1f} MB, "
         f"and receives {server.received / 1e6:.1f} MB",
@@ -188,7 +181,7 @@ def main() -> bool:
                 verdict = "ok" if digest == simulated else "WRONG"
                 print(f"{variant}, {strategy}: {verdict}, digest {digest}, simulated {simulated}")
                 baseline = with_open_ports.get(strategy)
-                print(describe(measured, baseline, has_aims=variant == "direct"), flush=True)
+                print(describe(measured, baseline), flush=True)
                 if variant == "open":
                     with_open_ports[strategy] = measured.timing
     return all(are_right)

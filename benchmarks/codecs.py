@@ -307,8 +307,7 @@ def main() -> None:
     parser.add_argument("--updates", action="store_true", help="train with update:int4 and int8")
     options = parser.parse_args()
     console = Console(width=None if sys.stdout.isatty() else 160)
-    busy = ", ".join(f"{value:.1f}" for value in os.getloadavg())
-    console.print(f"{os.cpu_count()} cores, load average before: {busy}", highlight=False)
+    console.print(f"{os.cpu_count()} cores", highlight=False)
     if options.updates:
         console.print(updates_table(options.quick))
         return

@@ -5,15 +5,11 @@ decides the sites' data, the initial model, the batches and the samples. The lea
 best of 0.03, 0.1 and 0.2 for the original, on seed 100.
 
 Each method gets a copy of the app, which goes through ``flwr-gossip convert --apply`` and
-``flwr-gossip simulate``. The two sparse apps then run with ``flwr-gossip run . --local 4``. The
-aims are:
+``flwr-gossip simulate``. The two sparse apps then run with ``flwr-gossip run . --local 4``.
 
-- The mean accuracy is at most two points behind the original's; Gossip has momentum in long runs.
-- The plain conversion, which draws the same samples, is within one point of the original.
-- In long runs, Gossip sends less than a FedAvg that trains all nodes, if both evaluate ten times.
-
-The exit code is 1 if real sites do not end with the simulation's digest, or if the plain conversion
-misses its aim with ``--float64``, where rounding cannot explain that.
+The exit code is 1 if real sites do not end with the simulation's digest. With ``--float64``, it is
+also 1 if the plain conversion's mean accuracy is more than one point from the original's: both draw
+the same samples, and rounding cannot explain such a gap.
 
     python benchmarks/converted.py [--seeds 0 1 2 3 4] [--rounds 3 10 50] [--methods REGEX]
                                    [--sizes unequal|equal|skewed] [--float64]
@@ -38,7 +34,6 @@ from rich.console import Console
 from rich.table import Table
 
 from common import learning_data
-from common.aims import aim
 from common.cnn_app.cnn_app.task import load_sites
 from flwr_gossip.server_free.runs import Run, read_run
 from flwr_gossip.server_free.runs.saved_models import list_models
@@ -50,7 +45,6 @@ NODES = 16
 SITES = 4
 SITE_ROUNDS = 12  # every second one is sparse
 SHORT = 10  # runs of up to so many rounds average in each
-POINTS = 2.0
 PLAIN_POINTS = 1.0
 DEADLINE_S = 1800.0  # for one command
 
@@ -271,29 +265,12 @@ def table(rounds: int, results: Results) -> Table:
         shown.add_row(
             method.label,
             f"{found.mean():.1f} ± {found.std():.1f}",
-            f"{lead.mean():+.1f} ± {lead.std():.1f}" + accuracy_aim(method, rounds, lead.mean()),
+            f"{lead.mean():+.1f} ± {lead.std():.1f}",
             " ".join(f"{value:.1f}" for value in found),
-            f"{total:.1f}" + traffic_aim(method, total, results),
+            f"{total:.1f}",
             f"{server:.1f}",
         )
     return shown
-
-
-def accuracy_aim(method: Method, rounds: int, lead: float) -> str:
-    """Return the aim for a method's lead over the original, if it has one."""
-    if method == PLAIN:
-        return aim(f"within {PLAIN_POINTS:g}", abs(lead) <= PLAIN_POINTS)
-    if method in (TELEPORTATION, GOSSIP if rounds <= SHORT else MOMENTUM):
-        return aim(f"at least {-POINTS:g}", lead >= -POINTS)
-    return ""
-
-
-def traffic_aim(method: Method, total: float, results: Results) -> str:
-    """Return the aim for a method's megabytes, if it has one."""
-    if method != TEN_EVALUATIONS or FEDAVG_ALL not in results:
-        return ""
-    limit, _ = megabytes(results[FEDAVG_ALL])
-    return aim(f"under {limit:.1f}", total < limit)
 
 
 if __name__ == "__main__":

@@ -43,7 +43,6 @@ from flwr.serverapp.strategy import FedAvg, FedAvgM
 from rich.console import Console
 from rich.table import Table
 
-from common.aims import aim, at_most
 from common.device_tasks import RARE, Task, network
 from flwr_gossip import Teleportation, gossip_mod
 from flwr_gossip.server_free.errors import NoNodesLeft
@@ -55,8 +54,6 @@ TARGETS = {"digits": 0.9, "mnist1d": 0.4}
 SERVER_MBITS = {0.3: 1000, 10.0: 100}
 PRESETS = ("home", "mobile")
 METHODS = ("FedAvg", "FedAvgM", "Teleportation", "for_devices")
-AIMS = {(0.3, "home"): 1.3, (0.3, "mobile"): 1.5, (10.0, "home"): 0.9, (10.0, "mobile"): 1.2}
-"""For ``for_devices`` on digits, in multiples of FedAvg's time."""
 
 
 class Setting(NamedTuple):
@@ -191,8 +188,7 @@ def race(pool: ProcessPoolExecutor, num_seeds: int, tasks: list[str]) -> None:
         ratios = np.divide(times["for_devices"], times["FedAvg"])
         ratio, spread = geometric_mean(ratios), f"{min(ratios):.2f} to {max(ratios):.2f}"
         cells = map(_cell, found.values())
-        shown = at_most(ratio, AIMS[mb, preset]) if name == "digits" else f"{ratio:.2f}"
-        table.add_row(name, f"{mb:g}", preset, *cells, shown, spread)
+        table.add_row(name, f"{mb:g}", preset, *cells, f"{ratio:.2f}", spread)
     Console(width=170).print(table)
 
 
@@ -239,9 +235,8 @@ def shares(pool: ProcessPoolExecutor, num_seeds: int) -> None:
     for preset in PRESETS:
         found = pool.map(partial(shares_and_recalls, preset), range(num_seeds))
         slow, fast, recall, theirs = (fmean(one) for one in zip(*found, strict=True))
-        ratio = at_most(max(slow / fast, fast / slow), 1.15)
-        ours = f"{recall:.1%}" + aim("at least 50%", recall >= 0.5)
-        table.add_row(preset, f"{slow:.1%}", f"{fast:.1%}", ratio, ours, f"{theirs:.1%}")
+        ratio = f"{max(slow / fast, fast / slow):.2f}"
+        table.add_row(preset, f"{slow:.1%}", f"{fast:.1%}", ratio, f"{recall:.1%}", f"{theirs:.1%}")
     Console(width=150).print(table)
 
 

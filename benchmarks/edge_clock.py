@@ -18,7 +18,6 @@ import argparse
 import json
 import os
 from dataclasses import asdict, dataclass, fields
-from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory
@@ -27,7 +26,6 @@ from typing import TypedDict
 from rich.console import Console
 from rich.table import Table
 
-from common.aims import aim, within
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.server_free.simulation.app_folder import run_flower_app
 from support.local_flower import Value, run_app
@@ -35,7 +33,6 @@ from support.machines import Link, as_script, machines
 from support.sites import deployed
 
 APP = Path(__file__).parent / "common" / "timed_app"
-TOLERANCE = 0.15
 EMPTY_ROUNDS = 3
 TIMEOUT_S = 7200.0
 
@@ -128,12 +125,6 @@ def simulate(setting: Setting, message_s: float) -> dict[str, float]:
         return read_times(file)["seconds"]
 
 
-def have_same_order(real: dict[str, float], simulated: dict[str, float]) -> bool:
-    """Return true if the simulated times are in the order of the real ones, without a tie."""
-    ordered = [round(simulated[name], 1) for name in sorted(real, key=real.__getitem__)]
-    return all(faster < slower for faster, slower in pairwise(ordered))
-
-
 def main() -> None:
     """Run both, and print a table."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
@@ -149,7 +140,6 @@ def main() -> None:
         measured = json.loads(kept.read_text())
     else:
         measured = {"times": deploy(Setting(**options)), "setting": options}
-        measured["load"] = os.getloadavg()
         if kept is not None:
             kept.write_text(json.dumps(measured))
     setting = Setting(**measured["setting"])
@@ -157,13 +147,12 @@ def main() -> None:
     simulated = simulate(setting, fmean(messages))
     table = Table("strategy", "real, s", "simulated, s", "difference")
     for name, seconds in real.items():
-        difference = within(simulated[name] / seconds - 1, TOLERANCE)
+        difference = f"{simulated[name] / seconds - 1:+.1%}"
         table.add_row(name, f"{seconds:.1f}", f"{simulated[name]:.1f}", difference)
     Console().print(asdict(setting), table)
     order = ", ".join(sorted(simulated, key=simulated.__getitem__))
-    print(f"simulated order: {order}{aim('the real one', have_same_order(real, simulated))}")
+    print(f"simulated order: {order}")
     print(f"a message: {fmean(messages):.1f} s ({min(messages):.1f} to {max(messages):.1f})")
-    print("load average:", ", ".join(f"{value:.1f}" for value in measured["load"]))
 
 
 if __name__ == "__main__":

@@ -42,7 +42,6 @@ from flwr.serverapp.strategy import FedAvg
 from rich.console import Console
 from rich.table import Table
 
-from common.aims import at_most
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, Timeline
@@ -55,8 +54,8 @@ SERVER_BYTES_PER_S = 125e6
 MODEL_BYTES, TINY_BYTES = 308_000, 40
 MOST_MODELS = 2.2
 
-CASES = ((50, 50, 1.5), (500, 20, 1.5), (500, 500, 1.0))
-"""The devices, the active ones, and the aim for the ratio of the times."""
+CASES = ((50, 50), (500, 20), (500, 500))
+"""The devices, and the active ones."""
 
 
 def models_sent(nodes: int, model_bytes: int) -> tuple[float, float]:
@@ -133,14 +132,14 @@ def traffic_table() -> tuple[Table, list[str]]:
 def time_table(rounds: int, seeds: int) -> Table:
     """Return the table with the means over the networks' seeds."""
     table = Table("network", "active", "FedAvg", "serverless", "ratio", "without reading")
-    for (name, preset), (nodes, active, aim) in product(NETWORKS.items(), CASES):
+    for (name, preset), (nodes, active) in product(NETWORKS.items(), CASES):
         networks = [preset(server_bytes_per_s=SERVER_BYTES_PER_S, seed=n) for n in range(seeds)]
         theirs, ours, planned = (
             fmean(simulated_s(network, nodes, active, rounds, **side) for network in networks)
             for side in ({"has_server": True}, {}, {"reads_mean": False})
         )
         case, ratio = f"{active} of {nodes}", ours / theirs
-        figures = f"{theirs:.1f}", f"{ours:.1f}", at_most(ratio, aim)
+        figures = f"{theirs:.1f}", f"{ours:.1f}", f"{ratio:.2f}"
         table.add_row(name, case, *figures, f"{planned:.1f} ({planned / theirs:.2f})")
     return table
 

@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import os
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
@@ -100,12 +99,11 @@ def main() -> None:
         for problem in outcome.problems:
             console.print(f"{name}, seed {seed}: {problem}", markup=False)
     usual_s = median_s(runs[chosen[0].name, True])
-    load = ", ".join(f"{value:.1f}" for value in os.getloadavg())
     table = Table(
         "scenario",
         *("correct", "models missing", "delay, s", "largest delay, s"),
         *(["silent"] if options.silent else []),
-        title=f"{len(wanted)} runs; usual run {usual_s:.1f} s; load {load}",
+        title=f"{len(wanted)} runs; usual run {usual_s:.1f} s",
     )
     for scenario in chosen:
         silent = runs.get((scenario.name, False), [])

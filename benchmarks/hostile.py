@@ -346,7 +346,6 @@ def main() -> None:
             *(f"{median(seconds):.1f}", f"{max(seconds):.1f}"),
             f"{max(one.grown_bytes for one in outcomes) / 1e6:.0f}",
         )
-    table.title = f"load {os.getloadavg()[0]:.1f}"
     console.print(table)
     sys.exit(failed)
 

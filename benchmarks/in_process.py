@@ -213,9 +213,8 @@ def main() -> None:
     rounds, nodes, sampled = options.rounds, options.nodes, options.sampled
     console = Console()
     logging.getLogger("flwr").setLevel(logging.ERROR)
-    load = ", ".join(f"{value:.1f}" for value in os.getloadavg())
     if options.overhead or options.scaling:
-        console.print(f"{os.cpu_count()} cores, load average before: {load}", highlight=False)
+        console.print(f"{os.cpu_count()} cores", highlight=False)
         if options.overhead:
             console.print(overhead_table(options.overhead, rounds))
         else:
@@ -223,7 +222,7 @@ def main() -> None:
         return
     console.print(
         f"{nodes:,} nodes; in a round: FedAvg {sampled}, Gossip all (ring), "
-        f"Teleportation {NUM_ACTIVE}. {os.cpu_count()} cores, load average before: {load}",
+        f"Teleportation {NUM_ACTIVE}. {os.cpu_count()} cores",
         highlight=False,
     )
     flower_rounds = rounds, max(1, rounds // 4), 4 * rounds

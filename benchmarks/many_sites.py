@@ -48,14 +48,13 @@ IDLE_S = 20.0
 
 
 class Usage:
-    """The CPU time and the peak memory of an operator's processes from now on, and the load."""
+    """The CPU time and the peak memory of an operator's processes from now on."""
 
     def __init__(self, operator: Operator) -> None:
         self._operator = operator
         self._began = time.monotonic()
         self._cpu_s: dict[int, float] = {}
         self._peaks = {"Pss": 0, "Rss": 0}
-        self._load = 0.0
         self.sample()
         self._earlier_cpu_s = sum(self._cpu_s.values())
 
@@ -71,14 +70,13 @@ class Usage:
         for kind, peak in self._peaks.items():
             kibibytes = sum(map(int, re.findall(rf"\n{kind}: +(\d+)", memory)))
             self._peaks[kind] = max(peak, 1024 * kibibytes)
-        self._load = max(self._load, os.getloadavg()[0])
 
     def __str__(self) -> str:
         cpu_s = sum(self._cpu_s.values()) - self._earlier_cpu_s
         share = cpu_s / (time.monotonic() - self._began)
         return (
             f"{cpu_s:.1f} CPU s ({share:.0%} of a core), at most {self._peaks['Pss'] / 1e6:.0f} MB "
-            f"({self._peaks['Rss'] / 1e6:.0f} resident); load up to {self._load:.1f}"
+            f"({self._peaks['Rss'] / 1e6:.0f} resident)"
         )
 
 

@@ -240,7 +240,6 @@ def main() -> int:
             trial.crashes()
             trial.all_open()
             trial.revocation()
-    print(f"Load {os.getloadavg()[1]:.1f}.")
     return trial.failures
 
 

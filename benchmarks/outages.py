@@ -16,7 +16,7 @@ Each event gets a run of its own, which is then recomputed in numpy. It passes i
   than the reference's, or while it and others do without each other;
 - with open ports, Gossip trains for at least half of the time without its coordinator.
 
-The aim is that a site that was left out misses at most two rounds once it is able to take part.
+"Until back" counts the rounds that a site that was left out misses once it is able to take part.
 That is 5 s after its network is back, or 20 s (two Flower messages) after its SuperNode connects.
 
 ``--soak`` has one long run for each strategy instead, with a random event every few minutes. The
@@ -44,10 +44,8 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from common.aims import at_most
 from harness.local_processes import LocalError
 from outage_lab import usage
-from outage_lab.checks import BACK_WITHIN
 from outage_lab.deployment import deployed
 from outage_lab.events import EVENTS, Event
 from outage_lab.ledger import SITES
@@ -146,7 +144,7 @@ def show(report: Report) -> None:
     lines = [f"{trial.name}, {trial.strategy}: {'FAILED' if report.misses else 'passed'}"]
     if judgement is not None:
         lines.append(
-            f"{trial.num_rounds} rounds of {judgement.round_s:.2f} s at load {report.load:.1f}; "
+            f"{trial.num_rounds} rounds of {judgement.round_s:.2f} s; "
             f"{report.share_in_training:.0%} of the time outside the faults is training"
         )
     lines += [f"wrong: {miss}" for miss in report.misses]
@@ -180,7 +178,7 @@ def summary(reports: Sequence[Report]) -> Table:
             left_out = ", ".join(f"{site} ({count})" for site, count in one.left_out.items())
             fault_s = one.incident.ended - one.incident.began
             texts = [str(count) for count in (one.twice, one.apart, one.meanwhile)]
-            texts.append(at_most(one.back_rounds, BACK_WITHIN, "d") if one.left_out else "0")
+            texts.append(str(one.back_rounds) if one.left_out else "0")
             texts += [f"{value:.0f}" for value in (fault_s, one.back_s, one.lost_s)]
             if len(judgement.effects) > 1:
                 verdict = "FAILED" if one.misses else "passed"

@@ -143,7 +143,7 @@ def times(parameters: int, seconds: float, rounds: int) -> Table:
         shares = [one.in_rounds for one in both] + [one.in_run for one in both]
         table.add_row(name, *(f"{100 * share:.0f}" for share in shares))
         print(f"{name}: {shares[0]:.1%}, with overlap {shares[1]:.1%}", flush=True)
-    table.caption = f"load {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores"
+    table.caption = f"{os.cpu_count()} cores"
     return table
 
 

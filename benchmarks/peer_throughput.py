@@ -348,8 +348,7 @@ def main() -> None:
     options = parser.parse_args()
     sizes = [10] if options.quick else [int(text) for text in options.megabytes.split(",")]
     console = Console(width=None if sys.stdout.isatty() else 110)
-    load = ", ".join(f"{value:.1f}" for value in os.getloadavg())
-    console.print(f"{os.cpu_count()} cores, load average before: {load}", highlight=False)
+    console.print(f"{os.cpu_count()} cores", highlight=False)
     table = Table(
         *("MB", "transfer", "GB/s", "of bare", "of kept", "of TCP", "CPU s/GB"),
         *("client mem.", "peer mem."),
@@ -364,8 +363,6 @@ def main() -> None:
         setting.close()
     console.print(table)
     console.print(f"two idle peers: {idle_s:.2f} CPU s in {IDLE_S:g} s", highlight=False)
-    after = ", ".join(f"{value:.1f}" for value in os.getloadavg())
-    console.print(f"load average after: {after}", highlight=False)
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ target, so that its time is a lower bound.
 ``--tune`` searches from the stored settings, and its results belong in ``SETTINGS``.
 ``--estimate`` is much cheaper, but its times for Gossip are rough unless all links are equal.
 ``--quick`` takes one seed and the first case, or two rounds on real sites.
-Aims are only printed. The script exits with 1 if the app and its copy in numpy disagree.
+The script exits with 1 if the app and its copy in numpy disagree.
 """
 
 from __future__ import annotations
@@ -35,7 +35,6 @@ from statistics import median, median_low
 import numpy as np
 
 from common import race_sites
-from common.aims import aim, at_most
 from common.race_app.race_app.task import EVALUATIONS, Setting, Trial
 from common.race_cases import CASES, MODEL_BYTES, RARE, Case, Outcome, simulate, task_of
 from common.race_computed import IDLE, compute, gossip_means, transfer_costs
@@ -155,15 +154,13 @@ def averages(seeds: Sequence[int]) -> None:
         rows.append(((four - one) / 3, each, last))
         print(f"seed {seed}: unequal sites {rows[-1][0]:.0f} s; phones {each:.0f} s / {last:.0f} s")
     average_s, each, last = zip(*rows, strict=True)
-    print(
-        "Seconds of an evaluated average on unequal sites:", at_most(median(average_s), 65, ".1f")
-    )
+    print(f"Seconds of an evaluated average on unequal sites: {median(average_s):.1f}")
     slowest = [np.min(unequal.network(seed).rates(np.arange(unequal.sites)), 1) for seed in seeds]
     up_s, down_s = np.median(MODEL_BYTES / np.array(slowest), 0)
     print(
         f"  The slowest links need {up_s:.1f} s up and {down_s:.1f} s down for a model (computed)."
     )
-    print("Phones, five evaluations over one:", at_most(sum(each) / sum(last), 1.25))
+    print(f"Phones, five evaluations over one: {sum(each) / sum(last):.2f}")
 
 
 def rare_classes(seeds: Sequence[int]) -> None:
@@ -220,18 +217,14 @@ def real_race(seeds: Sequence[int], is_quick: bool, is_open: bool, logs: Path | 
                 print(
                     f"{side}, seed {seed}: {timing.accuracy:.1%} after {timing.seconds:.0f} s, "
                     f"of which start {timing.start_s:.0f} s; "
-                    f"simulated {run.seconds * race_sites.STEP_S:.0f} s; "
-                    f"load {os.getloadavg()[0]:.1f}"
+                    f"simulated {run.seconds * race_sites.STEP_S:.0f} s"
                 )
                 if timing.accuracy != run.accuracy:
                     sys.exit(f"The same run ends at {run.accuracy:.1%} in the simulation.")
                 rows.append((timing.seconds, timing.seconds - timing.start_s))
         medians.append(np.median(rows, 0))
     for word, ours, theirs in zip(("With", "Without"), *medians, strict=True):
-        print(
-            f"{word} the start: {theirs:.0f} s / {ours:.0f} s = {theirs / ours:.2f}"
-            + aim("at least 1.5", theirs / ours >= 1.5)
-        )
+        print(f"{word} the start: {theirs:.0f} s / {ours:.0f} s = {theirs / ours:.2f}")
 
 
 def main() -> None:
@@ -268,7 +261,7 @@ def main() -> None:
     elif options.initial:
         case = CASES["equal"]
         transfers = transfer_costs(case)[0] / (8 * case.model_mb / case.server_mbits)
-        print("Transfers that the initial model takes:", at_most(transfers, 7, ".1f"))
+        print(f"Transfers that the initial model takes: {transfers:.1f}")
     elif options.tune:
         for name in names:
             for side, setting in zip(SIDES, SETTINGS[name], strict=False):

@@ -13,7 +13,7 @@ simulated clock has changed, and both if the app or an algorithm has.
 
 ``--real`` runs the three steps for six rounds on four real sites, and in the simulation.
 ``--quick`` only checks the script: with three sites, one seed and a target that any model reaches,
-or with two rounds of the first step on the real sites. Aims are only printed.
+or with two rounds of the first step on the real sites.
 """
 
 from __future__ import annotations
@@ -36,7 +36,6 @@ from rich.console import Console
 from rich.table import Table
 
 from common import fashion_sites
-from common.aims import aim
 from common.fashion_app import (
     CONVERTED,
     STEPS,
@@ -125,8 +124,8 @@ METHODS = (
     replace(FEDAVGM, label="FedAvgM with 1 Gbit/s", server_mbits=1000.0),
     replace(ORIGINAL, label="FedAvg with 1 Gbit/s", server_mbits=1000.0),
 )
-AIMS = ((ORIGINAL, DEFAULT, 5), (FEDAVGM, GOSSIP, 2))
-"""On equal links, the second method should be so many times as fast as the first."""
+RATIOS = ((ORIGINAL, DEFAULT), (FEDAVGM, GOSSIP))
+"""The report divides the time of the first method by that of the second."""
 
 
 @dataclass(frozen=True)
@@ -268,7 +267,7 @@ def spread(values: Sequence[float], digits: int = 0) -> str:
 
 
 def report(race: Race, methods: Sequence[Method], seeds: Sequence[int]) -> None:
-    """Print the tuning, a table for each kind of links, and the aims."""
+    """Print the tuning, and a table and the ratios for each kind of links."""
     chosen = [race.best(method) for method in methods]
     for recipe in candidates(methods):
         arrival = race.arrival(recipe, TUNING_SEED)
@@ -292,14 +291,12 @@ def report(race: Race, methods: Sequence[Method], seeds: Sequence[int]) -> None:
                 str(seconds[method.label].count(inf)),
             )
         Console(width=130).print(table)
-        for slow, fast, factor in AIMS:
+        for slow, fast in RATIOS:
             theirs, ours = median(seconds[slow.label]), median(seconds[fast.label])
             if inf in (theirs, ours):
                 figure = "no ratio, since most runs of a side miss the target"
             else:
                 figure = f"{theirs / ours:.2f}"
-                if links == "equal":
-                    figure += aim(f"at least {factor}", theirs / ours >= factor)
             print(f"{slow.label} over {fast.label}: {figure}")
     records = race.curves.records() + race.clocks.records()
     print(f"The runs in the folder took {sum(one['cpu_s'] for one in records):,.0f} CPU seconds.")

@@ -104,8 +104,7 @@ def main() -> None:
     console.print(table)
     for (strategy, what), found in ratios.items():
         console.print(f"{strategy}, {what}: median ratio {median(found):.3f}", highlight=False)
-    load = ", ".join(f"{value:.1f}" for value in os.getloadavg())
-    console.print(f"{os.cpu_count()} cores, load average afterwards: {load}", highlight=False)
+    console.print(f"{os.cpu_count()} cores", highlight=False)
 
 
 if __name__ == "__main__":

@@ -226,7 +226,7 @@ def main() -> None:
         print(f"the relay's memory at its start: {rss_bytes(pid) / 1e6:.1f} MB")
         asyncio.run(slow_reader(relay, pid, 2 if options.quick else 10))
         asyncio.run(many_sites(relay, pid))
-    print(f"load average: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
+    print(f"{os.cpu_count()} cores")
 
 
 if __name__ == "__main__":

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import os
 import sys
 import time
 from itertools import product
@@ -88,7 +87,6 @@ def main() -> None:
     logging.getLogger("flwr").setLevel(logging.CRITICAL)
     by_deaths = deaths(options.peer_timeout) if options.only != "calls" else 0
     by_calls = lost_calls(options.lost, options.rounds) if options.only != "deaths" else 0
-    print(f"load average: {os.getloadavg()[1]:.1f}")
     if by_deaths or by_calls >= 0.01 * options.rounds:
         sys.exit(f"Deaths have cost {by_deaths} rounds, and lost calls {by_calls}.")
 

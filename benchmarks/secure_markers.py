@@ -115,7 +115,7 @@ def main() -> None:
     errors = {side: np.abs(finals[side] - finals["server"]).max() for side in found}
     for side, counts in found.items():
         table.add_row(side, f"{errors[side]:.1e}", *(f"{n} of {num_sites}" for n in counts))
-    Console().print(table, f"load average: {os.getloadavg()[1]:.1f}")
+    Console().print(table)
     if errors["secure"] > 1e-6 or any(found["secure"]) or min(found["plain"]) < num_sites:
         sys.exit("The model is not FedAvg's, or the markers are not where they should be.")
 

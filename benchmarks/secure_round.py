@@ -6,10 +6,10 @@ The training takes almost no time, which is the worst case for the ratios. The p
 ``round``
     ``serverless(FedAvg())`` with and without ``secure=True``, in turns. A round lasts from one
     training of a site to its next, and its bytes are all that leave the site's namespace meanwhile.
-    Both are medians. The aims are 1.3 times the time and 1.05 times the bytes.
+    Both are medians.
 ``secagg``
     A whole run of a small model, from its first message to its final model, against Flower's
-    ``SecAggPlusWorkflow``. The aim is a tenth of the time.
+    ``SecAggPlusWorkflow``.
 
 The error is the largest distance from FedAvg's model, computed with numpy. The exit code is 1 if it
 is more than rounding, except for SecAgg+, which quantizes.
@@ -31,7 +31,6 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
-from common.aims import at_most
 from common.secure_app.secure_app import task
 from support.local_flower import SuperLink, Value, run_app
 from support.machines import Link, as_script, machines
@@ -85,7 +84,7 @@ def compare_rounds(link: SuperLink, parameters: int, rounds: int, repeat: int) -
         error = max(one.error for one in found)
         table.add_row(side, f"{costs[side][0]:.2f}", f"{costs[side][1] / 1e6:.1f}", f"{error:.0e}")
     time_ratio, byte_ratio = costs["secure"] / costs["plain"]
-    table.add_row("ratio", at_most(time_ratio, 1.3), at_most(byte_ratio, 1.05, ".3f"), "")
+    table.add_row("ratio", f"{time_ratio:.2f}", f"{byte_ratio:.3f}", "")
     Console(width=110).print(table)
 
 
@@ -96,7 +95,7 @@ def compare_with_secagg(link: SuperLink, rounds: int) -> None:
     table = Table("", f"{rounds} rounds, s", "error")
     for side, found in runs.items():
         table.add_row(side, f"{found.seconds:.0f}", f"{found.error:.0e}")
-    table.add_row("ratio", at_most(ratio, 0.1, ".3f"), "")
+    table.add_row("ratio", f"{ratio:.3f}", "")
     Console().print(table)
 
 
@@ -119,10 +118,8 @@ def main() -> None:
         run(link, "server", task.MARKER_SIZE, 3)  # the nodes connect and install the app
         if "round" in options.parts:
             compare_rounds(link, options.parameters, options.rounds, options.repeat)
-            print(f"load average: {os.getloadavg()[1]:.1f}")
         if "secagg" in options.parts:
             compare_with_secagg(link, options.secagg_rounds)
-            print(f"load average: {os.getloadavg()[1]:.1f}")
 
 
 if __name__ == "__main__":

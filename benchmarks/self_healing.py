@@ -165,7 +165,7 @@ def trial(case: str, folder: Path, stack: ExitStack) -> str:
         raise LocalError("a healthy site was restarted")
     return (
         f"finished after {first_s:.0f} s, the next run after {next_s:.0f} s; models {models}; "
-        f"restarts {dict(zip(machines, restarts, strict=True))}; load {os.getloadavg()[0]:.1f}"
+        f"restarts {dict(zip(machines, restarts, strict=True))}"
     )
 
 

@@ -8,10 +8,9 @@ side runs the same ClientApp in this process, with the same clipping norm, on th
 - local noise: each site adds all that its own update needs for the same epsilon;
 - no noise, but the clipping.
 
-The aim is to be within two points of Flower. A seed fixes the split and Flower's noise. Shared
-noise has no seed, so each split is trained several times, and the figures vary from run to run. The
-results are in benchmarks/README.md. With its noise multiplier of 8, epsilon is 4.98 for replacing a
-site's data.
+A seed fixes the split and Flower's noise. Shared noise has no seed, so each split is trained
+several times, and the figures vary from run to run. The results are in benchmarks/README.md. With
+its noise multiplier of 8, epsilon is 4.98 for replacing a site's data.
 
     python benchmarks/shared_noise.py [--noise-multiplier 8] [--repeats 8]
 """
@@ -21,7 +20,6 @@ from __future__ import annotations
 import argparse
 import logging
 import math
-import os
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -35,7 +33,6 @@ from rich.console import Console
 from rich.table import Table
 from sklearn.datasets import load_digits
 
-from common.aims import aim
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.runs.display import epsilon_text
@@ -135,10 +132,10 @@ def main() -> None:
     error = gaps.std(ddof=1) / math.sqrt(SEEDS)
     console = Console()
     console.print(table)
-    gap = f"{gaps.mean():+.1f} points" + aim("within 2", abs(gaps.mean()) <= 2)
+    gap = f"{gaps.mean():+.1f} points"
     console.print(f"Shared noise less Flower's: {gap}, standard error {error:.1f}")
     console.print(f"Epsilon at delta 1e-5: {epsilon_text(epsilon)}")
-    console.print(f"{time.process_time():.0f} CPU seconds, load {os.getloadavg()[0]:.1f}")
+    console.print(f"{time.process_time():.0f} CPU seconds")
 
 
 if __name__ == "__main__":

@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import os
 import sys
 import tempfile
 import threading
@@ -144,18 +143,16 @@ def main() -> None:
     parser.add_argument("--sites", default=str(NUM_SITES), help="separated by commas")
     options = parser.parse_args()
     logging.getLogger("flwr").setLevel(logging.ERROR)
-    table = Table("topology", "sites", "parameters", "peaks of the sites", "client", "peer")
-    for column in ("median", "load"):
-        table.add_column(column)
+    columns = ("topology", "sites", "parameters", "peaks of the sites", "client", "peer", "median")
+    table = Table(*columns)
     sizes = [10_000_000] if options.quick else map(int, options.parameters.split(","))
     cases = product(sizes, options.topologies.split(","), map(int, options.sites.split(",")))
     for parameters, topology, num_sites in cases:
-        load = os.getloadavg()[0]
         weighting = "examples" if topology == "complete" else "equal"
         models = measure(topology, parameters, num_sites, weighting=weighting)
         of_sites = models.sum(axis=2)
         peaks = of_sites.max(axis=0)
-        figures = (*models.max(axis=(0, 1)), np.median(of_sites), load)
+        figures = (*models.max(axis=(0, 1)), np.median(of_sites))
         table.add_row(
             *(topology, str(num_sites), f"{parameters:,}"),
             f"{np.median(peaks):.1f} ({peaks.min():.1f} to {peaks.max():.1f})",

@@ -17,7 +17,7 @@ model until all have the average. The cases:
 Rounds take turns: in one, the work is shared equally; in the next, it follows the speeds that the
 ServerApp derives from the transfers so far. The clock plays both, and gets only the rates of the
 links. The limit is the time in which a slow line sends one model and then receives one, as it would
-with a server. Times are medians. The aim is that the clock is within 15 % of each.
+with a server. Times are medians.
 
 The ranges in benchmarks/README.md span both kinds of rounds of one run; ``one-slow`` has the
 second kind. The clock leaves out the CPU time, so ``levels`` needs cores that are otherwise idle.
@@ -28,7 +28,6 @@ second kind. The clock leaves out the CPU time, so ``levels`` needs cores that a
 from __future__ import annotations
 
 import argparse
-import os
 from collections.abc import Sequence
 from contextlib import ExitStack
 from statistics import median
@@ -38,8 +37,7 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
-from common.aims import within
-from edge_clock import BYTES_PER_MBIT, TOLERANCE
+from edge_clock import BYTES_PER_MBIT
 from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.clients.exchange import HalfStep
 from flwr_gossip.server_free import topologies
@@ -151,17 +149,17 @@ def main() -> None:
     if min(options.parameters, options.rate, options.repeat) <= 0:
         parser.error("all numbers must be positive")
     limit_s = 2 * 4 * options.parameters / (options.rate * BYTES_PER_MBIT)
-    columns = ("case", "work", "round, s", "clock, s", "error", "round / limit", "speeds", "load")
+    columns = ("case", "work", "round, s", "clock, s", "error", "round / limit", "speeds")
     table = Table(*columns, title=f"The limit is {limit_s:.2f} s")
     for case in options.cases:
-        mbits, load = [options.rate * one for one in CASES[case]], os.getloadavg()[0]
+        mbits = [options.rate * one for one in CASES[case]]
         times, speeds = real(mbits, options.tcp, options.parameters, options.repeat)
         clock = simulated(mbits, options.parameters)
         for work, real_s, clock_s in zip(("equally", "by speed"), times, clock, strict=True):
-            error = within(clock_s / real_s - 1, TOLERANCE)
+            error = f"{clock_s / real_s - 1:+.1%}"
             figures = f"{real_s:.2f}", f"{clock_s:.2f}", error, f"{real_s / limit_s:.2f}"
             used = str(speeds) if speeds and work == "by speed" else ""
-            table.add_row(case, work, *figures, used, f"{load:.1f}")
+            table.add_row(case, work, *figures, used)
     Console(width=140).print(table)
 
 

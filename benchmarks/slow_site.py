@@ -145,7 +145,7 @@ def table_of(curves: dict[str, Curve]) -> Table:
     target = next(iter(last_fifth.values()))[1] - MOST_LOSS
     times = {name: time_to(one, target) for name, one in curves.items()}
     fastest = next(iter(times.values()))
-    title = f"Time to {target:.1f} %, at load {os.getloadavg()[0]:.1f}"
+    title = f"Time to {target:.1f} %"
     table = Table("", "seconds", "ratio", "a round, s", "accuracy, %", "recall, %", title=title)
     for name, curve in curves.items():
         reached = [f"{times[name]:.0f}", f"{times[name] / fastest:.2f}"]

@@ -45,7 +45,6 @@ import os
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
 from itertools import product
 from statistics import median
 from unittest.mock import patch
@@ -53,7 +52,6 @@ from unittest.mock import patch
 from rich.console import Console
 from rich.table import Table
 
-from common.aims import at_most
 from common.speed_app.speed_app.task import NUM_ARRAYS
 from common.speed_trials import FLOORS, ON_SUPERNODES, PROGRAMS, Figures, deployment, measure
 from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE
@@ -70,7 +68,7 @@ DEFAULT = (
     "gossip+eval,serverless+eval,start_server+eval,fedavg"
 )
 QUICK = "gossip,start_server,floor-pairs"
-SMALL, MEDIUM, LARGE = 60_000, 5_000_000, 25_000_000
+PARAMETERS = 60_000
 MIN_ROUNDS, MAX_ROUNDS = 10, 30
 PARAMETERS_PER_RUN = 80_000_000
 COLUMNS = {
@@ -81,35 +79,22 @@ COLUMNS = {
     "start_cpu_s": "CPU until then, s",
     "site_mb": "a site, MB",
     "store_mb": "its store, MB",
-    "load": "load",
 }
+RATIOS = (
+    ("cpu_ms", "gossip", "start_server"),
+    ("cpu_ms", "teleportation", "start_server"),
+    ("gap_ms", "gossip", "start_server"),
+    ("gap_ms", "teleportation", "start_server"),
+    ("cpu_ms", "serverless+eval", "start_server+eval"),
+    ("own_cpu_ms", "gossip+eval", "start_server+eval"),
+    ("own_cpu_ms", "gossip+eval", "floor-pairs"),
+    ("own_cpu_ms", "gossip", "floor-pairs"),
+    ("first_round_s", "gossip", "fedavg"),
+    ("first_round_s", "gossip+new", "fedavg"),
+)
+"""A figure, a system, and the rival that it is compared with."""
 
 Results = dict[str, list[Figures]]
-
-
-@dataclass(frozen=True, slots=True)
-class Aim:
-    """The most that a figure of ``system`` should be, in that of ``rival``, at one model size."""
-
-    figure: str
-    system: str
-    rival: str
-    parameters: int
-    ratio: float
-
-
-AIMS = (
-    Aim("cpu_ms", "gossip", "start_server", SMALL, 1.5),
-    Aim("cpu_ms", "teleportation", "start_server", SMALL, 1.5),
-    Aim("gap_ms", "gossip", "start_server", SMALL, 1.0),
-    Aim("gap_ms", "teleportation", "start_server", SMALL, 1.0),
-    Aim("cpu_ms", "serverless+eval", "start_server+eval", SMALL, 2.0),
-    Aim("own_cpu_ms", "gossip+eval", "start_server+eval", SMALL, 3.6),
-    Aim("own_cpu_ms", "gossip+eval", "floor-pairs", MEDIUM, 8.0),
-    Aim("own_cpu_ms", "gossip", "floor-pairs", LARGE, 1.7),
-    Aim("first_round_s", "gossip", "fedavg", SMALL, 1.2),
-    Aim("first_round_s", "gossip+new", "fedavg", SMALL, 1.2),
-)
 
 
 def measure_all(systems: Sequence[str], parameters: int, rounds: int, repeats: int) -> Results:
@@ -152,20 +137,19 @@ def programs_table(results: Results) -> Table:
     return table
 
 
-def ratios_table(results: Results, parameters: int) -> Table:
-    """Return the ratios of the medians, with the aims for this size."""
+def ratios_table(results: Results) -> Table:
+    """Return the ratios of the medians."""
     table = Table("figure", "system", "against", "ratio", "in single repeats")
-    for aim in AIMS:
-        if aim.system not in results or aim.rival not in results:
+    for figure, system, rival in RATIOS:
+        if system not in results or rival not in results:
             continue
-        ours = values(results[aim.system], aim.figure)
-        theirs = values(results[aim.rival], aim.figure)
+        ours = values(results[system], figure)
+        theirs = values(results[rival], figure)
         ratio = median(ours) / median(theirs)
         singles = [one / other for one, other in zip(ours, theirs, strict=True)]
-        shown = at_most(ratio, aim.ratio) if aim.parameters == parameters else f"{ratio:.2f}"
-        figure = COLUMNS[aim.figure].partition(",")[0]
+        label = COLUMNS[figure].partition(",")[0]
         spread = f"{min(singles):.2f} to {max(singles):.2f}"
-        table.add_row(figure, aim.system, aim.rival, shown, spread)
+        table.add_row(label, system, rival, f"{ratio:.2f}", spread)
     return table
 
 
@@ -174,7 +158,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--quick", action="store_true", help=f"one short run of {QUICK}")
     parser.add_argument("--systems", default=DEFAULT, help=f"some of {', '.join(SYSTEMS)}")
-    parser.add_argument("--parameters", type=int, default=SMALL)
+    parser.add_argument("--parameters", type=int, default=PARAMETERS)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--rounds", type=int, help=f"{MAX_ROUNDS}; large models get fewer")
     if parser.parse_args().quick:
@@ -193,7 +177,7 @@ def main() -> None:
     console = Console(width=None if sys.stdout.isatty() else 120)
     title = f"{options.parameters:,} parameters, {rounds} rounds, medians of {options.repeats}"
     console.print(figures_table(results, title), programs_table(results))
-    ratios = ratios_table(results, options.parameters)
+    ratios = ratios_table(results)
     if ratios.row_count:
         console.print(ratios)
 

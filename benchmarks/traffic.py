@@ -74,7 +74,7 @@ def main() -> None:
                 sizes = size_text(4 * parameters), way, size_text(real), size_text(one)
                 table.add_row(strategy, *sizes, f"{one / real:.2f}")
     Console().print(table)
-    print(f"{os.cpu_count()} cores, load average {os.getloadavg()[1]:.0f}")
+    print(f"{os.cpu_count()} cores")
     if any(abs(ratio - 1) > TOLERANCE for ratio in ratios):
         sys.exit(f"A simulated figure is more than {TOLERANCE:.0%} off.")
 

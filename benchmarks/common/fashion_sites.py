@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
-from common.aims import within
 from common.fashion_app import Config, ConvertedApp, Recipe, newest_run, sent_bytes
 from common.nat_variants import join_options, kinds_of
 from common.real_sites import Deployment, call
@@ -67,4 +65,4 @@ def compare(
                     f"{round_s(run):5.1f} s for a round, accuracy {accuracy:.1%}"
                 )
             error = sent_bytes(real, rounds) / sent_bytes(simulated, rounds) - 1
-            print(f"  real bytes {within(error, 0.1)}; load {os.getloadavg()[0]:.1f}")
+            print(f"  real bytes {error:+.1%}")

@@ -68,7 +68,6 @@ class Sample:
     cpu_s: Counter[str]
     site_bytes: int
     store_bytes: int
-    load: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +79,6 @@ class Figures:
     first_round_s: float
     start_cpu_s: float
     site_mb: float
-    load: float
     by_program: dict[str, float]
     store_mb: float = 0.0
 
@@ -147,7 +145,6 @@ def measure(name: str, parameters: int, rounds: int, deployed: Roots | None) -> 
         first_round_s=max(site[0].begins for site in by_site) - began,
         start_cpu_s=first.cpu_s.total() - before_s,
         site_mb=late.site_bytes / 1e6,
-        load=late.load,
         by_program=by_program,
         store_mb=late.store_bytes / 1e6,
     )
@@ -232,8 +229,7 @@ def sampled(trial: Trial, roots: Roots, window: tuple[int, int]) -> Iterator[lis
                     table = processes() if trial.system == "fedavg" else table
                     memory = max(memory, *(site_bytes(family(site, table)) for site in roots.sites))
                     stored = max([stored, *map(store_bytes, stores)])
-            load = os.getloadavg()[0]
-            samples.append(Sample(trainings(trial), cpu_by_program(roots), memory, stored, load))
+            samples.append(Sample(trainings(trial), cpu_by_program(roots), memory, stored))
 
     thread = threading.Thread(target=watch)
     thread.start()

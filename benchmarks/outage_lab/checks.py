@@ -16,7 +16,7 @@ from .oracle import Mixing, Reference, as_reported, recompute
 TOLERANCE = 1e-9
 """For rounding. One wrong or missing training moves the weights by 1e-4 or more."""
 BACK_WITHIN = 2
-"""The aim for the rounds until a site is back. Only a site that never returns fails a trial."""
+"""A site that is away at the end fails a trial if it could have joined more rounds than this."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import shutil
 import time
 from collections.abc import Callable, Sequence
@@ -58,7 +57,6 @@ class Report:
 
     trial: Trial
     misses: list[str]
-    load: float
     judgement: Judgement | None = None
     share_in_training: float = math.nan
     problems: list[str] = field(default_factory=list)
@@ -84,7 +82,7 @@ def carry_out(deployment: Deployment, trial: Trial, logs: Path | None) -> Report
         with deployment.running(config) as run:
             return _Progress(deployment, trial, run, folder).follow()
     except _Failed as error:
-        return Report(trial, [str(error)], os.getloadavg()[1])
+        return Report(trial, [str(error)])
     finally:
         if logs is not None:
             _keep_logs(deployment, folder, logs)
@@ -116,7 +114,6 @@ class _Progress:
         self._settle("the start")
         with recorded(self._deployment) as samples:
             incidents = self._take_steps()
-        load = os.getloadavg()[1]
         hurried = math.inf
         if trial.steps:
             hurried = time.time()
@@ -136,7 +133,7 @@ class _Progress:
         if trial.is_soak:
             misses += grown(samples)
         share = share_in_training(trainings, incidents, min(hurried, trainings[-1].ended))
-        return Report(trial, misses, load, judgement, share, result.problems, samples)
+        return Report(trial, misses, judgement, share, result.problems, samples)
 
     def _take_steps(self) -> list[Incident]:
         incidents = []

@@ -6,7 +6,6 @@ import pytest
 
 import edge_clock
 import edge_scale
-from common.aims import within
 
 
 @pytest.fixture(autouse=True)
@@ -22,20 +21,7 @@ def test_the_simulated_times_are_near_those_of_real_supernodes():
     # A tenth of the model on a tenth of the rates takes the same time.
     setting = edge_clock.Setting(parameters=150_000, rate=1.6, server_rate=1.2)
     simulated = edge_clock.simulate(setting, message_s=10.6)
-    assert simulated == pytest.approx(real, rel=edge_clock.TOLERANCE)
-
-
-def test_a_swap_or_a_tie_is_not_the_same_order():
-    real = {"a": 100.0, "b": 110.0}
-    assert edge_clock.have_same_order(real, {"a": 90.0, "b": 125.0})
-    assert not edge_clock.have_same_order(real, {"a": 106.0, "b": 105.0})
-    assert not edge_clock.have_same_order(real, {"a": 105.0, "b": 105.0})
-
-
-def test_a_time_that_is_far_off_either_way_misses_its_aim():
-    assert within(0.14, edge_clock.TOLERANCE) == "+14.0% (aim: within 15%, met)"
-    assert within(-0.16, edge_clock.TOLERANCE) == "-16.0% (aim: within 15%, MISSED)"
-    assert "MISSED" in within(0.16, edge_clock.TOLERANCE)
+    assert simulated == pytest.approx(real, rel=0.15)
 
 
 @pytest.mark.slow

@@ -92,11 +92,11 @@ def test_a_site_may_miss_the_rounds_of_its_fault():
 
 
 @pytest.mark.slow
-def test_a_late_return_misses_an_aim_but_passes():
+def test_a_late_return_is_shown_but_passes():
     judgement = judge("serverless", ROUNDS, *made_up(away=range(4, 10)), [CUT])
-    report = Report(Trial("cut", "serverless", ROUNDS, 1.0), judgement.misses, 0.0, judgement)
+    report = Report(Trial("cut", "serverless", ROUNDS, 1.0), judgement.misses, judgement)
     row = {column.header: next(column.cells) for column in outages.summary([report]).columns}
-    assert (row["until back"], row[""]) == ("3 (aim: at most 2, MISSED)", "passed")
+    assert (row["until back"], row[""]) == ("3", "passed")
 
 
 @pytest.mark.slow

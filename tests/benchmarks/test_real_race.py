@@ -74,7 +74,7 @@ def test_the_race_tunes_shares_curves_and_resumes(tmp_path, capsys):
     again = FakeApp()
     real_race.report(Race(again, Rules(), tmp_path), METHODS, [1])
     assert again.trained == again.timed == []
-    assert "over Gossip without bf16: 0.50 (aim: at least 2, MISSED)" in capsys.readouterr().out
+    assert "over Gossip without bf16: 0.50\n" in capsys.readouterr().out
 
 
 def test_a_job_of_another_process_is_put_off_and_not_repeated(tmp_path, monkeypatch):

@@ -49,20 +49,13 @@ def test_an_ended_process_counts_before_and_after_it_is_reaped():
     assert processes()[os.getpid()].children_cpu_s - reaped_s == pytest.approx(zombie_s, abs=0.05)
 
 
-@pytest.mark.parametrize(
-    ("parameters", "cells"),
-    [
-        (speed.SMALL, ["1.40 (aim: at most 1.50, met)", "1.50 (aim: at most 1.00, MISSED)"]),
-        (1000, ["1.40", "1.50"]),
-    ],
-)
-def test_an_aim_holds_for_the_medians_at_its_size(parameters, cells):
+def test_a_ratio_is_that_of_the_medians():
     def runs(cpu_ms, gap_ms):
-        return [speed_trials.Figures(one, gap_ms, 1.0, 1.0, 1.0, 1.0, {}) for one in cpu_ms]
+        return [speed_trials.Figures(one, gap_ms, 1.0, 1.0, 1.0, {}) for one in cpu_ms]
 
     results = {"gossip": runs([60, 70, 900], 30), "start_server": runs([50, 50, 50], 20)}
-    table = speed.ratios_table(results, parameters)
-    assert list(table.columns[3].cells) == cells
+    table = speed.ratios_table(results)
+    assert list(table.columns[3].cells) == ["1.40", "1.50"]
 
 
 @pytest.mark.slow
