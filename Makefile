@@ -21,9 +21,8 @@ INSTALL_LOG := .venv/pip.log
 NEW_ENOUGH := 'import sys; sys.exit(sys.version_info < (3, 11))'
 ARGS ?=
 
-# compare_choice runs the projects in benchmarks/compare_apps/.
-BENCHMARKS := codecs compare_choice edge_scale exact_average faults hostile \
-    in_process peer_throughput race relay robust shared_noise site_memory slow_site soak speed
+BENCHMARKS := codecs exact_average faults hostile in_process peer_throughput race relay robust \
+    shared_noise site_memory slow_site soak speed
 
 # More processes than two cores, since many tests wait. The quick ones wait little, and each process
 # has to import everything, so they get at most one for each core.
@@ -105,7 +104,6 @@ reproduce: $(STAMP)
 	@$(BIN)/python benchmarks/reproduce_beyond_spectral_gap.py $(ARGS)
 	@$(BIN)/python benchmarks/reproduce_teleportation.py quadratics $(ARGS)
 	@$(BIN)/python benchmarks/reproduce_teleportation.py networks $(ARGS)
-	@$(BIN)/python benchmarks/reproduce_teleportation.py networks --data mnist5k $(ARGS)
 	@$(BIN)/python benchmarks/reproduce_teleportation.py clocks $(ARGS)
 
 docs: $(STAMP)

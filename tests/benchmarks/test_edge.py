@@ -1,11 +1,10 @@
-"""Small versions of ``benchmarks/edge_clock.py`` and ``edge_scale.py``."""
+"""A small version of ``benchmarks/edge_clock.py``."""
 
 from __future__ import annotations
 
 import pytest
 
 import edge_clock
-import edge_scale
 
 
 @pytest.fixture(autouse=True)
@@ -22,13 +21,3 @@ def test_the_simulated_times_are_near_those_of_real_supernodes():
     setting = edge_clock.Setting(parameters=150_000, rate=1.6, server_rate=1.2)
     simulated = edge_clock.simulate(setting, message_s=10.6)
     assert simulated == pytest.approx(real, rel=0.15)
-
-
-@pytest.mark.slow
-def test_the_scale_benchmark_runs_the_app_on_the_clock(caplog):
-    caplog.set_level("INFO", logger="flwr")  # restores the level, which a Simulator changes
-    simulator = edge_scale.Simulator("fedavg", rounds=1, network=edge_scale.NETWORK)
-    caplog.set_level("INFO", logger="flwr")
-    simulator.run(10)
-    assert "Sampled 10 nodes" in caplog.text
-    assert "Simulated time" in caplog.text

@@ -29,7 +29,6 @@ from flwr_gossip.tools.compare.values import CONVERTED, OWN, Entrant, Goal, Mixi
 from flwr_gossip.tools.compare.wording import code_of
 from flwr_gossip.tools.convert.planning import plan_conversion
 from support.simulated_apps import run_app_in_process
-from support.source_tree import ROOT
 from support.styled_projects import styled_project
 
 pytestmark = pytest.mark.usefixtures("offline_convert")
@@ -266,7 +265,7 @@ def test_a_converted_project_also_runs_with_a_server(trials_of, tmp_path, code, 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["keyboard", "sensors", "clinics"])
 def test_the_old_api_and_scripts_run_with_and_without_a_server(trials_of, tmp_path, name):
-    project = ROOT / "benchmarks" / "compare_apps" / name
+    project = Path(__file__).parent / "apps" / name
     server = f"calibrate.py --num-clients {NODES}" if name == "sensors" else None
     with trials_of(project, tmp_path, server, NetworkFlags("home", server_mbits=inf)) as run:
         late = run(Entrant(deadline_s=5.0, active=NODES), num_rounds=2)

@@ -1,1 +1,0 @@
-"""The app of ``device_peers.py``."""

@@ -1,1 +1,0 @@
-"""An MLP that reads the digits of utility meters."""
