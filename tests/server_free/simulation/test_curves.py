@@ -34,14 +34,12 @@ def test_one_run_is_drawn_as_it_is() -> None:
     assert curve.seeds is None and curve.num_short == 0
 
 
-def test_several_seeds_have_the_interval_of_students_t() -> None:
-    stats = pytest.importorskip("scipy.stats")
+def test_the_band_of_several_seeds_is_their_range() -> None:
     values = np.array([[0.3, 0.5], [0.4, 0.5], [0.8, 0.5]])
     curve = curve_of("A", [history(list(one)) for one in values], "seconds", "acc")
     np.testing.assert_allclose(curve.y, values.mean(axis=0))
     assert curve.seeds is not None
-    wanted = stats.t.interval(0.95, 2, loc=0.5, scale=stats.sem(values[:, 0]))
-    np.testing.assert_allclose(np.array(curve.seeds)[:, 0], wanted)
+    np.testing.assert_allclose(np.array(curve.seeds)[:, 0], [0.3, 0.8])
     np.testing.assert_allclose(np.array(curve.seeds)[:, 1], 0.5)
     assert curve.x.tolist() == [1.0, 2.0]
 

@@ -50,19 +50,18 @@ def test_one_run_with_its_worst_and_best_node() -> None:
     assert axes.get_yscale() == "linear"
 
 
-def test_several_seeds_with_the_interval_of_their_mean(tmp_path: Path) -> None:
+def test_several_seeds_with_their_range(tmp_path: Path) -> None:
     write_jsonl(history(0.7), tmp_path / "b.jsonl")
     (axes,) = plot_histories({"A": [history(0.5), tmp_path / "b.jsonl"], "B": history(0.9)}).axes
     np.testing.assert_allclose(lines(axes)["A"], [[1, 3, 5], [0.12, 0.36, 0.6]])
     ours, theirs = bands(axes)
-    # t(1 degree of freedom) = 12.7062; the standard error of (0.5, 0.7) is 0.1.
-    assert ours.ymax == pytest.approx(0.6 + 12.7062 * 0.1, abs=1e-4)
+    assert (ours.ymin, ours.ymax) == pytest.approx((0.1, 0.7))
     assert theirs.ymax == pytest.approx(0.99)
     title = axes.get_legend().get_title().get_text()
-    assert title == "shaded: 95 % interval of the seeds' mean; worst to best node"
+    assert title == "shaded: worst to best node; worst to best seed"
 
 
-@pytest.mark.parametrize(("band", "most"), [("nodes", 0.66), ("seeds", 1.87062), ("none", None)])
+@pytest.mark.parametrize(("band", "most"), [("nodes", 0.66), ("seeds", 0.7), ("none", None)])
 def test_the_band_can_be_chosen(band: Any, most: float | None) -> None:
     (axes,) = plot_histories({"A": [history(0.5), history(0.7)]}, band=band).axes
     assert [one.ymax for one in bands(axes)] == ([] if most is None else pytest.approx([most]))

@@ -209,6 +209,39 @@ def test_runs_without_an_evaluation_are_not_ranked(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.parametrize(
+    ("results", "said"),
+    [
+        (
+            {"a": (0.95, 0.35, 0.5), "b": (0.7, 0.8)},
+            "There is no clear winner: the accuracy is 75.0 % with k=b (mean of 2 runs) and "
+            "60.0 % with k=a (mean of 3 runs).",
+        ),
+        (
+            {"a": (0.9, 0.8), "b": (0.5,)},
+            "The best accuracy is 85.0 % with k=a (mean of 2 runs), followed by 50.0 % with k=b.",
+        ),
+        (
+            {"a": (0.5, 0.9)},
+            "The runs' settings differ at most in the seed: the accuracy is 90.0 % with {}=2 and "
+            "50.0 % with {}=1.",
+        ),
+    ],
+)
+@pytest.mark.parametrize("key", ["data-seed", "run"])
+def test_the_luckiest_seed_is_not_the_winner(tmp_path, results, said, key):
+    runs = [
+        write_run(
+            tmp_path / f"{k}{seed}",
+            (accuracy,) * 4,
+            hyperparameters={"k": k} | ({} if key == "run" else {key: seed}),
+        )
+        for k, accuracies in results.items()
+        for seed, accuracy in enumerate(accuracies, start=1)
+    ]
+    assert verdict(read_all(runs), "accuracy") == said.format(key, key)
+
+
 def test_many_runs_make_one_sentence(tmp_path: Path) -> None:
     runs = [
         write_run(tmp_path / str(k), (accuracy,) * 4, hyperparameters={"k": k})

@@ -44,6 +44,7 @@ from .wall_clock import WallClock
 
 MAX_SETTINGS = 100
 _FOLDERS = re.compile(r"(?<![\w/.:])/(?:[^\s/'\"]+/)+")
+_OF_A_REPETITION = re.compile(r"^folder$|(^|[-_.])seed$", re.IGNORECASE)
 SERVED = " of the global model"
 
 
@@ -80,7 +81,8 @@ class Reading:
     ``name`` tells it from the others. ``distance`` is the root mean square distance of the nodes'
     models from their mean, divided by the norm of that mean; it is measured before the nodes get
     the final global model. Unknown numbers are NaN. If ``is_weighted``, means over the nodes are
-    weighted by examples; else all nodes count alike.
+    weighted by examples; else all nodes count alike. Runs that differ at most in their seeds have
+    the same ``method``, which is "" for a run without such repetitions.
     """
 
     run: Run
@@ -93,6 +95,7 @@ class Reading:
     bytes_through: float
     distance: float
     is_weighted: bool
+    method: str = ""
 
     @property
     def verdict(self) -> Verdict:
@@ -303,7 +306,21 @@ def read_all(paths: Sequence[Path]) -> list[Reading]:
     named = {first: readings[first] for first in firsts}
     settings = [{"strategy": "", "base": base_of(r)} | r.settings for r in named.values()]
     names = dict(zip(named, _names(settings), strict=True))
-    return [replace(r, name=names[first]) for r, first in zip(readings, firsts, strict=True)]
+    rows = zip(readings, firsts, _methods(readings), strict=True)
+    return [replace(r, name=names[first], method=method) for r, first, method in rows]
+
+
+def _methods(readings: Sequence[Reading]) -> list[str]:
+    """Return the ``method`` of each run."""
+    settings, setups = {}, []
+    for reading in readings:
+        config = reading.run.config
+        own = {k: v for k, v in reading.settings.items() if not _OF_A_REPETITION.search(k)}
+        network = {**(config.network or {}), "seed": None}
+        setups.append(repr((own, network, config.parameters, config.model_bytes)))
+        settings[setups[-1]] = {"strategy": "", "base": base_of(reading)} | own
+    names = dict(zip(settings, _names(list(settings.values())), strict=True))
+    return [names[setup] if setups.count(setup) > 1 else "" for setup in setups]
 
 
 def logs_weighted_means(run: Run) -> bool:

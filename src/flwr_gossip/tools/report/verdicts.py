@@ -2,7 +2,8 @@
 
 There is no clear winner if the best accuracies differ only by chance. The page also says if a
 cheaper run was better at the same cost. That is judged by the rival's first evaluation at or above
-this cost, since an earlier one would understate the rival.
+this cost, since an earlier one would understate the rival. Runs that differ at most in their seeds
+count as one method, which wins only if its worst run beats the best of each other method.
 
 The nodes *agree* if their models were at most 10 % apart after the last round: their root mean
 square distance from the mean model, divided by its norm. With fewer than two models that is not
@@ -20,7 +21,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import product, takewhile
-from statistics import median
+from statistics import fmean, median
 from typing import Any
 
 import numpy as np
@@ -258,6 +259,8 @@ def verdict(readings: Sequence[Reading], metric: str) -> str:
     texts = [_result_text(reading, metric) for reading in order]
     if not others:
         return f"The {metric} is {texts[0]}; no other run has this metric."
+    if any(reading.method for reading in order):
+        return _verdict_of_methods(readings, order, metric)
     for together in order if len(readings) == 2 else ():
         if mean := _mean_site(readings, together, metric):
             gain = _gain_text(mean, together.run.config.num_nodes, "together")
@@ -269,6 +272,28 @@ def verdict(readings: Sequence[Reading], metric: str) -> str:
     if len({as_text(metric, _result(reading, metric)) for reading in order[:level]}) == 1:
         return f"The {metric} is the same: {listed(texts[:level], 3)}{rest}."
     return f"There is no clear winner: the {metric} is {listed(texts[:level], 3)}{rest}."
+
+
+def _verdict_of_methods(readings: Sequence[Reading], order: Sequence[Reading], metric: str) -> str:
+    """Return the result if some of the ranked runs differ only in their seeds."""
+    found: dict[str, list[Reading]] = {}
+    for reading in order:
+        found.setdefault(reading.method or reading.name, []).append(reading)
+    if len(found) == 1:
+        texts = [_result_text(reading, metric) for reading in order]
+        return f"The runs' settings differ at most in the seed: the {metric} is {listed(texts, 3)}."
+    means = {name: fmean(_result(run, metric) for run in runs) for name, runs in found.items()}
+    names = sorted(found, key=lambda name: -sign(metric) * means[name])
+    texts = [
+        f"{as_text(metric, means[name])} with {name} (mean of {len(found[name])} runs)"
+        if found[name][1:]
+        else _result_text(found[name][0], metric)
+        for name in names
+    ]
+    weakest, rivals = found[names[0]][-1], (found[name][0] for name in names[1:])
+    if all(_is_better(readings, weakest, rival, metric) for rival in rivals):
+        return f"The best {metric} is {texts[0]}, followed by {listed(texts[1:], 3)}."
+    return f"There is no clear winner: the {metric} is {listed(texts, 3)}."
 
 
 def _agreement(reading: Reading, metric: str) -> str:
@@ -337,6 +362,8 @@ def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
             f"topology --nodes {apart[0].run.config.num_nodes})."
         )
     for other, axis in product(others, ("updates", "bytes", "seconds")):
+        if best.method or other.method:
+            continue  # it may only be the luckiest seed
         if other.is_alone and axis != "updates":
             continue  # its traffic and time are those of a baseline, not of another method
         end = other.last(metric)
