@@ -1,38 +1,17 @@
 """Test if the effective number of neighbours predicts training, as in "Beyond spectral gap".
 
-T. Vogels, H. Hendrikx, M. Jaggi, arXiv:2301.02151. Computes the rates on random isotropic
-quadratics for many learning rates (theory). Trains one neural network with 32 workers on the same
-data, for many topologies and learning rates (plain SGD, equal rounds). Fits gamma on complete
-graphs of 1, 2, 4, ... workers. Then compares the best measured losses with n_W(gamma) and with the
-spectral gap. Prints two tables, and writes a figure and the numbers.
+T. Vogels, H. Hendrikx, M. Jaggi, arXiv:2301.02151. 64 workers train an MLP on Fashion-MNIST with
+plain SGD, on each of the nine graphs in the authors' code. All have the whole training set, and a
+round has one step and one exchange. The script fits gamma with the help of complete graphs of 1, 2,
+4, ... workers. It then compares the best losses with n_W(gamma) and with the spectral gap.
 
-    python benchmarks/reproduce_beyond_spectral_gap.py [--data mnist1d] [--quick] [--out runs]
+    python benchmarks/reproduce_beyond_spectral_gap.py [--data-dir FOLDER] [--quick] [--out FOLDER]
 
-The figure in benchmarks/README.md is from ``--rounds 400 --seeds 1``. All nodes have the whole
-training set of MNIST-1D. They train an MLP with 100 hidden units, and a round has one step and one
-exchange. The fitted gamma is 0.83; with the paper's 0.951, the rank correlation is 0.97. The table
-has the mean training loss of the nodes' models at the end, with the best learning rate (lr):
+The loss is the mean over the workers' models at the end, on the first 2,000 training images. The
+learning rate is searched in steps of half an octave, downhill from the best one of a similar graph.
 
-                           measured loss     lr     n_W   loss predicted from n_W   spectral gap
-    exponential                    0.535   2.83   16.52                     0.564         0.3333
-    complete                       0.542   2.83   32.00                     0.542         1.0000
-    two-cliques                    0.556   2.83   16.60                     0.564         0.0066
-    hypercube                      0.561   2.83   15.80                     0.567         0.3333
-    torus:4x8                      0.624   2.83   12.36                     0.614         0.1172
-    davis-southern-women           0.802   2.00    8.66                     0.734         0.0821
-    one-peer-exponential           0.834   2.00    6.45                     0.830         1.0000
-    ring                           0.850   2.00    5.43                     0.890         0.0128
-    base-graph:1                   0.854   1.41    6.45                     0.830         1.0000
-    chain                          0.889   1.41    5.01                     0.918         0.0032
-    binary-tree                    0.962   1.41    4.14                     0.984         0.0097
-    star                           1.190   0.50    1.42                     1.302         0.0312
-    alone                          1.343   0.35    1.00                     1.395         0.0000
-
-- A better connected topology allows a larger learning rate, so tune it again after a change.
-- The spectral gap misleads. The star has a larger one than ring, chain and tree, and is far worse.
-- n_W is less accurate if some nodes have far fewer neighbours than others, as in the Davis network.
-- Unlike in the paper, the one-peer exponential graph is hardly better than the ring. With one
-  seed, that may be noise.
+It takes about an hour on two cores. Each training is saved at once, and the same command goes on
+after an interruption, so delete the .jsonl file in ``--out`` to train anew.
 """
 
 from __future__ import annotations
@@ -41,8 +20,9 @@ import argparse
 import json
 import sys
 import time
-from collections.abc import Iterable, Sequence
-from dataclasses import asdict, dataclass, field
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -50,49 +30,47 @@ from rich.console import Console
 from rich.table import Table
 from scipy.stats import spearmanr
 
-from common.learning_data import NAMES, load
-from common.sweeps import sweep
+from common.learning_data import FASHION_MNIST, load
+from common.sweeps import sweep, train_once, warn_at_edge
 from flwr_gossip.server_free import theory
+from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.topologies import Topology, from_spec
 
-WORKERS = 32
-TOPOLOGIES = (
-    "alone",
-    "star",
-    "chain",
-    "binary-tree",
-    "two-cliques",
-    "davis-southern-women",
-    "ring",
-    "torus:4x8",
-    "hypercube",
-    "exponential",
-    "one-peer-exponential",
-    "base-graph:1",
-    "complete",
-)
-CALIBRATION = (1, 2, 4, 8, 16, 32)
+WORKERS = 64
+SPARSE = ("alone", "star", "binary-tree", "ring", "one-peer-exponential")
+DENSE = ("torus:8x8", "two-cliques", "hypercube", "complete")
+CALIBRATION = (2, 4, 8, 16, 32)
+"""The sizes of further complete graphs; "alone" stands for 1, and "complete" for all workers."""
+RATES = tuple(2 ** (step / 2) for step in range(-16, 3))
+LOW_START, HIGH_START = RATES[7], RATES[11]
 GAMMA_OF_PAPER = 0.951
 NOISE_RATIO = 100.0
-HIDDEN, BATCH = 100, 16
+BATCH = 16
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One training: a topology, the number of workers, a learning rate and a seed."""
+    """One training; its loss is measured on so many ``images``."""
 
-    spec: str
-    num_nodes: int
-    learning_rate: float
-    seed: int
-    data: str
-    data_dir: str | None
-    rounds: int
+    data_dir: str
+    hidden: int = 128
+    rounds: int = 1450
+    images: int = 2_000
+    spec: str = "complete"
+    num_nodes: int = WORKERS
+    learning_rate: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The final training loss, as the mean over the workers' models; inf if it has diverged."""
+
+    loss: float
 
 
 @dataclass(slots=True)
 class Curve:
-    """The results of one topology: learning rate -> mean training loss over the seeds."""
+    """The results of one topology: learning rate -> training loss."""
 
     spec: str
     num_nodes: int
@@ -100,52 +78,71 @@ class Curve:
 
     @property
     def best(self) -> tuple[float, float]:
-        """The best learning rate and its loss."""
-        rate = min(self.losses, key=self.losses.__getitem__)
+        """The best learning rate and its loss; of diverged runs, the lowest rate."""
+        rate = min(sorted(self.losses), key=self.losses.__getitem__)
         return rate, self.losses[rate]
 
 
-def train(job: Job) -> float:
-    """Return the final training loss, as the mean over the workers' models; inf if it diverged."""
+def train(job: Job) -> Outcome:
+    """Run one training in the vectorized simulator."""
     import torch
 
     from flwr_gossip.server_free.simulation import NodeData, simulate
     from flwr_gossip.strategies import Gossip
 
     torch.set_num_threads(1)
-    data = load(job.data, Path(job.data_dir) if job.data_dir else None)
-    torch.manual_seed(job.seed)
-    model = torch.nn.Sequential(
-        torch.nn.Linear(data.num_features, HIDDEN), torch.nn.ReLU(), torch.nn.Linear(HIDDEN, 10)
-    )
-    everything = np.arange(len(data.train[1]))
+    data = load("fashion-mnist", Path(job.data_dir))
+    images, labels = data.train
+    torch.manual_seed(0)
+    first, last = torch.nn.Linear(data.num_features, job.hidden), torch.nn.Linear(job.hidden, 10)
     result = simulate(
-        model,
+        torch.nn.Sequential(first, torch.nn.ReLU(), last),
         torch.nn.functional.cross_entropy,
-        NodeData.from_partition(*data.train, [everything] * job.num_nodes),
+        NodeData.from_partition(images, labels, [np.arange(len(labels))] * job.num_nodes),
         Gossip(job.spec),
         num_rounds=job.rounds,
         learning_rate=job.learning_rate,
         batch_size=BATCH,
-        seed=job.seed,
-        test_data=data.train,
+        test_data=(images[: job.images], labels[: job.images]),
         evaluate_every=job.rounds,
         progress=False,
     )
-    loss = result.history[-1].get("test_loss", float("inf"))
-    return float(loss) if np.isfinite(loss) else float("inf")
+    loss = result.history[-1].get("test_loss", np.inf)
+    return Outcome(float(loss) if np.isfinite(loss) else np.inf)
 
 
-def curves(jobs: Iterable[Job], losses: Iterable[float]) -> list[Curve]:
-    """Return the results of each topology and size, with losses averaged over the seeds."""
-    found: dict[tuple[str, int], dict[float, list[float]]] = {}
-    for job, loss in zip(jobs, losses, strict=True):
-        by_rate = found.setdefault((job.spec, job.num_nodes), {})
-        by_rate.setdefault(job.learning_rate, []).append(loss)
-    return [
-        Curve(spec, n, {rate: float(np.mean(values)) for rate, values in by_rate.items()})
-        for (spec, n), by_rate in found.items()
+def search(file: Path, jobs: Sequence[Job]) -> list[Curve]:
+    """Tune each job's learning rate, until neither neighbour in ``RATES`` is better.
+
+    The search begins with the rate of the first job, and then with the best of the job before.
+    """
+    found, rate = [], jobs[0].learning_rate
+    for job in jobs:
+        curve = Curve(job.spec, job.num_nodes)
+        while untried := [one for one in _around(rate) if one not in curve.losses]:
+            trial = replace(job, learning_rate=untried[0])
+            curve.losses[untried[0]] = train_once(train, Outcome, file, trial).loss
+            rate, _ = curve.best
+        warn_at_edge(f"{job.spec}, {job.num_nodes} workers", rate, RATES)
+        found.append(curve)
+    return found
+
+
+def _around(rate: float) -> list[float]:
+    place = RATES.index(rate)
+    return [RATES[one] for one in (place, place + 1, place - 1) if 0 <= one < len(RATES)]
+
+
+def measure(job: Job, file: Path, workers: int | None) -> tuple[list[Curve], list[Curve]]:
+    """Return the curves of the topologies, and those of the complete graphs by size."""
+    low, high = replace(job, learning_rate=LOW_START), replace(job, learning_rate=HIGH_START)
+    chains = [
+        [replace(low, spec=spec) for spec in SPARSE],
+        [replace(high, spec=spec) for spec in DENSE],
+        [replace(low, num_nodes=size) for size in CALIBRATION],
     ]
+    sparse, dense, smaller = sweep(partial(search, file), chains, workers=workers)
+    return [*sparse, *dense], [replace(sparse[0], num_nodes=1), *smaller, dense[-1]]
 
 
 def rank_correlation(losses: Sequence[float], values: Sequence[float]) -> float:
@@ -214,7 +211,7 @@ def draw(
     (rates, losses), (by_neighbours, by_gap) = figure.subplots(2, 2)
     grid = np.geomspace(1e-3, 1.0, 60)
     for place, (topology, curve) in enumerate(zip(topologies, measured, strict=True)):
-        style = {"color": f"C{place % 10}", "linestyle": "-" if place < 10 else "--"}
+        style = {"color": f"C{place}"}
         values = [theory.quadratic_rate(topology, NOISE_RATIO, float(lr)) for lr in grid]
         rates.plot(grid, np.maximum(values, 0), label=topology.spec, **style)
         lrs = sorted(curve.losses)
@@ -242,77 +239,52 @@ def draw(
     margin = 0.1 * (max(best) - min(best))
     losses.set_ylim(min(best) - margin, max(best) + 3 * margin)
     by_neighbours.set(xscale="log", xlabel=f"n_W({fit.gamma:.3f})", ylabel="best training loss")
-    by_neighbours.set_title("Effective number of neighbours predicts it")
+    by_neighbours.set_title("By the effective number of neighbours")
     by_gap.set(xlabel="spectral gap", ylabel="best training loss")
-    by_gap.set_title("The spectral gap does not")
+    by_gap.set_title("By the spectral gap")
     rates.legend(fontsize=7)
     by_neighbours.legend(fontsize=7)
     figure.savefig(file, dpi=130)
 
 
-def jobs_of(arguments: argparse.Namespace) -> tuple[list[Job], list[Job]]:
-    """Return the trainings of the topologies and those of the calibration."""
-    octaves = np.arange(-4.0, 3.01, 1.0 if arguments.quick else 0.5)
-    rates = [float(2.0**octave) for octave in octaves]
-    rounds, seeds = (100, 1) if arguments.quick else (arguments.rounds, arguments.seeds)
-
-    def one(spec: str, n: int) -> list[Job]:
-        data = (arguments.data, arguments.data_dir, rounds)
-        return [Job(spec, n, lr, seed, *data) for seed in range(seeds) for lr in rates]
-
-    topologies = [job for spec in TOPOLOGIES for job in one(spec, WORKERS)]
-    return topologies, [job for n in CALIBRATION for job in one("complete", n)]
-
-
 def main() -> None:
     """Train and fit, then print and draw the predictions."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--data", choices=NAMES, default="mnist1d")
-    parser.add_argument("--data-dir", help="folder with the files of fashion-mnist or cifar10")
-    parser.add_argument("--rounds", type=int, default=500)
-    parser.add_argument("--seeds", type=int, default=2)
-    parser.add_argument("--quick", action="store_true", help="100 rounds, 1 seed, whole octaves")
+    parser.add_argument("--data-dir", default=str(FASHION_MNIST), help="default: %(default)s")
+    parser.add_argument("--workers", type=int, help="number of processes (default: one per core)")
+    parser.add_argument("--quick", action="store_true", help="8 hidden units and 30 rounds")
     parser.add_argument("--out", type=Path, default=Path("runs/beyond-spectral-gap"))
     arguments = parser.parse_args()
     began = time.monotonic()
     console = Console(width=None if sys.stdout.isatty() else 110)
-    topologies = [from_spec(spec, WORKERS) for spec in TOPOLOGIES]
+    topologies = [from_spec(spec, WORKERS) for spec in (*SPARSE, *DENSE)]
     console.print(rates_table(topologies))
-    first, second = jobs_of(arguments)
-    losses = sweep(train, [*first, *second])
-    measured = curves(first, losses[: len(first)])
-    calibration = curves(second, losses[len(first) :])
-    best = [curve.best[1] for curve in measured]
-    fit = theory.fit_gamma(
-        {curve.num_nodes: curve.best[1] for curve in calibration},
-        list(zip(topologies, best, strict=True)),
-    )
-    console.print(prediction_table(topologies, measured, fit))
-    numbers = {
-        "gamma": fit.gamma,
-        "rank correlation with n_W(gamma)": rank_correlation(
-            best, [neighbors_of(topology, fit.gamma) for topology in topologies]
-        ),
-        f"rank correlation with n_W({GAMMA_OF_PAPER})": rank_correlation(
-            best, [neighbors_of(topology, GAMMA_OF_PAPER) for topology in topologies]
-        ),
-        "rank correlation with the spectral gap": rank_correlation(
-            best, [theory.spectral_gap(topology) for topology in topologies]
-        ),
-    }
-    for name, value in numbers.items():
-        console.print(f"{name}: {value:.3f}")
     arguments.out.mkdir(parents=True, exist_ok=True)
-    name = f"beyond-spectral-gap-{arguments.data}"
-    draw(topologies, measured, calibration, fit, arguments.out / f"{name}.png")
-    content = {
-        **numbers,
-        "rounds": first[0].rounds,
-        "topologies": [asdict(curve) for curve in measured],
-        "calibration": [asdict(curve) for curve in calibration],
+    name = arguments.out / "beyond-spectral-gap-fashion-mnist"
+    job = Job(arguments.data_dir, 8, 30, 200) if arguments.quick else Job(arguments.data_dir)
+    measured, calibration = measure(job, name.with_suffix(".jsonl"), arguments.workers)
+    curves = {"topologies": measured, "calibration": calibration}
+    name.with_suffix(".json").write_text(json.dumps(curves, indent=1, default=asdict))
+
+    best = [curve.best[1] for curve in measured]
+    predictors = {
+        f"n_W({GAMMA_OF_PAPER})": [neighbors_of(one, GAMMA_OF_PAPER) for one in topologies],
+        "the spectral gap": [theory.spectral_gap(one) for one in topologies],
     }
-    (arguments.out / f"{name}.json").write_text(json.dumps(content, indent=1))
-    console.print(f"{len(losses)} trainings, {time.monotonic() - began:.0f} s; see {arguments.out}")
+    for predictor, values in predictors.items():
+        console.print(f"rank correlation with {predictor}: {rank_correlation(best, values):.2f}")
+    try:
+        fit = theory.fit_gamma(
+            {curve.num_nodes: curve.best[1] for curve in calibration},
+            list(zip(topologies, best, strict=True)),
+        )
+    except PlanError as error:
+        sys.exit(f"Gamma cannot be fitted: {error} The losses are in {name}.json.")
+    fitted = rank_correlation(best, [neighbors_of(one, fit.gamma) for one in topologies])
+    console.print(f"rank correlation with n_W({fit.gamma:.3f}), the fitted gamma: {fitted:.2f}")
+    console.print(prediction_table(topologies, measured, fit))
+    draw(topologies, measured, calibration, fit, name.with_suffix(".png"))
+    console.print(f"{time.monotonic() - began:.0f} s; see {arguments.out}")
 
 
 if __name__ == "__main__":

@@ -3,19 +3,17 @@
 Y. Takezawa, S. U. Stich, ICLR 2025, arXiv:2501.15259. Prints the tables and writes figures:
 
     python benchmarks/reproduce_teleportation.py quadratics [--quick]
-    python benchmarks/reproduce_teleportation.py networks --data mnist1d [--quick]
+    python benchmarks/reproduce_teleportation.py networks [--data-dir FOLDER] [--quick]
     python benchmarks/reproduce_teleportation.py clocks --data mnist1d [--quick]
 
 - ``quadratics``: rounds until a target on n = 25 to 1600 nodes, with different and with equal data.
   Computed from the exact moments, and simulated with ten seeds.
-- ``networks``: accuracy on 100 nodes after equal numbers of local updates, with three seeds. All
-  methods are tuned in the same way, and judged by the models of all nodes.
-- ``clocks``: the same in equal simulated time, with slow and fast nodes and links.
+- ``networks``: LeNet on Fashion-MNIST with 25 nodes, at equal rounds and at equal local updates.
+  It takes about an hour on two cores. The same command goes on after an interruption, so delete its
+  .jsonl file in ``--out`` to train anew.
+- ``clocks``: an MLP in equal simulated time, with slow and fast nodes and links.
 
-Each takes minutes. The experiments ``quadratics`` and ``networks`` follow those of the paper, on
-other data. ``--data`` selects these, such as ``mnist5k``, or ``fashion-mnist`` with ``--data-dir``.
-The main results are in benchmarks/README.md, and the others below. "one-peer" is the one-peer
-exponential graph.
+The other two take minutes. "one-peer" is the one-peer exponential graph.
 
 **Quadratics.** Node i minimizes |x - b_i|^2 / 2 in 16 dimensions. The variance of the gradient
 noise is 1, and so is the mean of |b_i - mean b|^2. That mean is 0 in the column "equal", which has
@@ -39,34 +37,11 @@ A star means that some runs had not reached the target after twice the computed 
 just below the target, and a single run may stay above it. The problem favours exact averages: with
 enough nodes, one step with a learning rate of 1 solves it.
 
-**Networks.** The MLP has 128 hidden units. Each node has 34 examples; if its classes run out, it
-gets some of others. A local update is one step of SGD with 16 examples. The learning rates (lr)
-tried are 0.25, 0.5, 1, 2 and 4. The final model is the mean of at most 16 slots, as with
-``fetch_models=16``. FedAvg is computed with the topology "complete": the active nodes are drawn at
-random, and start from the mean of the models of the round before. Since all nodes have equally many
-examples, that is FedAvg's weighted mean. In the table of benchmarks/README.md, the learning rate is
-1 for Teleportation, and otherwise 2.
+**Networks.** See ``common/lenet.py`` for the set-up.
 
-    alpha 0.1             active   rounds   lr   final model   worst node
-    Gossip, ring             100       60    1    31.2 ± 0.3   16.8 ± 0.7
-    Teleportation, ring       16      375    2    64.0 ± 0.9   35.9 ± 2.1
-    Teleportation, ring        4    1,500    1    61.6 ± 1.7   57.1 ± 1.6
-
-    alpha 10                  active   rounds   lr   final model   worst node
-    Gossip, ring                 100       60    2    36.8 ± 2.0   19.1 ± 1.8
-    Gossip, one-peer             100       60    1    39.9 ± 1.7   24.2 ± 0.4
-    FedAvg                       100       60    1    38.2 ± 1.5   38.2 ± 1.5
-    Teleportation, ring           16      375    2    63.5 ± 0.6   50.6 ± 2.1
-    Teleportation, one-peer       16      375    2    63.4 ± 0.9   43.0 ± 3.7
-    FedAvg                        16      375    2    59.9 ± 1.1   56.1 ± 0.4
-    Teleportation, ring            4    1,500    2    62.5 ± 1.4   57.3 ± 1.7
-    Teleportation, one-peer        4    1,500    2    63.4 ± 0.3   53.6 ± 1.6
-    FedAvg                         4    1,500    2    61.7 ± 1.7   59.4 ± 0.9
-    Gossip, one-peer             100      375    2    60.1 ± 0.9   40.6 ± 2.5
-    FedAvg                       100      375    2    57.3 ± 0.8   57.3 ± 0.8
-
-**Clocks.** 32 nodes train the MLP of ``networks``, with three seeds, and the learning rates are
-chosen as there. Teleportation has four active nodes. All nodes have equally many examples, which
+**Clocks.** 32 nodes train an MLP with 128 hidden units, with three seeds. A local update is one
+step of SGD with 16 examples. Each method gets the best of the learning rates 0.25, 0.5, 1, 2 and 4,
+on held-out data. Teleportation has four active nodes. All nodes have equally many examples, which
 are split at random ("alike") or with alpha 0.1 ("skewed"). A step takes one second. Three slow
 nodes take ten; with "slow at times", every node does in a tenth of its rounds. A slow link sends a
 model in two seconds, and receives one in half a second. A run lasts 200 s with equal nodes, 1,000 s
@@ -97,16 +72,15 @@ import argparse
 import json
 import sys
 import time
-from collections.abc import Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 
 from rich.console import Console
 
-from common import clocks, networks, quadratics
-from common.learning_data import NAMES
-from common.networks import Outcome, Problem, Training
-from common.sweeps import sweep
+from common import clocks, lenet, quadratics
+from common.learning_data import FASHION_MNIST, NAMES
+from common.networks import LEARNING_RATES
+from common.sweeps import sweep, warn_at_edge
 from common.teleportation_figures import draw_clocks, draw_networks, draw_quadratics
 from common.teleportation_tables import (
     clocks_table,
@@ -117,7 +91,6 @@ from common.teleportation_tables import (
 
 SIZES = (25, 100, 400, 1600)
 SETTINGS = (quadratics.Setting(1.0, 1.0), quadratics.Setting(1.0, 0.0))
-ALPHAS = (0.1, 10.0)
 
 
 def simulated(job: tuple[quadratics.Row, int]) -> quadratics.Run:
@@ -144,24 +117,20 @@ def quadratics_part(arguments: argparse.Namespace, console: Console) -> None:
 
 def networks_part(arguments: argparse.Namespace, console: Console) -> None:
     """Print the table of accuracies, and draw the learning curves."""
-    updates = 2_000 if arguments.quick else arguments.updates
-    num_nodes = 25 if arguments.quick else 100
-    problems = [
-        Problem(
-            arguments.data, alpha, num_nodes, "one-peer-exponential", updates, arguments.data_dir
-        )
-        for alpha in (ALPHAS[:1] if arguments.quick else ALPHAS)
+    dsgd = lenet.Training(arguments.data_dir or str(FASHION_MNIST))
+    num_active, seeds = 8, arguments.seeds or 3
+    if arguments.quick:
+        small = {"num_rounds": 4, "evaluate_every": 2, "test_images": 200}
+        dsgd, num_active, seeds = replace(dsgd, num_nodes=6, num_active=6, **small), 3, 1
+    runs = [
+        run
+        for alpha in (lenet.ALPHAS[:1] if arguments.quick else lenet.ALPHAS)
+        for run in lenet.methods(replace(dsgd, alpha=alpha), num_active)
     ]
-    seeds = 1 if arguments.quick else arguments.seeds or 3
-    results = networks.tuned(problems, seeds, arguments.workers)
-    console.print(networks_table(results, arguments.data))
-    name = arguments.out / f"networks-{arguments.data}"
-    name.with_suffix(".json").write_text(json.dumps([_plain(*result) for result in results]))
+    name = arguments.out / "networks-fashion-mnist"
+    results = lenet.tuned(runs, seeds, name.with_suffix(".jsonl"), arguments.workers)
+    console.print(networks_table(results))
     draw_networks(results, name.with_suffix(".png"))
-
-
-def _plain(training: Training, outcomes: Sequence[Outcome]) -> dict[str, object]:
-    return asdict(training) | {"outcomes": [asdict(outcome) for outcome in outcomes]}
 
 
 def clocks_part(arguments: argparse.Namespace, console: Console) -> None:
@@ -172,6 +141,9 @@ def clocks_part(arguments: argparse.Namespace, console: Console) -> None:
         task, seeds = replace(task, num_nodes=8, active=(2,)), 1
         scenarios = tuple(replace(s, budget_s=s.budget_s / 10) for s in scenarios[:2])
     results = clocks.tuned(task, scenarios, seeds, arguments.workers)
+    for run, _ in results:
+        described = f"{run.method}, {run.topology}, {run.scenario.name}"
+        warn_at_edge(described, run.learning_rate, LEARNING_RATES)
     name = arguments.out / f"clocks-{arguments.data}"
     plain = [asdict(run) | {"curves": [list(map(asdict, c)) for c in cs]} for run, cs in results]
     name.with_suffix(".json").write_text(json.dumps(plain))
@@ -188,9 +160,8 @@ def main() -> None:
     """Run one of the experiments."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("part", choices=PARTS)
-    parser.add_argument("--data", choices=NAMES, default="mnist1d")
+    parser.add_argument("--data", choices=NAMES, help="for clocks (default: mnist1d)")
     parser.add_argument("--data-dir", help="folder with the files of fashion-mnist or cifar10")
-    parser.add_argument("--updates", type=int, default=6_000, help="local updates of all nodes")
     parser.add_argument(
         "--targets", type=float, nargs="+", default=[0.3, 0.4], help="accuracies for clocks"
     )
@@ -199,6 +170,9 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="a small version of the part")
     parser.add_argument("--out", type=Path, default=Path("runs/teleportation"))
     arguments = parser.parse_args()
+    if arguments.data and arguments.part != "clocks":
+        parser.error("only clocks takes --data")
+    arguments.data = arguments.data or "mnist1d"
     arguments.out.mkdir(parents=True, exist_ok=True)
     console = Console(width=None if sys.stdout.isatty() else 140)
     began = time.monotonic()

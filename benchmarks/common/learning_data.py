@@ -1,8 +1,9 @@
 """Data for the reproductions: small data sets without a download, and larger ones from files.
 
 Those in ``PACKAGED`` come from packages. ``load("fashion-mnist")`` and ``load("cifar10")`` read
-the published files (gzipped IDX, and the binary version of CIFAR-10) from a folder. All inputs
-are standardized with the mean and the deviation of the training inputs.
+the published files (gzipped IDX, and the binary version of CIFAR-10) from a folder, the former by
+default from that of Debian's package. All inputs are standardized with the mean and the deviation
+of the training inputs.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ __all__ = ["NAMES", "Dataset", "by_dirichlet", "equal_dirichlet", "evenly", "loa
 
 PACKAGED = ("digits", "breast-cancer", "clusters", "mnist1d", "mnist5k")
 NAMES = (*PACKAGED, "fashion-mnist", "cifar10")
+
+FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 
 _LEAST = 2
 
@@ -61,7 +64,7 @@ def load(name: str, folder: Path | None = None, seed: int = 0) -> Dataset:
         "clusters": lambda: _split(*_clusters(), seed),
         "mnist1d": _mnist1d,
         "mnist5k": lambda: _split(*_mnist5k(), seed),
-        "fashion-mnist": lambda: _fashion_mnist(_given(folder, name)),
+        "fashion-mnist": lambda: _fashion_mnist(folder or FASHION_MNIST),
         "cifar10": lambda: _cifar10(_given(folder, name)),
     }
     if name not in readers:
@@ -177,6 +180,11 @@ def _fashion_mnist(folder: Path):
     def read(name: str, header: int) -> NDArray:
         return np.frombuffer(gzip.decompress((folder / name).read_bytes())[header:], np.uint8)
 
+    if not folder.is_dir():
+        raise FileNotFoundError(
+            f"{folder} is no folder. Install Debian's package dataset-fashion-mnist, or give the "
+            "folder of the four .gz files with --data-dir."
+        )
     parts = []
     for part in ("train", "t10k"):
         y = read(f"{part}-labels-idx1-ubyte.gz", 8)

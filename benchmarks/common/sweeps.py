@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import multiprocessing
 import os
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import asdict, replace
@@ -14,7 +15,7 @@ from typing import TypeVar
 
 from rich.progress import track
 
-__all__ = ["sweep", "train_once", "tuned"]
+__all__ = ["sweep", "train_once", "tuned", "warn_at_edge"]
 
 Job = TypeVar("Job")
 Outcome = TypeVar("Outcome")
@@ -36,6 +37,14 @@ def sweep(
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(workers or os.cpu_count(), mp_context=context) as pool:
         return list(track(pool.map(work, jobs), title, total=len(jobs), transient=True))
+
+
+def warn_at_edge(name: str, best: float, rates: Sequence[float]) -> None:
+    """Warn if the best learning rate is the lowest or the highest that was tried."""
+    if best in (min(rates), max(rates)):
+        side = "lower" if best == min(rates) else "higher"
+        text = f"{name}: the best learning rate, {best:g}, is at the edge of the grid"
+        print(f"Warning: {text}. A {side} one may be better.", file=sys.stderr)
 
 
 def train_once(

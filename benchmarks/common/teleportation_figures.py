@@ -7,9 +7,8 @@ from pathlib import Path
 
 import numpy as np
 
-from common import clocks, quadratics
+from common import clocks, lenet, quadratics
 from common.clocks import Point, Run
-from common.networks import Outcome, Training
 
 __all__ = ["draw_clocks", "draw_networks", "draw_quadratics"]
 
@@ -41,34 +40,33 @@ def draw_quadratics(
     figure.savefig(file, dpi=110)
 
 
-def draw_networks(results: Sequence[tuple[Training, Sequence[Outcome]]], file: Path) -> None:
-    """Draw the worst node's accuracy over local updates, with a panel for each alpha and n."""
+def draw_networks(results: lenet.Results, file: Path) -> None:
+    """Draw the nodes' mean accuracy over rounds and over updates, with a row for each split."""
     from matplotlib.figure import Figure
 
-    panels = list(dict.fromkeys((t.problem.alpha, t.problem.num_nodes) for t, _ in results))
-    columns = min(2, len(panels))
-    shape = (-(-len(panels) // columns), columns)
-    figure = Figure(figsize=(5.2 * columns, 3.6 * shape[0] + 0.6), layout="constrained")
-    axes = np.ravel(figure.subplots(*shape, squeeze=False, sharey=True))
-    for axis, (alpha, n) in zip(axes, panels, strict=False):
-        own = [
-            (t, found)
-            for t, found in results
-            if (t.problem.alpha, t.problem.num_nodes) == (alpha, n)
-        ]
-        updates = min(training.problem.updates for training, _ in own)
-        for place, (training, outcomes) in enumerate(own):
-            curves = np.array([outcome.curve for outcome in outcomes if outcome.curve])
-            if len(curves) and training.problem.updates == updates:
-                # Three topologies follow each other for each number of active nodes.
-                style = {"color": f"C{place % 3}", "linestyle": (":", "--", "-")[place // 3]}
-                label = f"{training.method}, k = {training.num_slots}"
-                axis.plot(curves[0, :, 0], 100 * curves[:, :, 2].mean(axis=0), label=label, **style)
-        axis.set(title=f"Dirichlet {alpha:g}, {n} nodes", xlabel="local updates of all nodes")
-        axis.set_ylabel("test accuracy of the worst node in %")
+    alphas = list(dict.fromkeys(run.alpha for run, _ in results))
+    equal_rounds = min(run.num_rounds for run, _ in results)
+    figure = Figure(figsize=(9, 3.1 * len(alphas) + 0.6), layout="constrained")
+    rows = figure.subplots(len(alphas), 2, squeeze=False, sharey=True)
+    for alpha, (by_rounds, by_updates) in zip(alphas, rows, strict=True):
+        for place, (run, seeds) in enumerate(one for one in results if one[0].alpha == alpha):
+            if not all(curves.rounds for curves in seeds):  # the table names it
+                continue
+            rounds, means = np.array(seeds[0].rounds), 100 * np.array([one.mean for one in seeds])
+            panels = [
+                (by_rounds, rounds, (rounds > 0) & (rounds <= equal_rounds)),
+                (by_updates, rounds * run.num_active, rounds > 0),
+            ]
+            for axis, x, shown in panels:
+                y, color = means[:, shown], f"C{place}"
+                axis.plot(x[shown], y.mean(axis=0), ".-", color=color, label=run.method)
+                axis.fill_between(x[shown], y.min(0), y.max(0), color=color, alpha=0.2, lw=0)
+        title = f"{'non-IID' if alpha < 1 else 'nearly IID'} (alpha {alpha:g})"
+        by_rounds.set(title=title, xlabel="rounds", ylabel="mean accuracy of the nodes in %")
+        by_updates.set(title=title, xlabel="local updates of all nodes")
+    for axis in rows.ravel():
         axis.grid(alpha=0.3)
-    handles, labels = axes[0].get_legend_handles_labels()
-    figure.legend(handles, labels, loc="outside lower center", ncols=3, fontsize=8)
+    figure.legend(*rows[-1, 0].get_legend_handles_labels(), loc="outside lower center", ncols=3)
     figure.savefig(file, dpi=110)
 
 

@@ -7,9 +7,8 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 from rich.table import Table
 
-from common import quadratics
+from common import lenet, quadratics
 from common.clocks import Point, Run, Task, bytes_to, seconds_to
-from common.networks import Outcome, Training
 
 __all__ = ["clocks_table", "networks_table", "quadratics_table", "spread", "targets_table"]
 
@@ -48,28 +47,29 @@ def quadratics_table(
     return table
 
 
-def networks_table(results: Sequence[tuple[Training, Sequence[Outcome]]], data: str) -> Table:
-    """Return the test accuracies of the mean models and of the worst node."""
+def networks_table(results: lenet.Results) -> Table:
+    """Return the test accuracies at equal rounds, and at equal local updates."""
     table = Table(
-        title=f"{data}: test accuracy in %, {len(results[0][1])} seeds",
-        caption="mean ± standard deviation over the seeds, in which a diverged run counts as 0; "
-        "served: the mean of all slots; final: of at most 16; worst: of all nodes, idle ones too",
+        title=f"LeNet on Fashion-MNIST: test accuracy in %, {len(results[0][1])} seeds",
+        caption="mean ± standard deviation over the seeds, in which a diverged run counts as 0",
     )
-    for name in ("alpha", "n", "method", "k", "rounds", "lr", "served", "final", "worst"):
+    accuracies = ("mean of the nodes", "worst node", "averaged model")
+    for name in ("alpha", "method", "lr", "rounds", "updates", *accuracies):
         table.add_column(name, justify="left" if name in LEFT else "right", no_wrap=True)
-    for training, outcomes in results:
-        table.add_row(
-            f"{training.problem.alpha:g}",
-            str(training.problem.num_nodes),
-            training.method,
-            str(training.num_slots),
-            str(training.num_rounds),
-            f"{training.learning_rate:g}",
-            spread([outcome.served for outcome in outcomes]),
-            spread([outcome.final for outcome in outcomes]),
-            spread([outcome.worst for outcome in outcomes]),
-        )
+    equal_rounds = min(run.num_rounds for run, _ in results)
+    for run, seeds in results:
+        for round in sorted({equal_rounds, run.num_rounds}):
+            known = (f"{run.alpha:g}", run.method, f"{run.learning_rate:g}", f"{round:,}")
+            columns = zip(*(_accuracies(curves, round) for curves in seeds), strict=True)
+            table.add_row(*known, f"{round * run.num_active:,}", *map(spread, columns))
     return table
+
+
+def _accuracies(curves: lenet.Curves, round: int) -> tuple[float, float, float]:
+    if not curves.rounds:
+        return 0.0, 0.0, 0.0
+    place = curves.rounds.index(round)
+    return curves.mean[place], curves.worst[place], curves.averaged[place]
 
 
 def clocks_table(results: Sequence[tuple[Run, Curves]], task: Task) -> Table:

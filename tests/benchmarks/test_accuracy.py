@@ -15,7 +15,9 @@ from common import comparisons, sweeps
 def test_all_methods_make_the_same_number_of_local_updates():
     for name, row in accuracy.methods(16, "digits", alpha=1.0, rounds=2).items():
         outcome = accuracy.train(replace(row, learning_rate=0.1, on_test=True))
-        assert outcome.curve[-1][0] == 2 * 16 * accuracy.LOCAL_STEPS, name
+        assert outcome.rounds * row.num_slots * row.local_steps == 2 * 16 * accuracy.LOCAL_STEPS, (
+            name
+        )
         if name.startswith("FedAvg"):
             assert outcome.worst == pytest.approx(outcome.served, abs=0.01)
 

@@ -64,8 +64,8 @@ def test_the_fedavg_row_is_fedavg_weighted_by_examples_and_counts_idle_nodes():
     training = networks.Training(problem, 16, 0.3, seed=0, on_test=True)
     outcome = networks.train(training, split=learning_data.equal_dirichlet)
     expected = (accuracy(), of_nodes.mean(), of_nodes.min())
-    assert (outcome.final, outcome.mean, outcome.worst) == pytest.approx(expected, abs=0.005)
-    assert outcome.worst < outcome.final - 0.1
+    assert (outcome.served, outcome.mean, outcome.worst) == pytest.approx(expected, abs=0.005)
+    assert outcome.worst < outcome.served - 0.1
 
 
 def test_slow_nodes_hold_up_decentralized_sgd_at_every_round_and_teleportation_at_some():

@@ -89,8 +89,6 @@ class Link:
         The congestion control of the machine's connections, by default that of the host.
     burst : str (default: "256kb")
         The bytes that an idle link passes at once. A real line has no such credit.
-    down : Link, optional
-        The rate and the burst towards the machine, if they differ.
     """
 
     rate: str = "200mbit"
@@ -98,7 +96,6 @@ class Link:
     loss: float = 0.0
     tcp: str | None = None
     burst: str = "256kb"
-    down: Link | None = None
 
     @property
     def is_plain(self) -> bool:
@@ -191,7 +188,7 @@ def _machine(
         configure(*inside, "route", "replace", "10.77.0.0/24", "dev", "eth0", "congctl", link.tcp)
     configure("ip", "-n", switch, "link", "set", machine.port, "master", "br0", "up")
     _shape(machine.namespace, "eth0", link)
-    _shape(switch, machine.port, link.down or link)
+    _shape(switch, machine.port, link)
     return machine
 
 
