@@ -14,7 +14,7 @@ import re
 import runpy
 import textwrap
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import EnumType
 from importlib import import_module
 from itertools import pairwise
@@ -27,6 +27,7 @@ from typer.models import ArgumentInfo
 from flwr_gossip.addons.resume.migrations import CHECKPOINT
 from flwr_gossip.server_free import compat
 from flwr_gossip.server_free.aggregation import aggregate
+from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.migrations import formats as stored
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.prometheus import PeerMetrics
@@ -40,6 +41,19 @@ NUM_COMMON = 9
 """The docstring of ``Settings`` begins with so many common options."""
 FOLDERS = {"formats.md": "development"}
 """Page -> its folder, if that is not the reference."""
+TRAINING_OPTIONS: dict[str, Any] = {
+    "average_every": 2,
+    "weighting": "examples",
+    "momentum": 0.6,
+    "codec": "bf16",
+    "secure": True,
+    "overlap": True,
+    "robust": 1,
+    "max_staleness": 2,
+    "wait_for": 0.8,
+    "algorithm": "gradient-tracking",
+}
+"""Option -> the value with which the table of combinations tries it."""
 
 
 # --- docstrings -----------------------------------------------------------------------------------
@@ -105,20 +119,13 @@ class Entry:
 def options() -> dict[str, list[Entry]]:
     """Return heading -> its options."""
     shared = [_entry(Settings, name) for name in parameters(Settings)]
-    own = [_topology(), _entry(Teleportation, "num_active"), _strategy()]
+    own = [_topology(), _entry(Teleportation, "num_active"), _entry(Gossip, "strategy")]
     return {"Common options": own + shared[:NUM_COMMON], "Other options": shared[NUM_COMMON:]}
 
 
 def _entry(owner: Callable[..., Any], name: str) -> Entry:
     kind, text = parameters(owner)[name]
     return Entry(name, kind, _default(owner, name), text)
-
-
-def _strategy() -> Entry:
-    """Return Gossip's entry, and that of Teleportation without its reference to Gossip."""
-    entry = _entry(Gossip, "strategy")
-    _, more = _entry(Teleportation, "strategy").text.split("`Gossip`. ")
-    return replace(entry, text=f"{entry.text}\n\n{more}")
 
 
 def _topology() -> Entry:
@@ -133,8 +140,16 @@ def _topology() -> Entry:
 
 
 def _default(owner: Callable[..., Any], name: str) -> str:
-    value = inspect.signature(owner).parameters[name].default
-    return f'"{value}"' if isinstance(value, str) else repr(value)
+    return literal(inspect.signature(owner).parameters[name].default)
+
+
+def can_combine(*names: str) -> bool:
+    """Return whether Gossip accepts these training options together."""
+    try:
+        Gossip(**{name: TRAINING_OPTIONS[name] for name in names})
+    except PlanError:
+        return False
+    return True
 
 
 # --- commands -------------------------------------------------------------------------------------
@@ -274,6 +289,11 @@ def cell(text: str) -> str:
     return " ".join(text.split())
 
 
+def literal(value: object) -> str:
+    """Return a value as it is written in Python."""
+    return f'"{value}"' if isinstance(value, str) else repr(value)
+
+
 def size(nbytes: int) -> str:
     """Return bytes in the largest unit that is exact."""
     for unit, factor in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
@@ -290,10 +310,11 @@ def pages() -> dict[Path, str]:
         trim_blocks=True,
         keep_trailing_newline=True,
     )
-    templates.filters.update(cell=cell, size=size, count="{:,}".format)
+    templates.filters.update(cell=cell, literal=literal, size=size, count="{:,}".format)
     facts = [aggregated, commands, comment, constant, formats, old_names, options]
-    facts += [prometheus_metrics, public_names, releases]
+    facts += [can_combine, prometheus_metrics, public_names, releases]
     templates.globals.update({fact.__name__: fact for fact in facts})
+    templates.globals.update(training_options=TRAINING_OPTIONS)
     found = {}
     for name in templates.list_templates(["j2"]):
         page = Path(name).stem

@@ -83,20 +83,23 @@ class Gossip(Decentralized):
     ----------
     topology : str or Topology (default: "auto")
         A spec such as "ring" or "torus:4x8", or a topology object. "auto" is the one-peer
-        exponential graph, which is more accurate than a ring and sends half as much. It is a ring
-        if another option needs fixed neighbours, and with ``robust`` a random graph with enough
-        neighbours. With ``weighting="examples"`` it is "complete", which is FedAvg, and above 32
-        nodes "base-graph:3", unless your code may select the nodes. With a codec "update:...",
-        ``wait_for`` or ``secure`` it is always "complete", as it is with ``overlap`` in place of a
-        ring. With ``resume``, it is that of the checkpoint. Some algorithms need a fixed or a
-        symmetric graph, and support no others.
+        exponential graph, which is more accurate than a ring and sends half as much. Some options
+        change that, and the first row that applies decides:
+
+        | with | "auto" is |
+        |---|---|
+        | ``resume`` | that of the checkpoint |
+        | ``wait_for`` or ``secure`` | "complete" |
+        | ``robust`` | a random graph with enough neighbours |
+        | a codec "choco:..." or exact diffusion | a ring; with ``overlap``, "complete" |
+        | a codec "update:..." | "complete" |
+        | ``weighting="examples"`` | "complete" or "base-graph:3"; see that option |
     strategy : Strategy, optional
         Your existing strategy, of either of Flower's APIs, such as ``FedAvg(...)``. Use the new
-        object wherever you used that strategy; it has the same attributes. Your initial parameters,
-        configs, aggregation of metrics, ``evaluate_fn`` and code that reads the global model keep
-        working. Server optimizers are not supported, and code that drops or reweights replies or
-        changes the global model stops the run; use :func:`serverless` for those. With Gossip, all
-        nodes train, and the log says so if your strategy samples fewer.
+        object wherever you used that strategy; it has the same attributes.
+        docs/reference/conversion.md lists what is kept of it. With Gossip, all nodes train. For a
+        server optimizer, or code that reweights replies or changes the global model, use
+        :func:`serverless`.
     average_every : int or "auto", optional
         Rounds between two exact averages of all models. By default there is one, at the end.
     evaluate_every : int, optional
@@ -104,7 +107,7 @@ class Gossip(Decentralized):
     weighting : str (default: "equal")
         With "examples", nodes are weighted by their number of examples, as in FedAvg.
     momentum : float (default: 0.0)
-        Quasi-global momentum. Try 0.7 for non-IID data.
+        Quasi-global momentum. Try 0.6 or 0.7 for non-IID data.
     seed : int (default: 0)
         Seed for sampling the nodes that evaluate.
     codec : str (default: "none")

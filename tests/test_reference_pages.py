@@ -76,8 +76,9 @@ def test_each_conflict_on_the_page_is_a_rule() -> None:
         for where in (rule.where for rule in rules if isinstance(rule, Refused)):
             others = [where.name] if isinstance(where, Option) else [one.value for one in where]
             known += [{name, other} for other in others]
-    rows = re.findall(r"(?m)^\| (`.*?) \| (.*?) \|", text_of("compatibility.md"))
-    assert len(rows) == 10
+    section = text_of("compatibility.md").partition("## Other conflicts")[2]
+    rows = re.findall(r"(?m)^\| (`.*?) \| (.*?) \|", section)
+    assert len(rows) == 7
     for row in rows:
         names = [re.findall(r'`(\w+=?)(?:="\w+")?`', cell) for cell in row]
         assert all(names), row
