@@ -185,7 +185,7 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
     RUN is the folder that a run prints when it starts. It can be left out if only one run is active
     in ./runs, or in $FLWR_GOSSIP_RUNS if that is set.
 
-    On real machines the nodes stop within two rounds, or three quick ones, if the ServerApp can
+    In a deployment, the nodes stop within two rounds, or three quick ones, if the ServerApp can
     call their peers. Otherwise they finish the rounds that they were given; the command says how
     long that takes. Then the run ends as after its last round: all nodes get the final model, and
     it is evaluated and saved.
