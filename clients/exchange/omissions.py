@@ -19,6 +19,8 @@ limits:
 - The ServerApp sends and receives whole models, and your functions get them.
 - A peer that is restarted without ``--store`` loses the initial arrays. Its node may then fail
   once, and gets them again when it returns.
+
+Leaving arrays out changes only the rounding of an exact average.
 """
 
 from __future__ import annotations

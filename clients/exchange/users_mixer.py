@@ -2,6 +2,8 @@
 
 If the mixer has failed at a node and at all its neighbours, the next round calls it with the models
 that they have kept. Otherwise the nodes would train without mixing in every other round.
+
+In a project of scripts, a mixer has the modules, arguments and environment of its node's client.
 """
 
 from __future__ import annotations

@@ -16,6 +16,9 @@ live nodes than slots, the graph stays as it is.
     p = z + (h - z) / c + beta v
 
 Only weights are divided. In statistics such as BatchNorm's, fast devices count more.
+
+So that the measured speeds can be used, all slots wait for each other after rounds 1, 3, 9, 27 and
+so on.
 """
 
 from __future__ import annotations

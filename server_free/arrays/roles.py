@@ -24,6 +24,9 @@ The guesses:
 Algorithms and codecs recognize unchanged arrays by their CRC-32. So with a chance of one in four
 billion, a changed array misses the algorithm's step for one round. Arrays in float16 are added up
 in float32, and then rounded.
+
+Without a codec, an algorithm or ``robust``, Gossip and Teleportation with ``strategy=`` average all
+arrays, including integer counters, which can then become floats.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The speeds of the nodes' lines, by which the work of an exact average is divided."""
+"""The speeds of the nodes' lines, by which the work of an exact average is divided.
+
+Few nodes with a small model exchange it whole on fast links, and in parts on slow ones, which
+halves the traffic of a mean of four. Real nodes change to parts only once they have timed their
+links, after about two rounds.
+"""
 
 from __future__ import annotations
 

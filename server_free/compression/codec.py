@@ -1,6 +1,12 @@
 """The ``codec`` argument of the strategies: names such as ``bf16``, and the choice for ``auto``.
 
 Each codec is a :class:`.Compressor` with a number format of :mod:`.quantizers`.
+
+Nodes that average in parts round the mean too, except after the last planned round. So a run that
+stops early ends with the rounded mean that it has evaluated.
+
+To keep their error bounds, the codecs give more bits to small arrays, and to blocks with very
+different numbers.
 """
 
 from __future__ import annotations

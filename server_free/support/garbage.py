@@ -7,6 +7,9 @@ Collections take about 1% of the functions' time, or up to 10% if these take mor
 leave such cycles. Large libraries are best imported at the top of the app's file. If a function
 imports them during the run, each collection has to search them too, so collections are rarer and
 more old models remain.
+
+If a local update takes less than a second, a few old models may remain. Beginning it with
+``gc.collect()`` prevents that.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Topologies from data: a graph, a file of edges, mixing matrices, or their serialized form.
 
 Graphs may have islands, and matrices need not be doubly stochastic. A run warns of both.
+
+A ``Topology`` with the user's own functions is computed before round 1. Without a ``period``, a
+resume cannot add rounds.
 """
 
 from __future__ import annotations

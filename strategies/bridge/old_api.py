@@ -1,4 +1,9 @@
-"""Runs a strategy of Flower's old API, which a ``Server`` or a workflow calls."""
+"""Runs a strategy of Flower's old API, which a ``Server`` or a workflow calls.
+
+``gossip_result`` has the numbers of the ``History``, and the nodes' means for metrics that the
+strategy does not aggregate. After ``start``, its arrays have the names of ``initial_arrays``, while
+the saved model numbers them, as the older API does.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,9 @@ clients for a moment, asks how far they are, and ends the segment with the first
 has begun. After ``stop``, the result is that of a run with so many rounds. If a peer does not
 answer within 30 seconds, the log says so and the segment goes on to its end. A node that loses its
 connection in the middle of these calls may miss the new end, and then counts as failed.
+
+After Ctrl-C, ``flwr-gossip simulate`` stops within about a minute. A stopped run can be resumed if
+it has a ``checkpoint``.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 The roster numbers the sites by itself, so the graph is renumbered. The graph of Teleportation is
 over slots, which belong to no site.
+
+If the sites have other names than the nodes, the run warns. For a graph of plain numbers, it warns
+only if the sorting puts a name like ``site-10`` before ``site-2``. A matrix and a topology's
+``payload`` have no names.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """A peer client that moves to a child process once this process has forked.
 
-A fork closes all connections of :mod:`.link`, and a DataLoader with workers forks in every epoch.
-A new tunnel takes dozens of round trips, so runs with tunnels then use :mod:`.subprocess`. Only
-then, since the child takes memory, and each model is copied once more.
+A fork closes all connections of :mod:`.link`, and a DataLoader with workers forks in every epoch. A
+new tunnel takes dozens of round trips, so runs with tunnels then use :mod:`.subprocess`. Only then,
+since the child takes about 75 MB, and each model is copied once more.
 """
 
 from __future__ import annotations

@@ -13,6 +13,12 @@ Greetings are hashes of a secret that the relay draws, so a member cannot choose
 receives. They only pair the sockets: the peers' own TLS follows, as it would in the tunnel.
 
 If the reader has an open port, the holder dials that too; see :mod:`.open_port`.
+
+A NAT that picks a random port for each connection gets through only to sites in its own LAN, to
+those without any NAT or firewall, and to those that have both ``--direct`` and an open port. If the
+site behind it has an open port itself, that serves both directions. Two sites on one machine behind
+a NAT usually need ``--advertise``, and an automatic peer (``gossip-peer="auto"``) never connects
+directly to a site without a port.
 """
 
 from __future__ import annotations

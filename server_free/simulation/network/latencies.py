@@ -3,6 +3,10 @@
 A zero, a negative number, ``NaN`` or an empty cell gets the value of the opposite direction, or
 else the median, with a warning. A run uses the first nodes of the matrix, and is refused if there
 are too few. A node's latency to the server is half of that to the previous node.
+
+If the names of rows and columns differ, the rows are the nodes. The diagonal may have ``inf`` or
+``NaN``. If only spaces separate the cells, none may be empty, and names such as "Hospital 1" need
+quotes, or two spaces between all cells.
 """
 
 from __future__ import annotations

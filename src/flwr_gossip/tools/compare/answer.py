@@ -1,4 +1,9 @@
-"""The conclusion of a comparison, as data. ``--json`` prints it as it is."""
+"""The conclusion of a comparison, as data. ``--json`` prints it as it is.
+
+If the winner skips evaluations, the answer says so above its code, and adds the fastest row that
+keeps them all. The code is that of the fastest row without a deadline, which is a server if the
+verdict is to keep it.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,14 @@ Two lines that the manual recommends, the *steps*, are among them unless the str
 ``serverless`` with an update codec, and Gossip with periodic averages, momentum and bf16. In the
 latter, "auto" gets the period for the app's own rounds. If the winner's rounds would give another
 period, the printed line has the number.
+
+The theory of effective neighbours predicts the rounds of the other entrants from the app's updates,
+and the simulation their time. The first step also runs with int4 if that promises to be faster. If
+the server cannot get momentum, the second also runs without it. An entrant is left out if its
+options are refused, together or with the project's strategy.
+
+The default conversion and the rows with "all evaluations" run the app's own evaluations in every
+round. Rows with ``average_every`` run them at their averages, and the others only at the end.
 """
 
 from __future__ import annotations

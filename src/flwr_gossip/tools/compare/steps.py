@@ -1,4 +1,9 @@
-"""The steps of a comparison, from the flags to the report."""
+"""The steps of a comparison, from the flags to the report.
+
+If no metric gives a target, the command stops after the run of the project's own strategy. With
+``--budget-seconds``, it shortens that strategy's runs if necessary, and ends a few seconds after
+that time.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,9 @@ SuperNode running, while ``run --local`` gives up after two minutes plus 15 s fo
 
 With Flower 1.38 and 1.39, ``join`` cannot recognize that its invitation was revoked. It keeps
 trying, and reports that it is refused.
+
+Once the site has been online, it keeps trying until its invitation is revoked, or the coordinator
+has lost its database.
 """
 
 from __future__ import annotations

@@ -12,6 +12,8 @@ off is called unreachable, not failed.
 
 A resume is drawn from the last saved round until the new ServerApp starts, although sites may have
 trained on. Such rounds get the time of their adoption, and earlier times are interpolated.
+
+A site that fell silent counts as absent from its last report on.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Prepares a run with shared noise: finds the arrays that need a rule."""
+"""Prepares a run with shared noise: finds the arrays that need a rule.
+
+Frozen arrays get noise too, since it depends on the data whether a local update changes an array.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,8 @@ the rounds that it has, and trains the rest. So the sites need not agree on a la
 The ServerApp decides for all sites, after it has asked how far they are. If their work cannot be
 adopted, it registers once more as a later run. The peers then drop the later models, and the
 clients go back to their states at the checkpoint. A refusal comes before that, so it loses nothing.
+
+The rounds are not adopted if the resumed run asks for another config, model or set of nodes.
 """
 
 from __future__ import annotations

@@ -2,6 +2,14 @@
 
 After a first order they still offer the final model. If no site lacks it, a second one deletes that
 copy too. Each site checks by itself that it has saved its own model.
+
+The stores are kept if the ServerApp dies while it tells the sites to clean up. They are also kept
+if it dies just before that, and a site is offline.
+
+A site that saves no models keeps a copy of the final model for a week, or everything if it has
+private layers or a model of its own. One that was offline at the end keeps everything until it has
+fetched the model. Everything also stays for a week after the second run of ``compare="alone"``, and
+after an end by ``flwr stop``.
 """
 
 from __future__ import annotations

@@ -11,6 +11,9 @@ one for all, in which members count by their peers' keys or addresses. A ledger 
 Two sums with the same members can differ by one update too, if only that one is clipped or weighted
 differently. So a site that insists also keeps a digest of its *conditions*: its own weights, the
 clipping and the config. Entries without one, such as those of format 1, bind only the members.
+
+Two configs count as the same if only the round's number differs, under a usual key such as
+``server-round``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The steps of Flower's server optimizers, if the nodes take them."""
+"""The steps of Flower's server optimizers, if the nodes take them.
+
+If the ServerApp takes the step, the nodes pass its result on uncompressed: the optimizer would take
+any rounding of it for a part of the next update.
+"""
 
 from __future__ import annotations
 

@@ -12,6 +12,10 @@ whether a script starts the server or a client, each gets the value that leads t
 It also asks if the sources disagree or are incomplete, or if several servers are equally likely.
 The server of a shell script goes before that of a document. One of ``--server`` and ``--client``
 settles the other if a shell script, a Compose file, a folder or a port links the two scripts.
+
+Backslashes in a path are kept, although Linux and macOS read them in ``pyproject.toml`` as a shell
+does. ``working-dir`` is set to the folder from which the shell scripts or documents start the
+scripts.
 """
 
 from __future__ import annotations
