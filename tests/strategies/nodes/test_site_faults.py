@@ -11,7 +11,7 @@ from flwr.serverapp.strategy import FedAvg
 from msgspec.structs import replace
 
 from flwr_gossip import Gossip, serverless
-from flwr_gossip.server_free.errors import ModError, NoNodesLeft
+from flwr_gossip.server_free.errors import ModError, NoNodesLeft, RosterError
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.invited import (
     RECORD_VARIABLE,
@@ -168,7 +168,7 @@ class OneRefusing(InProcessGrid):
 def test_a_run_that_needs_a_refusing_site_ends_with_its_name(record):
     with (
         OneRefusing(quadratic_app(), 3, **NAMED) as grid,
-        pytest.raises(ModError, match=r"^nord-OST refuses this run, whose code or run config"),
+        pytest.raises(RosterError, match=r"too few sites are left.*\nnord-OST refuses this run"),
     ):
         assemble(grid, 3, 600.0)
 
