@@ -20,7 +20,7 @@ from flwr_gossip.server_free.runs.rows import (
     SegmentRow,
 )
 from flwr_gossip.server_free.schedules import AllActive
-from flwr_gossip.server_free.topologies import from_spec
+from flwr_gossip.server_free.topologies import from_matrix, from_spec
 from flwr_gossip.tools.report import Reading, page, read_all
 from flwr_gossip.tools.report.verdicts import nodes_below, odd_nodes, problems, remarks, verdict
 from support.report_pages import parsed, rows_of, write_fedavg
@@ -223,8 +223,8 @@ def test_runs_without_an_evaluation_are_not_ranked(tmp_path: Path) -> None:
         ),
         (
             {"a": (0.5, 0.9)},
-            "The runs' settings differ at most in the seed: the accuracy is 90.0 % with {}=2 and "
-            "50.0 % with {}=1.",
+            "The recorded settings differ at most in the seed: the accuracy is 90.0 % with {}=2 "
+            "and 50.0 % with {}=1.",
         ),
     ],
 )
@@ -240,6 +240,29 @@ def test_the_luckiest_seed_is_not_the_winner(tmp_path, results, said, key):
         for seed, accuracy in enumerate(accuracies, start=1)
     ]
     assert verdict(read_all(runs), "accuracy") == said.format(key, key)
+
+
+def _on_graph(weight):
+    matrix = (1 - 4 * weight) * np.eye(4) + weight
+    return {"plan_json": Plan(from_matrix(matrix), AllActive(4), 6).to_json()}
+
+
+@pytest.mark.parametrize(
+    "config_of",
+    [
+        lambda value: {"hyperparameters": {"optimizer": f"{'x' * 55}{value}"}},
+        lambda value: {"hyperparameters": {"optimizer": f"{'x' * 100}{value}"}},
+        _on_graph,
+    ],
+    ids=["beyond-the-name", "beyond-the-setting", "own-graph"],
+)
+def test_methods_that_look_alike_are_not_taken_for_seeds(tmp_path, config_of):
+    runs = [
+        write_run(tmp_path / str(accuracy), (accuracy,) * 4, **config_of(value))
+        for value, accuracy in [(0.1, 0.9), (0.1, 0.8), (0.2, 0.5), (0.2, 0.4)]
+    ]
+    said = verdict(read_all(runs), "accuracy")
+    assert said.startswith("The best accuracy is 85.0 %") and "followed by 45.0 %" in said
 
 
 def test_many_runs_make_one_sentence(tmp_path: Path) -> None:

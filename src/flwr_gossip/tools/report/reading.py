@@ -44,7 +44,7 @@ from .wall_clock import WallClock
 
 MAX_SETTINGS = 100
 _FOLDERS = re.compile(r"(?<![\w/.:])/(?:[^\s/'\"]+/)+")
-_OF_A_REPETITION = re.compile(r"^folder$|(^|[-_.])seed$", re.IGNORECASE)
+_OF_A_REPETITION = re.compile(r"^(folder|checkpoint|resume)$|(^|[-_.])seed$", re.IGNORECASE)
 SERVED = " of the global model"
 
 
@@ -81,8 +81,8 @@ class Reading:
     ``name`` tells it from the others. ``distance`` is the root mean square distance of the nodes'
     models from their mean, divided by the norm of that mean; it is measured before the nodes get
     the final global model. Unknown numbers are NaN. If ``is_weighted``, means over the nodes are
-    weighted by examples; else all nodes count alike. Runs that differ at most in their seeds have
-    the same ``method``, which is "" for a run without such repetitions.
+    weighted by examples; else all nodes count alike. Runs whose recorded settings differ at most in
+    the seeds have the same ``method``, which is "" if the report has no such repetitions.
     """
 
     run: Run
@@ -312,15 +312,28 @@ def read_all(paths: Sequence[Path]) -> list[Reading]:
 
 def _methods(readings: Sequence[Reading]) -> list[str]:
     """Return the ``method`` of each run."""
-    settings, setups = {}, []
-    for reading in readings:
-        config = reading.run.config
-        own = {k: v for k, v in reading.settings.items() if not _OF_A_REPETITION.search(k)}
-        network = {**(config.network or {}), "seed": None}
-        setups.append(repr((own, network, config.parameters, config.model_bytes)))
-        settings[setups[-1]] = {"strategy": "", "base": base_of(reading)} | own
+    setups = [_setup(reading) for reading in readings]
+    settings = {
+        setup: {"strategy": "", "base": base_of(reading)} | _without_seeds(reading.settings)
+        for setup, reading in zip(setups, readings, strict=True)
+    }
+    if len(settings) == len(readings):
+        return [""] * len(readings)
     names = dict(zip(settings, _names(list(settings.values())), strict=True))
-    return [names[setup] if setups.count(setup) > 1 else "" for setup in setups]
+    return [names[setup] for setup in setups]
+
+
+def _setup(reading: Reading) -> str:
+    """Return what the repetitions of a run share; ``Reading.settings`` has only shortened texts."""
+    config = reading.run.config
+    groups = (reading.settings, config.hyperparameters, config.strategy.get("settings"))
+    settings = [_without_seeds(one) for one in (*groups, config.network) if isinstance(one, dict)]
+    graph = reading.plan and reading.plan.topology.payload
+    return repr((settings, graph, config.parameters, config.model_bytes))
+
+
+def _without_seeds(settings: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in settings.items() if not _OF_A_REPETITION.search(key)}
 
 
 def logs_weighted_means(run: Run) -> bool:
@@ -385,7 +398,9 @@ def _names(settings: Sequence[dict[str, str]]) -> list[str]:
                     text = value if key in ("strategy", "base", "topology") else f"{key}={value}"
                     parts[place] = (*group, text)
     named = (own or (settings[0]["strategy"],) for own in parts)
-    return [plain(f"{a} ({', '.join(more)})" if more else a, 60) for a, *more in named]
+    names = [plain(f"{a} ({', '.join(more)})" if more else a, 60) for a, *more in named]
+    # Two long names may differ only in the part that was cut off.
+    return [f"{one} #{n}" if names.count(one) > 1 else one for n, one in enumerate(names, start=1)]
 
 
 def _reading(run: Run, weighted: bool) -> Reading:

@@ -278,10 +278,11 @@ def _verdict_of_methods(readings: Sequence[Reading], order: Sequence[Reading], m
     """Return the result if some of the ranked runs differ only in their seeds."""
     found: dict[str, list[Reading]] = {}
     for reading in order:
-        found.setdefault(reading.method or reading.name, []).append(reading)
+        found.setdefault(reading.method, []).append(reading)
     if len(found) == 1:
         texts = [_result_text(reading, metric) for reading in order]
-        return f"The runs' settings differ at most in the seed: the {metric} is {listed(texts, 3)}."
+        values = f"the {metric} is {listed(texts, 3)}"
+        return f"The recorded settings differ at most in the seed: {values}."
     means = {name: fmean(_result(run, metric) for run in runs) for name, runs in found.items()}
     names = sorted(found, key=lambda name: -sign(metric) * means[name])
     texts = [
@@ -362,7 +363,7 @@ def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
             f"topology --nodes {apart[0].run.config.num_nodes})."
         )
     for other, axis in product(others, ("updates", "bytes", "seconds")):
-        if best.method or other.method:
+        if best.method:
             continue  # it may only be the luckiest seed
         if other.is_alone and axis != "updates":
             continue  # its traffic and time are those of a baseline, not of another method
