@@ -271,7 +271,7 @@ def _why_best(ranked: Sequence[Candidate], heterogeneity: float, usual_degree: i
     excess = best.cost / least - 1 if least else 0.0
     text = f"{best.code} needs about {_rounds(best)}, "
     text += (
-        f"{excess:.0%} more than the fastest, but the least traffic of all that are nearly as fast"
+        f"{excess:.0%} more than the fastest, and has the least traffic among the fast ones"
         if excess
         else ("the fewest" if best.seconds is None else "the shortest time")
     )

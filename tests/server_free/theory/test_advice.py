@@ -188,7 +188,7 @@ def test_what_more_neighbours_would_bring_is_said() -> None:
     assert found.best.degree <= 7
     (note,) = (note for note in found.notes if "No limit was given" in note)
     assert 'Gossip(topology="complete"), needs about 1 round, and a node receives 3 models' in note
-    assert "% more than the fastest, but the least traffic" in recommend(32).why
+    assert "% more than the fastest, and has the least traffic" in recommend(32).why
     assert "(among graphs with up to 7 neighbours)" in found.why
     assert recommend(100, max_degree=99).best.code == 'Gossip(topology="complete")'
 
