@@ -38,6 +38,7 @@ Files = Mapping[str, Path | bytes]
 
 _PROJECT = "pyproject.toml"
 _IGNORE = ".gitignore"
+_INVITATIONS = "*.invite"
 _HIDDEN = re.compile(r"((?:[^/]+/)*?\.[^/]+)/")
 _SETTINGS = (".yaml", ".yml", ".json", ".jsonl", ".toml")
 _SMALLEST_APP = """\
@@ -138,6 +139,8 @@ def plan_gitignore(conversion: Conversion, on_disk: Files) -> tuple[str, list[st
         ]
     if file.is_symlink() or set(lines) <= set(old.splitlines()):
         return "", [f"Flower does not read this file. It needs these lines: {', '.join(lines)}"]
+    if _INVITATIONS not in old.splitlines():  # Flower never sends them, but Git would take them
+        lines += ["# Invitations of `flwr-gossip coordinator`, which are secrets.", _INVITATIONS]
     start = f"{old.rstrip(chr(10))}\n\n" if old else ""
     return start + "\n".join(lines) + "\n", notes
 
