@@ -10,8 +10,9 @@ round has one step and one exchange. The script fits gamma with the help of comp
 The loss is the mean over the workers' models at the end, on the first 2,000 training images. The
 learning rate is searched in steps of half an octave, downhill from the best one of a similar graph.
 
-It takes about an hour on two cores. Each training is saved at once, and the same command goes on
-after an interruption, so delete the .jsonl file in ``--out`` to train anew.
+It takes up to an hour on two cores. Each training is saved at once, and the same command goes on
+after an interruption, so delete the .jsonl file in ``--out`` to train anew. docs/experiments.md has
+the results.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ CALIBRATION = (2, 4, 8, 16, 32)
 RATES = tuple(2 ** (step / 2) for step in range(-16, 3))
 LOW_START, HIGH_START = RATES[7], RATES[11]
 GAMMA_OF_PAPER = 0.951
+"""The authors fitted it on CIFAR-10."""
 NOISE_RATIO = 100.0
 BATCH = 16
 
@@ -220,9 +222,8 @@ def draw(
         points = (neighbors_of(topology, fit.gamma), theory.spectral_gap(topology))
         for axis, x in zip((by_neighbours, by_gap), points, strict=True):
             axis.scatter(x, loss, color=style["color"])
-            axis.annotate(
-                topology.spec, (x, loss), fontsize=7, xytext=(4, 3), textcoords="offset points"
-            )
+            offset = (6, -10) if place % 2 else (6, 3)  # similar graphs are adjacent in the list
+            axis.annotate(topology.spec, (x, loss), offset, textcoords="offset points", fontsize=9)
     by_neighbours.plot(
         [curve.num_nodes for curve in calibration],
         [curve.best[1] for curve in calibration],
@@ -233,7 +234,9 @@ def draw(
     )
     rates.set(xscale="log", xlabel="learning rate", ylabel="rate r")
     rates.set_title(f"Random quadratics, noise ratio {NOISE_RATIO:g}: rate in theory")
-    losses.set(xscale="log", xlabel="learning rate", ylabel="training loss at the end")
+    losses.set_xscale("log", base=2)
+    losses.set(xlabel="learning rate", ylabel="training loss at the end")
+    losses.xaxis.set_major_formatter("{x:g}")
     losses.set_title("Neural network: measured")
     best = [curve.best[1] for curve in measured]
     margin = 0.1 * (max(best) - min(best))
@@ -242,9 +245,9 @@ def draw(
     by_neighbours.set_title("By the effective number of neighbours")
     by_gap.set(xlabel="spectral gap", ylabel="best training loss")
     by_gap.set_title("By the spectral gap")
-    rates.legend(fontsize=7)
-    by_neighbours.legend(fontsize=7)
-    figure.savefig(file, dpi=130)
+    rates.legend(fontsize=9)
+    by_neighbours.legend(fontsize=9)
+    figure.savefig(file, dpi=100)
 
 
 def main() -> None:

@@ -9,7 +9,7 @@ Y. Takezawa, S. U. Stich, ICLR 2025, arXiv:2501.15259. Prints the tables and wri
 - ``quadratics``: rounds until a target on n = 25 to 1600 nodes, with different and with equal data.
   Computed from the exact moments, and simulated with ten seeds.
 - ``networks``: LeNet on Fashion-MNIST with 25 nodes, at equal rounds and at equal local updates.
-  It takes about an hour on two cores. The same command goes on after an interruption, so delete its
+  It takes up to an hour on two cores. The same command goes on after an interruption, so delete its
   .jsonl file in ``--out`` to train anew.
 - ``clocks``: an MLP in equal simulated time, with slow and fast nodes and links.
 
@@ -37,7 +37,7 @@ A star means that some runs had not reached the target after twice the computed 
 just below the target, and a single run may stay above it. The problem favours exact averages: with
 enough nodes, one step with a learning rate of 1 solves it.
 
-**Networks.** See ``common/lenet.py`` for the set-up.
+**Networks.** ``common/lenet.py`` has the set-up, and docs/experiments.md the results.
 
 **Clocks.** 32 nodes train an MLP with 128 hidden units, with three seeds. A local update is one
 step of SGD with 16 examples. Each method gets the best of the learning rates 0.25, 0.5, 1, 2 and 4,
