@@ -259,7 +259,8 @@ def verdict(readings: Sequence[Reading], metric: str) -> str:
     texts = [_result_text(reading, metric) for reading in order]
     if not others:
         return f"The {metric} is {texts[0]}; no other run has this metric."
-    if any(reading.method for reading in order):
+    is_tie = len({as_text(metric, _result(reading, metric)) for reading in order}) == 1
+    if best.method and not is_tie:
         return _verdict_of_methods(readings, order, metric)
     for together in order if len(readings) == 2 else ():
         if mean := _mean_site(readings, together, metric):
