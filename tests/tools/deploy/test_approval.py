@@ -19,7 +19,7 @@ import pytest
 import yaml
 from flwr.app import Context, Message, Metadata, RecordDict
 from flwr.cli.install import install_from_fab
-from flwr.clientapp.utils import get_load_client_app_fn
+from flwr.clientapp.utils import get_load_client_app_fn, load_app
 from flwr.common.config import get_project_config, get_project_dir
 from flwr.supercore.fab import Fab
 from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects, get_object_tree
@@ -92,7 +92,7 @@ SCRIPT_KEYS = [
 FILES = {
     "pyproject.toml": PROJECT,
     "reviewed_app.py": CODE,
-    "reviewed_agent.py": MARK,
+    "reviewed_agent.py": MARK + "app = None\n",
     "train.py": "",
     "limits.json": "{}",
     "README.md": "An app.\n",
@@ -182,8 +182,7 @@ class Node:
         if task.type == "flwr-agentapp":
             folder = get_project_dir(run.fab_id, run.fab_version, fab.hash_str)
             name = get_project_config(folder)["tool"]["flwr"]["app"]["components"]["agentapp"]
-            sys.path.insert(0, str(folder))
-            import_module(name.partition(":")[0])
+            load_app(name, ImportError, folder)
             return
         load = get_load_client_app_fn("", None, multi_app=True)
         with suppress(GossipError):  # a script that starts no client
