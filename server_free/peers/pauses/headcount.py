@@ -51,12 +51,11 @@ class HeadCounter:
         ``needs_replies``, such a peer is asked again: its link may have returned just now.
         """
         me, relays = self.context.node, self.context.relays
-        # Others cannot read a closed site without a relay, even if it can read them.
-        is_closed = relays is not None and me in relays.closed
+        closed = frozenset(relays.closed if relays else ())
         alone = Headcount(frozenset({me}), lacks_relay=relays is not None)
         diagnoses = asyncio.Semaphore(_MOST_DIAGNOSES)
         may_dial = asyncio.Event()
-        if not is_closed:  # its count does not depend on the relay's answer
+        if me not in closed:  # it may have a majority before the relay answers
             may_dial.set()
         asking = [
             self._ask(node, limit_s, diagnoses, may_dial, needs_replies)
@@ -67,7 +66,11 @@ class HeadCounter:
             asking.append(self._ask_relays(limit_s, may_dial))
 
         def counted(count: Headcount) -> Headcount:
-            return replace(count, heard=alone.heard) if is_closed and count.lacks_relay else count
+            if not count.lacks_relay:
+                return count
+            # Without a relay, not all can read a closed site, so it pauses. It then belongs to no
+            # majority, even if a direct connection to it has outlived the relay.
+            return replace(count, heard=alone.heard if me in closed else count.heard - closed)
 
         tasks = [asyncio.create_task(one) for one in asking]
         count = alone

@@ -569,6 +569,28 @@ async def test_a_closed_site_without_a_relay_pauses_whomever_it_hears(site: Site
 
 
 @skipping_time
+async def test_an_open_site_without_a_relay_does_not_count_the_closed_ones(site: Site) -> None:
+    site.start([], voters=ALL, relays=relays(1, 2, 3))
+    site.relay_problem = "it is down"
+    site.tunnel.methods["Probe"] = in_turn(HERE)  # direct connections outlive the relay
+    await site.pause(seconds=40)
+    assert site.pauses[0].heard == {0}
+
+
+@pytest.mark.parametrize(("closed", "problem"), [((2, 3), ""), ((), "it is down")])
+@skipping_time
+async def test_an_open_site_goes_on_with_a_majority_that_goes_on_too(
+    site: Site, closed: Any, problem: str
+) -> None:
+    site.start([], voters=ALL, relays=relays(*closed))
+    site.relay_problem = problem
+    site.tunnel.methods["Probe"] = in_turn(HERE)
+    site.answer_probes(HERE, 2, 3)
+    assert (await site.fetch())[0] == "silent"
+    assert not site.is_paused
+
+
+@skipping_time
 async def test_a_node_stops_if_the_others_have_gone_on_but_not_on_the_word_of_one(
     site: Site,
 ) -> None:
