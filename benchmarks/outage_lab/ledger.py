@@ -30,7 +30,7 @@ class Result(msgspec.Struct, frozen=True):
     weights: list[float]
     served_slots: list[int]
     missing: list[tuple[int, int, int]]
-    """The models that did not arrive, as (reader, round, holder)."""
+    """The models that a site has done without, as (reader, round, holder)."""
     counted: dict[int, list[int]]
     """Round -> the sites whose metrics it has."""
     evaluated: dict[int, list[float]]

@@ -11,6 +11,8 @@ from flwr.app import Array, ArrayRecord, Context, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 import outages
+from flwr_gossip.server_free.peers.client.link import GrpcPeerClient
+from flwr_gossip.server_free.peers.types import Kind, Missing
 from flwr_gossip.server_free.simulation import InProcessGrid
 from outage_lab import usage
 from outage_lab.app import stateful_sites as app
@@ -18,6 +20,7 @@ from outage_lab.checks import Incident, judge, share_in_training
 from outage_lab.ledger import SITES, Ledger, Result, Training, read_result
 from outage_lab.oracle import fedavg, recompute
 from outage_lab.trials import Report, Trial
+from support.apps import over_grpc, peers
 
 ROUNDS = 12
 CUT = Incident("cut", 3.7, 6.2, able=6.2, settled=11.7, may_lose=(frozenset({3}),))
@@ -79,6 +82,33 @@ def test_a_run_of_the_app_passes_and_another_model_does_not(strategy, tmp_path, 
     assert judge(strategy, 3, wrong, trainings, []).misses == [
         "the final model is 1.0e-06 from the reference"
     ]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("running_clock", "patient_probes")
+@pytest.mark.parametrize(("reader", "holders"), [(0, {3}), (3, {0, 1})])
+def test_a_site_that_is_outvoted_leaves_the_run_unbroken(reader, holders, tmp_path, monkeypatch):
+    async def fetch_or_lose(client, wanted, timeouts):
+        id = wanted.id
+        is_trained = id.kind in (Kind.HALF_STEP, Kind.PART)
+        if is_trained and (client.context.node, id.round) == (reader, 2) and id.node in holders:
+            return Missing(id, "unreachable", "the link is cut")
+        return await fetch(client, wanted, timeouts)
+
+    fetch = GrpcPeerClient._fetch
+    monkeypatch.setattr(GrpcPeerClient, "_fetch", fetch_or_lose)
+    monkeypatch.chdir(tmp_path)
+    values = config(tmp_path)
+    context = Context(run_id=1, node_id=1, node_config={}, state=RecordDict(), run_config=values)
+    with (
+        peers(len(SITES)) as hosts,
+        InProcessGrid(app.client, len(SITES), run_config=values, **over_grpc(hosts)) as grid,
+    ):
+        app.server(grid, context)
+    result = read_result(tmp_path)
+    assert f"Models that did not arrive: {len(holders)}" in result.problems
+    judgement = judge("serverless", 3, result, Ledger(tmp_path).read(), [])
+    assert (judgement.misses, judgement.is_unbroken) == ([], True)
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.messages import OUTVOTED
 from flwr_gossip.strategies import Gossip, serverless
 
 EXAMPLES = (40, 160, 300, 500)
@@ -133,11 +134,13 @@ def main(grid: Grid, context: Context) -> None:
 
 def _described(result: Any) -> dict[str, object]:
     trained, evaluated = result.train_metrics_clientapp, result.evaluate_metrics_serverapp
+    # A site whose average was outvoted has taken the others' mean, so it lacks nothing of that.
+    missing = [one for one in result.missing_models if one.used != OUTVOTED]
     return {
         "plan": result.plan.to_json(),
         "weights": result.arrays["weights"].numpy().tolist(),
         "served_slots": result.served_slots,
-        "missing": [(one.reader, one.round, one.holder) for one in result.missing_models],
+        "missing": [(one.reader, one.round, one.holder) for one in missing],
         "counted": {
             round: np.flatnonzero(metrics["sites"]).tolist() for round, metrics in trained.items()
         },
