@@ -68,8 +68,8 @@ class HeadCounter:
         def counted(count: Headcount) -> Headcount:
             if not count.lacks_relay:
                 return count
-            # Without a relay, not all can read a closed site, so it pauses. It then belongs to no
-            # majority, even if a direct connection to it has outlived the relay.
+            # A closed site pauses without a relay, since some nodes cannot reach it. So nobody
+            # counts it towards a majority, even if a direct connection to it still works.
             return replace(count, heard=alone.heard if me in closed else count.heard - closed)
 
         tasks = [asyncio.create_task(one) for one in asking]
