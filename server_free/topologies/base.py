@@ -7,10 +7,13 @@ The (n, n) matrix is built on request only.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, wraps
 from math import prod
-from typing import TYPE_CHECKING, Literal
+from types import FunctionType
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec
+from weakref import WeakKeyDictionary
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,6 +30,8 @@ Weights = dict[int, float]
 Shift = tuple[int, ...]
 Sums = Literal["both", "rows", "columns"]
 """The lines of W that sum to 1."""
+
+_Arguments = ParamSpec("_Arguments")
 
 TOLERANCE = 1e-9
 
@@ -124,6 +129,13 @@ class Topology:
         if self.period is not None and self.period < 1:
             raise PlanError(f"{self.spec}: period is {self.period}, allowed is 1 or more.")
 
+    def __copy__(self) -> Topology:
+        # Without these two methods, a copy would be rebuilt from the spec, as a pickle is.
+        return _with_state(self, self.__getstate__())
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Topology:
+        return _with_state(self, deepcopy(self.__getstate__(), memo))
+
     def phase(self, round: int) -> int:
         """Return the phase, 0..period-1, that round ``round`` (from 1) uses."""
         if round < 1:
@@ -177,6 +189,38 @@ class Topology:
                 f"node is {node}, allowed is 0..{self.num_nodes - 1} for topology {self.spec!r}."
             )
         return node
+
+
+def _with_state(topology: Topology, state: object) -> Topology:
+    """Return an object of the topology's class with this state; ``__init__`` is not called."""
+    duplicate = object.__new__(type(topology))
+    duplicate.__setstate__(state)  # type: ignore[attr-defined]
+    return duplicate
+
+
+_ORIGINS: WeakKeyDictionary[object, tuple[str, int, bytes]] = WeakKeyDictionary()
+"""Built-in ``row_of`` -> the spec, number of nodes and payload that stand for these rows."""
+
+
+def register_rows(topology: Topology) -> Topology:
+    """Record that the topology's spec or payload gives its rows, and return the topology."""
+    _ORIGINS[topology.row_of] = topology.spec, topology.num_nodes, topology.payload
+    return topology
+
+
+def has_original_rows(topology: Topology) -> bool:
+    """Return whether the topology's spec or payload is known to give its rows.
+
+    ``dataclasses.replace`` can combine any spec with any rows, and comparing the rows would take
+    quadratic time for a dense graph.
+    """
+    origin = isinstance(topology.row_of, FunctionType) and _ORIGINS.get(topology.row_of)
+    return origin == (topology.spec, topology.num_nodes, topology.payload)
+
+
+def built_in(make: Callable[_Arguments, Topology]) -> Callable[_Arguments, Topology]:
+    """Decorate a function whose topologies can be rebuilt from their spec or payload."""
+    return wraps(make)(lambda *arguments, **options: register_rows(make(*arguments, **options)))
 
 
 def undirected(

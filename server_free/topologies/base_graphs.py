@@ -13,11 +13,12 @@ from itertools import accumulate
 from math import isqrt, prod
 
 from ..support.validation import check_int
-from .base import Topology, Weights, cayley, check_num_nodes
+from .base import Topology, Weights, built_in, cayley, check_num_nodes
 
 Factors = tuple[int, ...]
 
 
+@built_in
 def base_graph(num_nodes: int, max_degree: int) -> Topology:
     """Return the Base-(k+1) graph with k = ``max_degree`` (Algorithm 3).
 
@@ -33,6 +34,7 @@ def base_graph(num_nodes: int, max_degree: int) -> Topology:
     return _graph("base-graph", num_nodes, max_degree, in_groups=True)
 
 
+@built_in
 def simple_base_graph(num_nodes: int, max_degree: int) -> Topology:
     """Return the Simple Base-(k+1) graph with k = ``max_degree`` (Algorithm 2).
 

@@ -11,25 +11,39 @@ import numpy as np
 
 from ..errors import PlanError
 from ..support.validation import check_int
-from .base import Modes, Shift, Topology, Weights, cayley, check_num_nodes, circulant, undirected
+from .base import (
+    Modes,
+    Shift,
+    Topology,
+    Weights,
+    built_in,
+    cayley,
+    check_num_nodes,
+    circulant,
+    undirected,
+)
 from .base_graphs import hyper_hypercube
 
 
+@built_in
 def alone(num_nodes: int) -> Topology:
     """Return the topology without edges, in which every node trains alone."""
     return circulant("alone", num_nodes, [{0: 1.0}])
 
 
+@built_in
 def ring(num_nodes: int) -> Topology:
     """Return the undirected cycle; the degree is 2, or 1 for two nodes."""
     return _on_torus("ring", (num_nodes,), [(-1,), (1,)])
 
 
+@built_in
 def directed_ring(num_nodes: int) -> Topology:
     """Return the directed cycle, in which node i averages with i + 1; the degree is 1."""
     return circulant("directed-ring", num_nodes, [{0: 0.5, 1: 0.5}])
 
 
+@built_in
 def chain(num_nodes: int) -> Topology:
     """Return the path 0 - 1 - ... - n-1; the degree is 2, or 1 at the ends."""
     num_nodes = check_num_nodes("chain", num_nodes)
@@ -49,6 +63,7 @@ def chain(num_nodes: int) -> Topology:
     )
 
 
+@built_in
 def star(num_nodes: int) -> Topology:
     """Return the star with centre 0, whose degree is n-1; that of the others is 1."""
     num_nodes = check_num_nodes("star", num_nodes)
@@ -67,6 +82,7 @@ def star(num_nodes: int) -> Topology:
     )
 
 
+@built_in
 def binary_tree(num_nodes: int) -> Topology:
     """Return the binary tree in heap order, in which the parent of node i is (i - 1) // 2.
 
@@ -82,6 +98,7 @@ def binary_tree(num_nodes: int) -> Topology:
     return undirected("binary-tree", num_nodes, neighbors, most)
 
 
+@built_in
 def two_cliques(num_nodes: int) -> Topology:
     """Return two complete graphs that are joined by one edge; the degree is about n / 2.
 
@@ -102,6 +119,7 @@ def two_cliques(num_nodes: int) -> Topology:
     return undirected("two-cliques", num_nodes, neighbors, most, degree_of=degree)
 
 
+@built_in
 def complete(num_nodes: int) -> Topology:
     """Return the complete graph, W = 11^T / n: each round averages all nodes; degree n-1."""
     num_nodes = check_num_nodes("complete", num_nodes)
@@ -117,6 +135,7 @@ def complete(num_nodes: int) -> Topology:
     )
 
 
+@built_in
 def groups(num_nodes: int, size: int) -> Topology:
     """Return the topology in which groups of up to ``size`` nodes average exactly.
 
@@ -154,6 +173,7 @@ def groups(num_nodes: int, size: int) -> Topology:
     return Topology(spec, num_nodes, period, row, None, largest - 1, symmetric=True)
 
 
+@built_in
 def torus(rows: int, columns: int) -> Topology:
     """Return the (rows, columns) grid with periodic boundaries; the degree is 4 from 3x3 on.
 
@@ -163,6 +183,7 @@ def torus(rows: int, columns: int) -> Topology:
     return _on_torus(spec, (rows, columns), [(-1, 0), (1, 0), (0, -1), (0, 1)])
 
 
+@built_in
 def grid(rows: int, columns: int) -> Topology:
     """Return the (rows, columns) grid; the degree is 4 inside, 3 at the border, 2 at corners.
 
@@ -180,6 +201,7 @@ def grid(rows: int, columns: int) -> Topology:
     return undirected(spec, rows * columns, neighbors, min(2, rows - 1) + min(2, columns - 1))
 
 
+@built_in
 def hypercube(num_nodes: int) -> Topology:
     """Return the hypercube, in which neighbours differ in one bit of their index; degree log2 n.
 
@@ -190,6 +212,7 @@ def hypercube(num_nodes: int) -> Topology:
     return _on_torus("hypercube", (2,) * num_bits or (1,), flips)
 
 
+@built_in
 def one_peer_hypercube(num_nodes: int) -> Topology:
     """Return the one-peer hypercube: in phase p, node i averages with i XOR 2^p.
 
@@ -199,6 +222,7 @@ def one_peer_hypercube(num_nodes: int) -> Topology:
     return hyper_hypercube("one-peer-hypercube", 2 ** _num_bits("one-peer-hypercube", num_nodes), 1)
 
 
+@built_in
 def exponential(num_nodes: int) -> Topology:
     """Return the static exponential graph: node i receives from i + 2^j for all j in each round.
 
@@ -210,6 +234,7 @@ def exponential(num_nodes: int) -> Topology:
     return circulant("exponential", num_nodes, [dict.fromkeys([0, *hops], 1.0 / (1 + len(hops)))])
 
 
+@built_in
 def one_peer_exponential(num_nodes: int) -> Topology:
     """Return the one-peer exponential graph: in phase p, node i averages with i + 2^p.
 

@@ -28,6 +28,7 @@ from .base import (
     Sums,
     Topology,
     Weights,
+    built_in,
     check_entries,
     check_num_nodes,
     tolerance_of,
@@ -115,6 +116,7 @@ def from_edge_file(path: str | os.PathLike[str], num_nodes: int) -> Topology:
 
 
 @cache
+@built_in
 def davis_southern_women() -> Topology:
     """Return the Davis Southern women network: 18 women and the 14 events that they attended.
 
@@ -313,6 +315,7 @@ def _sums_of(name: str, phases: Sequence[list[Weights]], tolerance: float = TOLE
     return "rows" if wrong_column else "both"
 
 
+@built_in
 def from_rows(spec: str, phases: Sequence[list[Weights]], names: Sequence[str] = ()) -> Topology:
     """Return the topology with these rows, one list for each phase, or raise ``PlanError``."""
     sums = _sums_of(f"topology {spec}", phases)

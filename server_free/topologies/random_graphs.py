@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from ..errors import PlanError
 from ..support.rng import Words, check_seed, iter_words, randbelow, random_words, shuffled, uniforms
 from ..support.validation import as_int, check_int
-from .base import Modes, Topology, Weights, check_graph_size, undirected
+from .base import Modes, Topology, Weights, built_in, check_graph_size, undirected
 from .explicit import connected_parts
 
 Ints = NDArray[np.int64]
@@ -38,6 +38,7 @@ _CACHED_NEIGHBORS = 1 << 22  # 32 MiB for the latest rounds of a topology
 _LONGEST_GAP = 1 << 16
 
 
+@built_in
 def random_regular(num_nodes: int, degree: int, seed: int = 0) -> Topology:
     """Return the topology that draws a new D-regular graph in each round (EL-Oracle).
 
@@ -82,6 +83,7 @@ def random_regular(num_nodes: int, degree: int, seed: int = 0) -> Topology:
     return Topology(spec, num_nodes, None, row, None, degree, symmetric=True, modes_of=modes)
 
 
+@built_in
 def erdos_renyi(num_nodes: int, probability: float, seed: int = 0) -> Topology:
     """Return a G(n, p) graph: each of the n (n - 1) / 2 possible edges exists with probability p.
 
@@ -106,6 +108,7 @@ def erdos_renyi(num_nodes: int, probability: float, seed: int = 0) -> Topology:
     return _connected("erdos-renyi", num_nodes, (float(probability),), seed, advice)
 
 
+@built_in
 def small_world(num_nodes: int, neighbors: int, probability: float, seed: int = 0) -> Topology:
     """Return a Watts-Strogatz graph: a ring with K neighbours per node, partly rewired.
 

@@ -1,7 +1,9 @@
-"""Topologies and plans can be pickled, although they have local functions."""
+"""Topologies and plans can be copied and pickled, although they have local functions."""
 
+import copy
 import pickle
 from dataclasses import replace
+from functools import wraps
 
 import networkx as nx
 import numpy as np
@@ -53,6 +55,48 @@ def test_a_users_rows_are_never_replaced_by_those_of_the_spec():
     assert rows(copy_of(own)) == rows(own)
     with pytest.raises((AttributeError, pickle.PicklingError), match="local"):
         pickle.dumps(topologies.lazy(own))
+
+
+def mismatched_topologies():
+    """Return topologies whose spec or payload stands for other rows than they have."""
+    ring, chain = topologies.ring(6), topologies.chain(6)
+    renamed = replace(chain, spec="ring")
+    even, uneven = (topologies.from_matrix([[w, 1 - w], [1 - w, w]]) for w in (0.5, 0.9))
+    return [
+        renamed,
+        topologies.lazy(renamed),
+        replace(ring, row_of=topologies.directed_ring(6).row_of),
+        replace(ring, row_of=topologies.ring(8).row_of, readers_of=None),
+        replace(ring, row_of=wraps(ring.row_of)(lambda node, phase: {node: 1.0})),
+        replace(topologies.random_regular(6, 2, seed=1), spec="random-regular:2,seed=2"),
+        replace(even, row_of=uneven.row_of),
+    ]
+
+
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
+def test_a_copy_keeps_the_rows_whatever_the_spec_says(duplicate):
+    for topology in mismatched_topologies():
+        assert rows(duplicate(topology)) == rows(topology)
+    assert duplicate(replace(topologies.ring(6), modes_of=None)).modes(1) is None
+
+
+def test_a_copied_strategy_or_plan_keeps_the_rows():
+    renamed = replace(topologies.chain(6), spec="ring")
+    strategy = Gossip(renamed)
+    for owner in (strategy, strategy.plan(6, 2)):
+        assert rows(copy.deepcopy(owner).topology) == rows(topologies.chain(6))
+
+
+def test_a_pickle_fails_rather_than_give_other_rows():
+    for topology in mismatched_topologies():
+        with pytest.raises((AttributeError, pickle.PicklingError), match="pickle"):
+            pickle.dumps(topology)
+
+
+def test_copies_and_loaded_pickles_can_be_pickled_again():
+    ring = topologies.ring(6)
+    for topology in (copy.copy(ring), copy.deepcopy(ring), copy_of(ring)):
+        assert rows(copy_of(topology)) == rows(ring)
 
 
 @pytest.mark.parametrize(
