@@ -76,7 +76,8 @@ def plot_curve(
     """Draw a learning curve, and shade the ``band`` between two further curves."""
     if band is not None:
         axes.fill_between(x, band[0], band[1], color=color, alpha=0.15, linewidth=0)
-    axes.plot(x, y, color=color, label=label, linewidth=2.2, marker="o" if len(x) == 1 else "")
+    (line,) = axes.plot(x, y, color=color, linewidth=2.2, marker="o" if len(x) == 1 else "")
+    line.set_label(label)  # plot() would replace an empty label with "_child0"
 
 
 def style_chart(axes: Axes) -> None:

@@ -383,6 +383,13 @@ def test_any_label_is_shown(tmp_path):
     assert [text.get_parse_math() for text in texts[-2:]] == [False, True]
 
 
+def test_a_curve_with_an_empty_label_is_drawn_but_left_out_of_the_legend():
+    runs = dict.fromkeys(["", "named"], ({"round": 1, "loss": 0.5},))
+    (axes,) = plot_histories(runs, y="loss").axes
+    assert len(axes.lines) == 2
+    assert [text.get_text() for text in axes.get_legend().get_texts()] == ["named"]
+
+
 def test_rounding_errors_do_not_flatten_the_other_distances():
     def plot(**curves):
         runs = {
