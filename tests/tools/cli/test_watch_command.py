@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import pty
 import re
@@ -9,15 +10,17 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
-from flwr_gossip.server_free.runs.reader import CONFIG, RunConfig
+from flwr_gossip.server_free.runs.reader import CONFIG, METRICS, RunConfig
 from flwr_gossip.server_free.runs.rows import EndRow, Row
 from flwr_gossip.server_free.runs.writer import RunFolder, RunWriter
 from flwr_gossip.tools.cli.app import app
@@ -220,3 +223,35 @@ def test_in_a_terminal_long_errors_break_between_words(tmp_path: Path) -> None:
     assert done.returncode == 2 and len(lines) > 3
     assert all(len(line) <= 50 or str(tmp_path) in line for line in lines)
     assert "is not a run folder: it has no config.json" in " ".join(lines)
+
+
+@pytest.mark.parametrize("started", ["", "yesterday", "2027-13-01T00:00:00+00:00"])
+def test_a_run_with_an_unknown_start_is_shown(
+    started: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = write_started_at(tmp_path / "run", started)
+    named = CliRunner().invoke(app, ["watch", str(folder)])
+    assert named.exit_code == 0
+    assert named.output.startswith(f"{folder}, started at an unknown time\n")
+    assert named.output.endswith("Finished.\n")
+
+    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
+    with monkeypatch.context() as patches:  # the next run appears while the command waits for it
+        patches.setattr(time, "sleep", lambda _: write_started_at(tmp_path / "next", started))
+        os.utime(folder / CONFIG, (0, 0))
+        os.utime(folder / METRICS, (0, 0))
+        newest = CliRunner().invoke(app, ["watch"])
+    assert newest.exit_code == 0
+    assert f"The last run started at an unknown time and has ended: {folder}" in newest.output
+
+
+def test_a_start_without_a_time_zone_is_local_time(tmp_path: Path) -> None:
+    started = datetime.now().replace(microsecond=0) - timedelta(days=3, minutes=90)
+    folder = write_started_at(tmp_path / "run", started.isoformat())
+    assert ", started 3 d" in CliRunner().invoke(app, ["watch", str(folder)]).output
+
+
+def write_started_at(folder: Path, started: str) -> Path:
+    config_file = write_sample(folder) / CONFIG
+    config_file.write_text(json.dumps(json.loads(config_file.read_text()) | {"started": started}))
+    return folder

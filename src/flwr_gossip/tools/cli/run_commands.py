@@ -11,7 +11,7 @@ import sys
 import time
 import webbrowser
 from contextlib import nullcontext
-from datetime import UTC, datetime
+from datetime import datetime
 from pathlib import Path
 from typing import Annotated
 
@@ -77,7 +77,7 @@ def watch_run(
         return 0
     folder = (_await_run() if run is None else run.expanduser()).absolute()
     config = read_config(folder)
-    _say(f"{folder}, started {_age(config.started)} ago")
+    _say(f"{folder}, started {_age(config.started)}")
     is_live = sys.stdout.isatty()
     live = run_display(config, True, sys.stdout, lambda: _in_progress(folder))
     try:
@@ -126,7 +126,7 @@ def _await_run() -> Path:
     if last and is_held(last) is not False and read_config(last).status == "running":
         return last
     if last:
-        _say(f"The last run started {_age(read_config(last).started)} ago and has ended: {last}")
+        _say(f"The last run started {_age(read_config(last).started)} and has ended: {last}")
     print(f"Waiting for a new run in {parent}", flush=True)
     while (newest := _newest(parent)) is None or newest == last:
         time.sleep(POLL_S)
@@ -134,9 +134,12 @@ def _await_run() -> Path:
 
 
 def _age(start: str) -> str:
-    """Return the time since ``start``, which is in ISO 8601, such as "5 min 3 s"."""
-    seconds = (datetime.now(UTC) - datetime.fromisoformat(start)).total_seconds()
-    return time_text(max(0, round(seconds)))
+    """Return the time since ``start``, which is in ISO 8601, such as "5 min 3 s ago"."""
+    try:
+        seconds = time.time() - datetime.fromisoformat(start).timestamp()
+    except (ValueError, OverflowError, OSError):  # save_result does not know the start
+        return "at an unknown time"
+    return f"{time_text(max(0, round(seconds)))} ago"
 
 
 def _written(config: Path) -> float:
