@@ -24,7 +24,7 @@ import warnings
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import suppress
+from contextlib import chdir, suppress
 from dataclasses import dataclass, replace
 from logging import WARNING
 from pathlib import Path
@@ -41,6 +41,7 @@ from ..flower_internals import unavailable
 from ..peers.in_process_peer import InProcessPeer, new_address
 from ..peers.server.mailbox import Mailbox
 from ..peers.types import Answer, ModelId, NotComing, NotReady, Ready
+from ..support.child_imports import without_shadowing
 from ..support.logs import WaitLog, brief, log
 from ..support.offline_ray import offline_ray
 from ..support.platforms import machine_bytes
@@ -477,12 +478,15 @@ def start_ray(app_folder: Path | None = None, **options: Any) -> None:
     if ray.is_initialized():
         return
     if app_folder is None:
-        _init_ray(sys.path, {}, options)
+        _init_ray(without_shadowing(sys.path), {}, options)
         return
     folder = str(app_folder.resolve())
     if (options.get("address") or os.environ.get("RAY_ADDRESS") or "local") == "local":
         in_place = {"worker_process_setup_hook": lambda: os.chdir(folder)}
-        _init_ray([folder, *sys.path], in_place, options)
+        paths = without_shadowing([folder, *sys.path])
+        # Ray puts the current folder first in its workers' path, which must not undo this order.
+        with chdir(next(filter(os.path.isdir, paths)) if os.getcwd() == folder else os.curdir):
+            _init_ray(paths, in_place, options)
         if len(ray.nodes()) == 1:
             return
         ray.shutdown()  # it has found a cluster that was started on this machine

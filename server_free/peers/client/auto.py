@@ -11,7 +11,6 @@ from __future__ import annotations
 import hashlib
 import os
 import subprocess
-import sys
 import threading
 import time
 from contextlib import suppress
@@ -20,6 +19,7 @@ from urllib.request import getproxies_environment
 
 from ...errors import PeerError
 from ...files import POLL_S, FolderInUse, FolderLock, flower_home, private_folder
+from ...support.child_imports import main_command
 from ...support.logs import brief
 from ...support.platforms import check_peers_can_run
 from ...support.versions import plugin_version
@@ -39,14 +39,7 @@ READY = "ready"
 START_S = 60.0
 """Time for a peer to start, and for its predecessor to end."""
 
-# As in a ClientApp, the packages that Flower has imported stay those of Flower's installation. They
-# import parts of themselves late, when the packages of the run may have been deleted.
-_MAIN = f"""
-import sys, cryptography, google.protobuf, grpc, numpy
-sys.path[:] = sys.argv[1:]
-from {__name__.removesuffix(".client.auto")}.server.auto_process import main
-main()
-"""
+_PEER_MODULE = __name__.replace("client.auto", "server.auto_process")
 
 
 def stamp() -> str:
@@ -114,7 +107,7 @@ def _start(folder: Path) -> str:
         (folder / LOG).replace(folder / f"{LOG}.1")
     with (folder / LOG).open("wb") as log:
         process = subprocess.Popen(
-            [sys.executable, "-c", _MAIN, *map(os.path.abspath, sys.path)],
+            main_command(_PEER_MODULE),
             cwd=folder,
             stdin=subprocess.DEVNULL,
             stdout=log,

@@ -35,6 +35,7 @@ from ...errors import (
 )
 from ...quorum import PauseState
 from ...reachability import Unreachable
+from ...support.child_imports import main_command
 from ...support.platforms import process_bytes
 from ..types import FetchTimeouts, Missing, ModelId, PeerInfo, RunContext, SegmentEnded, Traffic
 from .interface import NO_DESTINATIONS, Destinations, Pausing, PeerClient
@@ -86,9 +87,8 @@ class _ChildProcess:
         self.control, theirs = _socket_pair()
         with theirs:
             self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", __name__, str(self._pid)],
+                main_command(__name__, str(self._pid)),
                 stdin=theirs.fileno(),
-                env={**os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))},
                 start_new_session=True,  # after Ctrl-C it still has to tell the peer
             )
 
@@ -429,7 +429,3 @@ def main() -> None:
             line = socket.socket(fileno=files[0])
             threading.Thread(target=child.answer, args=[line], daemon=True).start()
     os._exit(1)  # without detaching, so that the peer tells the others that this node is gone
-
-
-if __name__ == "__main__":
-    main()

@@ -49,6 +49,8 @@ def main() -> None:
     """Serve from the current folder until the peer is idle, replaced, or gets SIGTERM."""
     logging.basicConfig(format="%(asctime)s %(levelname)s: %(message)s", level=logging.INFO)
     # Flower deletes the packages of a run after each message, so nothing can be imported later.
+    # Packages such as numpy, which import parts of themselves late, are safe: as in the ClientApp,
+    # they come from Flower's installation.
     for module in pkgutil.walk_packages(peers.__path__, f"{peers.__name__}."):
         import_module(module.name)
     import_module("safetensors.numpy")

@@ -15,6 +15,7 @@ from typing import IO, Self, cast
 
 from ...arrays.models import Model
 from ...errors import PeerError
+from ...support.child_imports import main_command
 from ..client.connect import connect
 from ..types import INITIAL, RunContext
 from .host import PeerHost
@@ -94,7 +95,7 @@ class PeerProcess:
         PeerError
             If it does not start in time.
         """
-        command = [sys.executable, "-m", f"{__package__}.peer_process", str(self._max_bytes)]
+        command = main_command(__name__, str(self._max_bytes))
         command += [] if self._store is None else [str(self._store)]
         process = self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

@@ -135,7 +135,8 @@ def test_a_site_with_a_new_node_id_keeps_its_peer_and_only_that(peers: Path) -> 
 
 
 def test_a_failure_to_start_names_the_log(peers: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auto, "_MAIN", "raise SystemExit('no room')")
+    failing = [sys.executable, "-c", "raise SystemExit('no room')"]
+    monkeypatch.setattr(auto, "main_command", lambda module: failing)
     with pytest.raises(PeerError, match=f"its log is {peers / '1' / LOG}.*exit code 1: no room"):
         ensure_peer(SiteClaim(1))
 

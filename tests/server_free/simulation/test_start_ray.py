@@ -43,6 +43,27 @@ def test_on_one_machine_the_shards_work_in_the_apps_own_folder(
     assert Path.cwd() == tmp_path
 
 
+@pytest.mark.usefixtures("environments")
+def test_an_apps_file_does_not_hide_a_module_from_the_shards(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paths: list[str] = []
+
+    def init(runtime_env: dict[str, Any], **_: Any) -> None:
+        # Ray puts the current folder ahead of PYTHONPATH.
+        paths.extend([os.getcwd(), runtime_env["env_vars"]["PYTHONPATH"]])
+
+    monkeypatch.setattr(ray, "init", init)
+    monkeypatch.chdir(tmp_path)
+    for name in ("logging", "numpy", "own_task"):
+        (tmp_path / f"{name}.py").touch()
+    start_ray(tmp_path)
+    program = "import logging, numpy, own_task; logging.getLogger(); numpy.zeros(1)"
+    variables = os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
+    assert subprocess.run([sys.executable, "-P", "-c", program], env=variables).returncode == 0
+    assert Path.cwd() == tmp_path
+
+
 @pytest.mark.parametrize("is_named", [True, False])
 def test_a_cluster_gets_a_copy_without_the_runs(
     is_named: bool,

@@ -1,0 +1,76 @@
+"""Lets a child process import the same modules as this one, whatever files the app has.
+
+Flower puts the app's folder first in ``sys.path`` after it has imported ``logging``, ``numpy`` and
+many others, so an app may have files with those names. A new process that merely got our
+``sys.path`` would import these files instead.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from pkgutil import iter_modules
+
+# sys.path becomes the parent's, since it also decides which version importlib.metadata reports.
+_BOOTSTRAP = """
+import json, sys
+from importlib import import_module
+from importlib.machinery import PathFinder
+
+default_path = sys.path
+sys.path, origins = json.loads(sys.argv.pop(1))
+
+class Finder:
+    @staticmethod
+    def find_spec(name, path=None, target=None):
+        folders = [origins[name]] if name in origins else path or default_path
+        return PathFinder.find_spec(name, folders)
+
+sys.meta_path.insert(sys.meta_path.index(PathFinder), Finder)
+import_module(sys.argv.pop(1)).main()
+"""
+
+
+def main_command(module: str, *arguments: str) -> list[str]:
+    """Return the command for a Python process that calls ``main()`` of ``module``.
+
+    The child takes each package that this process has imported from the same folder, unless it has
+    a name of the standard library. It looks for others on Python's default path, and only then on
+    our ``sys.path``.
+    """
+    origins = {
+        name: folder for name, folder in _origins().items() if name not in sys.stdlib_module_names
+    }
+    search = json.dumps([list(map(os.path.abspath, sys.path)), origins])
+    return [sys.executable, "-P", "-c", _BOOTSTRAP, search, module, *arguments]
+
+
+def without_shadowing(folders: Sequence[str]) -> list[str]:
+    """Order folders for the ``PYTHONPATH`` of a child whose command we cannot choose.
+
+    A folder that would hide a module that this process has imported moves behind that module's
+    folder. Installed packages keep their place, since they are meant to replace other versions.
+    """
+    origins, ordered = _origins(), list(dict.fromkeys(folders))
+    for folder in folders:
+        if not folder.endswith("-packages"):
+            needed = {origins.get(module.name, folder) for module in iter_modules([folder])}
+            last = max(map(ordered.index, {folder, *needed}.intersection(ordered)))
+            ordered.insert(last, ordered.pop(ordered.index(folder)))
+    return ordered
+
+
+def _origins() -> dict[str, str]:
+    """Return the folder from which this process has imported each top-level module."""
+    origins = {}
+    for name, module in sys.modules.copy().items():
+        # "google" is a namespace package, which has no folder of its own.
+        if "." not in name or name == "google.protobuf":
+            with suppress(Exception):  # it has no file, or is a lazy module that fails to load
+                file = Path(module.__file__)  # type: ignore[arg-type]
+                origins[name] = str(file.parents[file.stem == "__init__"])
+    return origins
