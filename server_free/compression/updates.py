@@ -19,6 +19,8 @@ seldom has to travel; see ``clients/exchange/bases.py``.
 - A client keeps the base while it trains, which is one more model.
 - A layer that is frozen during the run travels as an update of zeros, which takes 0.2 bits per
   number with ``"update:int4"``.
+- A reply that is a change or a gradient is rounded directly, with eight bits under either codec;
+  see :mod:`.small_replies`. Its message still names the base, so that its average is compressed.
 - Only weights are sent as updates. An optimizer's state and travelling records are sent exactly.
 - The simulated clock counts one base for each slot that moves to another node. It spreads any
   further base that a node fetches over the transfers of this node's next model, so their time is
@@ -36,6 +38,7 @@ from ..arrays.models import LazyModel, Model, same_bits, with_metadata
 from ..arrays.roles import ALL_WEIGHTS, Handling
 from .compressor import BASE, Base, Compressor, Encoded
 from .encoding import coding_words, compress, decompress
+from .small_replies import rounded_directly
 
 
 class Updates(Compressor):
@@ -67,6 +70,8 @@ class Updates(Compressor):
         if exact >= h.keys():
             return Encoded(h, h)  # so that no reader fetches the base in vain
         bits = coding_words(self.seed, round, slot)
+        direct = rounded_directly({name: h[name] for name in h.keys() - exact}, old)
+        old = {name: array for name, array in old.items() if name not in direct}
         message = compress(h, self.quantizer, bits, old, replace(handling, exact=frozenset(exact)))
         seen = LazyModel(partial(decompress, message, old))
         return Encoded(with_metadata(message, **{BASE: base.name}), seen)

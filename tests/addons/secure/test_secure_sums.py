@@ -545,7 +545,7 @@ def test_a_diverged_model_is_refused_unless_it_has_no_weight(value):
 @pytest.mark.parametrize("dtype", ["float16", "float32", "complex64", "int64"])
 def test_a_false_survey_puts_no_infinity_into_the_mean(dtype):
     base = StartModel({"w": np.full(2, -1, dtype)})
-    scale = base.scale([MODULUS - 1, ONE], 3, 0, Roles())
+    scale = base.scale([MODULUS - 1, MODULUS - 1, ONE], 3, 0, Roles())
     total = np.ones(2 * scale.places(base.model)[0][128], "u8") * 2**60
     with pytest.raises(ModelError, match=f"'w' is too large for {dtype}"):
         base.mean((total,), 1.0, scale)

@@ -14,6 +14,9 @@ arrays get 128 bits, of which 112 count. The smallest arrays come first, up to 8
 or 1 % of the model. The run warns of an array that changes by more than 10 if a changed number, or
 its change, keeps fewer than three digits. Smaller changes have a step below 1e-8.
 
+The survey also adds up the largest ``|n h|``. If that shows the replies to be changes or gradients,
+the bodies stand for h itself; see :mod:`...server_free.compression.small_replies`.
+
 Arrays that nobody has changed keep their bits and do not travel, nor do those that are tied to
 another one at all members. Means of integers and bools are rounded. An array without a negative
 number at any member, such as a variance, gets none.
@@ -39,6 +42,7 @@ from numpy.typing import NDArray
 from ...server_free.arrays.mixing import BLOCK
 from ...server_free.arrays.models import Model, same_bits
 from ...server_free.arrays.roles import Role, Roles
+from ...server_free.compression.small_replies import Magnitudes, is_no_model
 from ...server_free.errors import ModelError
 from ...server_free.sections.secure_sums import MOST_WITHHELD
 from ...server_free.support.rng import random_words, uniforms
@@ -118,10 +122,14 @@ class StartModel:
         return twins
 
     @cached_property
+    def floats(self) -> list[str]:
+        """The names of the floating-point arrays."""
+        return [name for name, array in self.model.items() if array.dtype.kind == "f"]
+
+    @cached_property
     def non_negative(self) -> list[str]:
         """The floating-point arrays without a negative number."""
-        floats = {name: one for name, one in self.model.items() if one.dtype.kind == "f"}
-        return [name for name, one in floats.items() if not _has_negative(one)]
+        return [name for name in self.floats if not _has_negative(self.model[name])]
 
     def survey(self, trained: Model, weight: float) -> tuple[int, ...]:
         """Return a member's input to the survey; raises ``ModelError`` if it has diverged."""
@@ -137,11 +145,27 @@ class StartModel:
             words.append(_rounded_up(bound))
         flags = [not same_bits(trained[name], trained[other]) for name, other in self.twins.items()]
         flags += [_has_negative(trained[name]) for name in self.non_negative]
+        words += [_rounded_up(min(weight * _peak(trained[name]), LARGEST)) for name in self.floats]
         return (*words, *(int(flag and weight > 0) for flag in flags), _rounded_up(weight))
 
     def bounds(self, survey: Sequence[int]) -> dict[str, float]:
-        """Return the bound of each array in one survey, or in their sum."""
+        """Return the bound of the numbers to be rounded in each array, for a survey or a sum."""
+        return self._change_bounds(survey) | self._direct_bounds(survey)
+
+    def _change_bounds(self, survey: Sequence[int]) -> dict[str, float]:
         return {name: word / ONE for name, word in zip(self.model, survey, strict=False)}
+
+    def _direct_bounds(self, survey: Sequence[int]) -> dict[str, float]:
+        """Return the bounds of the arrays whose bodies stand for h, since it is no model."""
+        changed = self._change_bounds(survey)
+        arrays = {
+            name: Magnitudes(self.model[name].size, word / ONE, changed[name])
+            for name, word in zip(self.floats, survey[len(changed) :], strict=False)
+        }
+        if not is_no_model(arrays.values()):
+            return {}
+        # Zeros are exact with any step, but a bound of zero would mean that nothing has changed.
+        return {name: own or change for name, (_, own, change) in arrays.items() if own < change}
 
     def equals(self, trained: Model) -> bool:
         """Return whether a training has changed no number."""
@@ -175,8 +199,8 @@ class StartModel:
 
     def scale(self, survey: Sequence[int], size: int, update_bits: int, roles: Roles) -> Scale:
         """Return the scale for the sum of a survey, for up to ``size`` members."""
-        bounds = self.bounds(survey)
-        words = iter(survey[len(bounds) :])
+        bounds, direct = self._change_bounds(survey), self._direct_bounds(survey)
+        words = iter(survey[len(bounds) + len(self.floats) :])
         twins = {name: other for name, other in self.twins.items() if next(words) == 0}
         non_negative = frozenset(name for name in self.non_negative if next(words) == 0)
         weight = next(words) / ONE
@@ -187,7 +211,8 @@ class StartModel:
             if bits == FINE:
                 codings[name] = _fine_coding(self.model[name], bounds[name], weight)
             else:
-                codings[name] = Coding(bounds[name] / (2 ** (bits - 1) - 1 - size), bits)
+                step = direct.get(name, bounds[name]) / (2 ** (bits - 1) - 1 - size)
+                codings[name] = Coding(step, bits, from_zero=name in direct)
         return Scale(codings, twins, non_negative)
 
     def body(
@@ -298,6 +323,12 @@ def _rounded_up(bound: float) -> int:
 def _flat(array: NDArray[Any]) -> NDArray[Any]:
     flat = np.ascontiguousarray(array).reshape(-1)
     return flat.view(flat.real.dtype) if array.dtype.kind == "c" else flat
+
+
+def _peak(array: NDArray[Any]) -> float:
+    """Return the largest magnitude, without copying the array; ``LARGEST`` if it is not finite."""
+    peak = float(max(array.max(initial=0), -array.min(initial=0)))
+    return peak if peak < LARGEST else LARGEST
 
 
 def _has_negative(array: NDArray[Any]) -> bool:
