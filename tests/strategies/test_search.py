@@ -18,6 +18,7 @@ from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.searches import Search
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import SearchResult, Teleportation, TeleportationSearch
+from flwr_gossip.strategies.search_metric import best_accuracies
 from flwr_gossip.strategies.strategy import Decentralized
 from support.apps import (
     Calls,
@@ -333,6 +334,46 @@ def test_without_a_loss_the_accuracy_is_maximized_in_all_passes(caplog) -> None:
 def test_a_search_warns_if_its_metric_is_the_same_for_all_candidates(caplog) -> None:
     run(Teleportation("auto"), searched_app(judge=lambda model, node: 0.0), n=FEW)
     assert caplog.text.count("All candidates have loss = 0, so k=1 wins only as the first") == 1
+
+
+@pytest.mark.parametrize(
+    ("names", "likely"),
+    [
+        ("acc_0 acc_1 acc_std accuracy balanced_accuracy", ["accuracy"]),
+        ("acc_0 class0_acc std_acc accStd train_acc validation_acc", ["validation_acc"]),
+        ("acc_test acc_test-min acc_test-weighted", ["acc_test"]),
+        ("val_acc test_acc", ["val_acc", "test_acc"]),
+        ("acc_0 acc_1", ["acc_0", "acc_1"]),
+        ("acc_std accuracy_variance acc_gap", []),
+    ],
+)
+def test_the_overall_accuracy_among_parts_and_spreads(names, likely) -> None:
+    assert best_accuracies(names.split()) == likely
+
+
+@pytest.mark.parametrize("loss", [0.1, float("nan")])
+@pytest.mark.parametrize("n", [2, 4])  # with two nodes, each pass has a single candidate
+def test_an_accuracy_beats_a_loss_that_tells_nothing(loss, n, caplog) -> None:
+    def judge(round: int, arrays: ArrayRecord) -> MetricRecord:
+        accuracy = -sum(distance(to_vector(arrays), node) for node in range(n))
+        return MetricRecord({"loss": loss, "val_acc": accuracy, "test_acc": 0.5})
+
+    result = run(Teleportation("auto", fraction_evaluate=0), n=n, evaluate_fn=judge)
+    assert result.metric == "val_acc"
+    assert result.num_active == max(result.trials, key=lambda trial: trial.value).num_active
+    assert [trial.value for trial in result.trials] == [
+        trial.evaluate_metrics[ROUNDS]["val_acc"] for trial in result.trials
+    ]
+    assert caplog.text.count("has maximized 'val_acc', but the evaluation also returns 'test") == 1
+
+
+def test_a_search_neither_takes_nor_advises_a_spread() -> None:
+    with pytest.raises(PlanError, match="Let it return one"):
+        run(
+            Teleportation("auto", fraction_evaluate=0),
+            n=FEW,
+            evaluate_fn=lambda round, arrays: MetricRecord({"acc_std": 0.1}),
+        )
 
 
 @pytest.mark.slow

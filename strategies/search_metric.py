@@ -1,0 +1,63 @@
+"""Chooses the metric by which a search compares its candidates, if the user has named none."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Collection, Mapping, Sequence
+
+from ..server_free.runs.metric_names import metric_kind
+
+LOSSES = ("loss", "eval_loss", "eval-loss", "test_loss", "val_loss")
+
+_ACCURACY = re.compile(r"(?:(?<![a-zA-Z])a|A)(?i:cc(?:uracy)?)(?![a-z])")
+"""Finds the word in "accuracy", "val_acc" and "testAcc", but not in "accepted" or "jaccard"."""
+
+_WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
+_SPREAD = re.compile(
+    "std.*|sd|sem?|var|variance|variation|dev|deviation|mad|cv|ci|iqr|range|spread|gap|diff.*|"
+    "disparity|dispersion|gini",
+    re.I,
+)
+
+
+def default_metric(evaluations: Sequence[Mapping[str, float]]) -> str:
+    """Return the first loss that tells the candidates apart, or else the accuracy; "" without both.
+
+    ``evaluations`` has the metrics of each candidate.
+    """
+    names = {name for metrics in evaluations for name in metrics}
+    options = [name for name in LOSSES if name in names] + best_accuracies(names)[:1]
+    useful = (name for name in options if _varies([m.get(name, math.nan) for m in evaluations]))
+    return next(useful, options[0] if options else "")
+
+
+def best_accuracies(names: Collection[str]) -> list[str]:
+    """Return the names that are most likely the overall accuracy, the shortest one first."""
+    accuracies = [name for name in without_spreads(names) if _ACCURACY.search(name)]
+    ranks = {
+        name: _rank(name)
+        for name in accuracies
+        # Our own aggregation adds names such as "acc_test-min" to "acc_test".
+        if metric_kind(name) == 0 and name.rpartition("-")[0] not in accuracies
+    }
+    best = [name for name, rank in ranks.items() if rank == min(ranks.values())]
+    return sorted(best, key=lambda name: (len(name), name))
+
+
+def without_spreads(names: Collection[str]) -> list[str]:
+    """Return the names without those of spreads, such as "acc_std"."""
+    return [name for name in names if not any(map(_SPREAD.fullmatch, _WORD.findall(name)))]
+
+
+def _rank(name: str) -> tuple[bool, ...]:
+    """Return a sort key that prefers "accuracy" to "val_acc", "acc_0" and "train_acc" in turn."""
+    prefix, *_, suffix = _ACCURACY.split(name)
+    return "train" in name.lower(), bool(suffix), any(map(str.isdigit, name)), bool(prefix)
+
+
+def _varies(values: Sequence[float]) -> bool:
+    """Return whether values may rank their candidates. A single finite one is not yet constant."""
+    finite = list(filter(math.isfinite, values))
+    # The means of a constant over different nodes can differ in their last bits.
+    return len(finite) == 1 or any(not math.isclose(value, finite[0]) for value in finite)
