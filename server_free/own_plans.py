@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace
 from logging import WARNING
 
@@ -17,8 +16,8 @@ from .plans import Plan
 from .schedules import VACANT, Chosen, Listed
 from .support.logs import log
 from .support.validation import check_size
-from .topologies import Topology, from_spec, num_parts
-from .topologies.base import MAX_WEIGHTS, Weights
+from .topologies import Topology, num_parts
+from .topologies.base import MAX_WEIGHTS, Weights, has_original_rows
 from .topologies.explicit import from_rows
 
 _PACKAGE = __name__.partition(".")[0] + "."
@@ -47,9 +46,9 @@ def as_data(plan: Plan, chooses_nodes: bool) -> Plan:
                 "the schedule gives other nodes in each call for round 1. Compute them from the "
                 "round, as with np.random.default_rng(round), or use configure_round."
             )
-    if _is_ours(plan.topology):
-        return plan
     topology = plan.topology
+    if has_original_rows(topology) or (topology.payload and not _has_users_rows(topology)):
+        return plan
     phases = topology.period or max(1, plan.num_rounds)
     what = f"{topology.spec}: nodes times phases"
     check_size(what, phases * topology.num_nodes, _MOST_ROWS, "; use configure_round")
@@ -70,15 +69,6 @@ def warn_of_dropped(plan: Plan, algorithm: Algorithm, robust: int) -> None:
 
 def _has_users_rows(topology: Topology) -> bool:
     return not getattr(topology.row_of, "__module__", "").startswith(_PACKAGE)
-
-
-def _is_ours(topology: Topology) -> bool:
-    """Return whether the nodes get the same topology from its rows, or else from its spec."""
-    if _has_users_rows(topology):
-        return False
-    with suppress(PlanError):
-        return bool(topology.payload or from_spec(topology.spec, topology.num_nodes))
-    return False
 
 
 def _tabulated(topology: Topology, num_phases: int) -> Topology:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from flwr_gossip import Gossip, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from flwr_gossip.server_free.files import Journal
-from support.apps import play
+from support.apps import play, quadratic_app
 
 SITES = ["site-2", "site-1", "site-10", "site-3", "site-20"]
 CHAIN = [{0, 1}, {0, 1, 2}, {1, 2, 3}, {2, 3, 4}, {3, 4}]
@@ -168,3 +169,9 @@ def test_dropped_edge_weights_are_announced(caplog) -> None:
 def test_a_seed_that_does_not_reach_the_graph_is_announced(make, warns: bool, caplog) -> None:
     senders(make())
     assert caplog.text.count("has a seed of its own") == warns
+
+
+def test_the_nodes_get_the_rows_of_a_graph_that_has_the_name_of_another_one():
+    chain = topologies.chain(4)
+    renamed = play(Gossip(replace(chain, spec="ring")), quadratic_app(), 4, 3)
+    assert renamed.digest == play(Gossip(chain), quadratic_app(), 4, 3).digest
