@@ -97,9 +97,9 @@ class Gossip(Decentralized):
     strategy : Strategy, optional
         Your existing strategy, of either of Flower's APIs, such as ``FedAvg(...)``. Use the new
         object wherever you used that strategy; it has the same attributes.
-        docs/reference/conversion.md lists what is kept of it. With Gossip, all nodes train. For a
-        server optimizer, or code that reweights replies or changes the global model, use
-        :func:`serverless`.
+        docs/reference/conversion.md lists what is kept of it. With Gossip, all nodes train, unless
+        your own code selects them. For a server optimizer, or code that reweights replies or
+        changes the global model, use :func:`serverless`.
     average_every : int or "auto", optional
         Rounds between two exact averages of all models. By default there is one, at the end.
     evaluate_every : int, optional
@@ -176,7 +176,8 @@ class Gossip(Decentralized):
         """Return one line about the active nodes and the topology."""
         depends = _is_weighted(self.topology) and not self._gossip_may_rest
         more = f" (base-graph:3 above {_MOST_COMPLETE} nodes)" if depends else ""
-        return f"all nodes active, topology: {self.topology}{more}"
+        active = "the nodes that your code selects" if self._gossip_may_rest else "all nodes active"
+        return f"{active}, topology: {self.topology}{more}"
 
     # The choice of the topology.
 

@@ -18,9 +18,9 @@ segment, because the next segment may run in new processes, which have no copies
 copies that the other readers already have, so the results do not depend on when they are sent.
 
 Each node holds a copy of its own model and of that of every neighbour. A model that cannot be
-applied has the kind ``no-base`` in ``result.missing_models``. In Flower's simulation every message
-covers one round, so only whole copies are sent. The results are those of a deployment, but the
-traffic is larger.
+applied has the kind ``no-base`` in ``result.missing_models``. In a simulation whose clients run in
+turn, every message covers one round, so only whole copies are sent. The results and the reported
+traffic are still those of a deployment.
 """
 
 from __future__ import annotations

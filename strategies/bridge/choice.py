@@ -53,7 +53,14 @@ def facade_for(
         from .old_api import facade_of
 
         return facade_of(strategy, topology, options, planner)
+    call = f"{label}({'strategy=' if planner else ''}FedAvg(...))"
+    if hasattr(strategy, "start") and not isinstance(strategy, type):
+        name = type(strategy).__name__
+        raise PlanError(
+            f"{name} does not inherit from Flower's Strategy. If it calls the start of another "
+            f"strategy, wrap that inner strategy instead: {name}({call}). If it has a loop of its "
+            "own, let it inherit from Strategy."
+        )
     raise PlanError(
-        f"strategy is {strategy!r:.80}, allowed is an object of one of Flower's strategies: "
-        f"{label}({'strategy=' if planner else ''}FedAvg(...))."
+        f"strategy is {strategy!r:.80}, allowed is an object of one of Flower's strategies: {call}."
     )

@@ -34,6 +34,10 @@ from .refusals import Refusals
 from .rounds import Reply, Rounds, Sampling, Sent
 
 _ABANDONED = "the Server has ended with an error of its own; see the ServerApp's log."
+_SELECTION = (
+    "%s selects %d of %d nodes in round %d. That selection still applies under Gossip, so the "
+    "other nodes do not train. To train all of them, remove it from the strategy."
+)
 
 
 @dataclass
@@ -113,6 +117,7 @@ class DrivenRun:
             orders_models=is_ordered,
             waits_for_arrivals=is_ordered,
             least_nodes=traits.least_for_training,
+            has_optimizer=bool(traits.optimizers),
             admits=strategy.admits(plan),
             absent_sites=arguments.absent_sites(roster, plan),
             follows_search=strategy.searches,
@@ -341,7 +346,17 @@ class DrivenRun:
             secure.check(round, sent, self._offered)
         if round == 1 and self.strategy.imposes_nodes:
             self._check_choice({self.run.roster.node_of(one.node_id) for one in sent})
+        if self.strategy.imposes_nodes and self.strategy.traits.selects:
+            self._warn_of_selection({message.node_id for message in sent})
         return self.rounds.train(round, sent, timeout_s)
+
+    def _warn_of_selection(self, chosen: set[int]) -> None:
+        """Say once that Gossip does not train the nodes which the strategy leaves out."""
+        roster = self.run.roster
+        offered = {id for id in self._offered or () if roster.node_of(id) in roster.live}
+        if isinstance(self.run.state.plan.schedule, AllActive) and offered - chosen:
+            details = self.strategy.traits.name, len(offered & chosen), len(offered), self.round
+            warn_once(self.arguments.warned, "selection", _SELECTION, *details)
 
     def _check_choice(self, nodes: set[int]) -> None:
         """Stop a strategy that leaves the plan no nodes to draw from, before any training."""

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from inspect import Parameter, signature
 from logging import WARNING
+from math import inf
 from typing import Any, NoReturn
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
@@ -82,7 +83,9 @@ class MessageApiStrategy(Facade):
             config = given.get("train_config")
             start["train_config"] = ConfigRecord() if config is None else config
             start["train_config"].update(mu)
-        grid = StrategyGrid(driven, real)
+        # A start without that argument may have a deadline of its own, of any length.
+        timeout = given.get("timeout", 0.0 if has_network else None)
+        grid = StrategyGrid(driven, real, inf if timeout is None else timeout)
         swaps: dict[int, object] = {id(real): grid}
         if evaluate_fn:
             swaps[id(evaluate_fn)] = _ServerEvaluation(driven, grid, evaluate_fn)

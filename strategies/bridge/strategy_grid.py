@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from math import inf
+from time import monotonic
 from typing import Any, NoReturn
 from uuid import uuid4
 
@@ -18,6 +19,8 @@ from ...server_free.flower_internals import (
     set_message_id,
     unavailable,
 )
+from ...server_free.flower_internals.polling import OWN_POLLING
+from ...server_free.support.logs import warn_once
 from ...server_free.support.patching import wrapped
 from ..values.order import Header
 from .arrays.deferred import Deferred
@@ -28,12 +31,16 @@ from .rounds import Reply, Sent
 
 
 class StrategyGrid:
-    """Turns train and evaluate messages into rounds, and passes all others on to ``grid``."""
+    """Turns train and evaluate messages into rounds, and passes all others on to ``grid``.
+
+    ``poll_limit_s`` is the longest wait that a polling loop of the strategy is known to accept.
+    """
 
     records_itself = True
 
-    def __init__(self, run: DrivenRun, grid: Grid) -> None:
+    def __init__(self, run: DrivenRun, grid: Grid, poll_limit_s: float) -> None:
         self._driven = run
+        self._poll_limit_s = poll_limit_s
         self._grid = grid
         self._expected = 0  # the round whose train messages Flower's loop is about to send
         self.latest_round = 0  # the last one that was asked for, even if it was not due
@@ -95,10 +102,18 @@ class StrategyGrid:
         messages = list(messages)
         others = [one for one in messages if not _kind(one)]
         ids = list(self._grid.push_messages(others)) if others else []
+        began = self._now()
         for message, reply in self._answered(messages, None):
             ids.append(message.metadata.message_id)
             self._pulled[ids[-1]] = reply or unavailable(message)
+        if (waited_s := self._now() - began) > self._poll_limit_s:
+            warn_once(self._driven.arguments.warned, "polling", OWN_POLLING, round(waited_s, 1))
         return ids
+
+    def _now(self) -> float:
+        if self._driven.strategy.traits.setting.has_network:
+            return self._driven.result.simulated_seconds or 0.0
+        return monotonic()
 
     def pull_messages(
         self,

@@ -18,6 +18,7 @@ _HARMLESS = {"summary", "initialize_parameters"}
 _AVERAGING = {"FedAvg", "FedProx", "FaultTolerantFedAvg"}
 _OPTIMIZERS = {"FedAvgM", "FedAdam", "FedYogi", "FedAdagrad"}
 
+_AGGREGATING = {"aggregate_train", "aggregate_fit"}
 _SAMPLING = {"configure_train", "_construct_messages", "configure_fit", "num_fit_clients"}
 
 _TRAIN_METRICS = ("train_metrics_aggr_fn", "fit_metrics_aggregation_fn")
@@ -91,6 +92,23 @@ class Traits:
         """True if Flower's class takes a step of a server optimizer after each mean."""
         name = self.base.__name__
         return name in _OPTIMIZERS and (name != "FedAvgM" or bool(self.strategy.server_opt))
+
+    @property
+    def optimizers(self) -> list[Traits]:
+        """The strategies with one of Flower's optimizers: this one, and those that it wraps."""
+        strategies = [self.strategy]
+        for strategy in strategies:  # grows meanwhile
+            for value in getattr(strategy, "__dict__", {}).values():
+                # An attribute may be any object, so only its class is asked.
+                has_step = any(hasattr(type(value), name) for name in _AGGREGATING)
+                if has_step and all(value is not known for known in strategies):
+                    strategies.append(value)
+        extended = (
+            Traits(strategy, base, frozenset(), self.setting)
+            for strategy in strategies
+            for base in [*filter(_is_flowers, type(strategy).__mro__)][:1]
+        )
+        return [traits for traits in extended if traits.has_optimizer]
 
     @property
     def averaging(self) -> Any:
@@ -178,7 +196,7 @@ class Traits:
     @property
     def may_change_mean(self) -> bool:
         """True if the strategy's next model may be another one than the mean of the replies."""
-        has_own = self.overridden & {"aggregate_train", "aggregate_fit"}
+        has_own = self.overridden & _AGGREGATING
         return bool(has_own) or self.base.__name__ not in _AVERAGING
 
     @property

@@ -10,6 +10,7 @@ training between two exchanges, the ServerApp changes the codec for the next seg
   ``"update:int8"`` and then ``"update:int4"`` take the place of that one. With momentum, exact
   diffusion or gradient tracking it stops at ``"bf16"``. It does not compress for your own algorithm
   if that has state and no ``after_rounding``.
+- With a server optimizer in the ServerApp, it chooses only between the two update codecs.
 - It goes back to a larger codec when a transfer with that one would take less than half as long as
   the training.
 - Transfers of less than 0.1 seconds, or with more than 200 MB per second, are not compressed.
@@ -25,11 +26,11 @@ secure or its nodes take the steps of a server optimizer.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from logging import INFO
+from logging import INFO, WARNING
 from statistics import median
 
 from ...server_free.algorithms.registry import keeps_noise
-from ...server_free.compression import choose_codec, coded_sizes
+from ...server_free.compression import Codec, choose_codec, coded_sizes
 from ...server_free.compression.codec import (
     AUTO,
     CHOICE,
@@ -45,7 +46,10 @@ from ...server_free.reports import Measured, Report
 from ...server_free.support.logs import log, time_text
 from ..settings import Settings
 from ..values.initial import InitialModel
+from ..values.order import Policy
 from ..values.spec import RunSpec
+
+_FOR_OPTIMIZERS = (NONE, *UPDATES)
 
 
 class CodecChoice:
@@ -77,14 +81,25 @@ class CodecChoice:
         self._is_open = may_choose and self.current == NONE
         # A secure sum has other formats, in which small arrays shrink most.
         self._unchecked = NONE if settings.secure else settings.codec
-        self.safe = _safe_codecs(settings, plan)
+        self.safe = _FOR_OPTIMIZERS if spec.has_optimizer else _safe_codecs(settings, plan)
         if chosen:
             latest = chosen[max(chosen)]
             place = (CHOICE if latest in CHOICE else EXACT_CHOICE).index(latest)
-            self.current = self.safe[min(place, len(self.safe) - 1)]
+            nearest = self.safe[min(place, len(self.safe) - 1)]
+            self.current = latest if latest in self.safe else nearest
         self._initial = spec.initial
         self.omitted: set[str] = set()
         self.sizes = _sizes(spec.initial, ())
+
+    def suit_optimizer(self, first: int) -> dict[int, str]:
+        """Choose only update codecs from round ``first`` on; the result is as in :meth:`update`."""
+        self.safe = _FOR_OPTIMIZERS
+        if not self._is_auto or self.current in self.safe:
+            return {}
+        self.current = self.safe[1]
+        text = "The strategy has a server optimizer: from round %d on, the codec is %s."
+        log(INFO, text, first, self.current)
+        return {first: self.current}
 
     def update_sizes(self, round: int, reports: Iterable[Report]) -> None:
         """Leave out of the ``sizes`` the arrays that no node has sent in a segment's last round.
@@ -127,6 +142,19 @@ class CodecChoice:
         return {first: codec} if self._is_auto else {}
 
 
+def warn_of_whole_copies(codec: str, plan: Plan, policy: Policy) -> None:
+    """Warn if CHOCO never sends a difference, since each segment ends with whole copies."""
+    pauses_always = policy.pauses and policy.evaluate_every == 1
+    has_single_rounds = policy.by_round or policy.length == 1 or pauses_always
+    if Codec(codec).feeds_back and has_single_rounds and plan.num_rounds > 1:
+        text = (
+            "The codec %r saves nothing in this run: the nodes send whole models whenever they "
+            "wait for the ServerApp, which they do after every round. Use codec='bf16', or let "
+            "code of the ServerApp run less often, for example with evaluate_every."
+        )
+        log(WARNING, text, codec)
+
+
 def _sizes(initial: InitialModel, omitted: Collection[str]) -> dict[str, int]:
     """Return codec -> bytes of a model that leaves out these arrays."""
     sent = {name: one for name, one in from_record(initial.shared).items() if name not in omitted}
@@ -137,7 +165,7 @@ def _safe_codecs(settings: Settings, plan: Plan) -> tuple[str, ...]:
     """Return the codecs that suit a run, from the most exact one on."""
     algorithm = settings.method
     if algorithm.steps_after_mixing:
-        return (NONE, *UPDATES)
+        return _FOR_OPTIMIZERS
     if keeps_noise(algorithm):
         return CHOICE[:1]
     # Momentum amplifies the noise of 8 bits, and corrections exist to remove smaller errors.

@@ -73,7 +73,7 @@ class SharedPeer(Runtime):
         """Register the run with the peer, and give it the initial model."""
         self._open(spec)
         scheduler = SegmentScheduler.of(plan, spec.timeout_s, spec.resumed)
-        self._traffic = DeployedTraffic(spec, self._policy, scheduler)
+        self._traffic = DeployedTraffic(spec, self._policy, scheduler, self.sequential)
         if self._sums:
             log(INFO, _WITHOUT_MASKS)
         return []
@@ -81,7 +81,9 @@ class SharedPeer(Runtime):
     def begin_again(self, spec: RunSpec) -> None:
         """Do the same for the new training."""
         self._open(spec)
-        self._traffic = DeployedTraffic(spec, self._policy, self._traffic.scheduler)
+        self._traffic = DeployedTraffic(
+            spec, self._policy, self._traffic.scheduler, self.sequential
+        )
 
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
         """Return the answers, after the secure sum that clients have left to the ServerApp."""

@@ -80,6 +80,8 @@ class RunSpec:
     """The sites for which the training has waited in vain before round 1."""
     least_nodes: int = 0
     """The number of nodes without which a project's strategy would not begin a round."""
+    has_optimizer: bool = False
+    """True if a project's strategy has one of Flower's server optimizers, wherever it steps."""
     noise: SharedNoise | None = None
     """The noise that the nodes add inside their secure sums."""
     totals: OwnAggregation = field(default_factory=OwnAggregation)
@@ -104,6 +106,12 @@ class RunSpec:
     def model_bytes(self) -> int:
         """The size of a whole model between nodes, without compression."""
         return coded_sizes(from_record(self.initial.shared), self.initial.roles, [NONE])[NONE]
+
+    @cached_property
+    def coded_model_bytes(self) -> int:
+        """The usual size of such a model with the run's codec."""
+        codec = self.settings.codec
+        return coded_sizes(from_record(self.initial.shared), self.initial.roles, [codec])[codec]
 
     @property
     def rewound(self) -> int:

@@ -28,7 +28,8 @@ These rules hold in both APIs, and the old API's ``History`` has ``simulated_sec
 - A loop of your own reads the time from ``grid.simulated_seconds``. ``pull_messages`` advances to
   the next reply, and a ``sleep`` between two polls passes on the clock. At ``max_seconds``, the
   loop leaves the grid's ``with`` block, or the ServerApp. A ``start`` of your own returns its
-  ``Result`` as it is then.
+  ``Result`` as it is then. A deadline on the real clock never comes, so the run warns if such a
+  loop outlasts the ``timeout`` of its ``start``.
 
 A ``Server`` of the old API that calls its clients in its own threads, without Flower's
 ``fit_clients``, also gets replies that come too late; a warning says so. The times do not depend on
@@ -52,6 +53,7 @@ from flwr.app import Message, MessageType
 
 from ...errors import NoNodesLeft
 from ...flower_internals import content_bytes
+from ...flower_internals.polling import OWN_POLLING
 from ...runs.devices import DeviceStates
 from ...support.logs import log
 from ..network.description import add_work
@@ -100,21 +102,25 @@ class ServerTiming:
         may_fail_later = bool(network.availability) or max_seconds < inf
         self.threads = ThreadBatch(self.trips, old_thread, may_fail_later)
         self._offered = list(self._node_ids)
+        self._timeout_s: float = inf  # until a polling loop has outlasted it
+        self._sent_at = 0.0
         self._has_slept = self._has_sent = self._offers_all = self._is_finished = False
 
     # ----- the start and the end of a run
 
     @contextmanager
     def running(
-        self, examples_key: str = EXAMPLES_KEY, old_thread: int | None = None
+        self, examples_key: str = EXAMPLES_KEY, old_thread: int | None = None, timeout: Any = None
     ) -> Iterator[None]:
         """Time the block as one run, from 0. Inside of another such block, that run goes on.
 
-        ``old_thread`` is the thread of a server of Flower's old API.
+        ``old_thread`` is the thread of a server of Flower's old API. ``timeout`` is the argument of
+        the strategy's ``start``.
         """
         is_outermost = not self._is_running  # else the start of a subclass has called this one
         if is_outermost:
             self._restart(examples_key, old_thread)
+            self._timeout_s = timeout if isinstance(timeout, int | float) else inf
         self._is_running = True
         try:
             yield
@@ -215,6 +221,7 @@ class ServerTiming:
             if to_send:
                 self._has_slept = self._offers_all = self._is_finished = False
                 self._has_sent = True
+                self._sent_at = self.trips.clock.now
                 self.trips.send(to_send)
 
     def wait(self, ids: Iterable[str], timeout: float | None) -> list[Message]:
@@ -234,6 +241,9 @@ class ServerTiming:
             return trips.take(wanted)
         if trips.awaits(wanted):
             trips.wait_for_any(wanted)
+            if (waited_s := trips.clock.now - self._sent_at) > self._timeout_s:
+                self._timeout_s = inf
+                log(WARNING, OWN_POLLING, round(waited_s, 1))
             if trips.awaits(wanted):
                 self._simulate_sleep()
         return trips.take(wanted)

@@ -40,7 +40,9 @@ from support.scripted_nodes import request_to, scripted_nodes
 def planned(strategy):
     """Return the spec and the plan of a run of four nodes."""
     model = InitialModel.of(initial(), strategy.settings, False)
-    return SimpleNamespace(settings=strategy.settings, initial=model), strategy.plan(4, 3)
+    return SimpleNamespace(
+        has_optimizer=False, settings=strategy.settings, initial=model
+    ), strategy.plan(4, 3)
 
 
 @pytest.mark.parametrize(

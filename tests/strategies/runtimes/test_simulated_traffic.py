@@ -16,6 +16,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.tools.report import page, read_all
 from support.apps import over_grpc, peers, play, shifting_app
+from support.logs import warnings_in
 
 SMALL, LARGE = 76_840, 400_000
 """Bytes of a model that four nodes exchange whole, and of one that they average in parts."""
@@ -71,6 +72,43 @@ def test_a_simulation_counts_the_bytes_of_real_peers(strategy, size, reads_mean)
         found = run(strategy(), size, reads_mean=reads_mean, max_workers=workers).traffic
         assert found.bytes_between_clients == pytest.approx(real.bytes_between_clients, rel=0.1)
         assert found.bytes_through_server == pytest.approx(real.bytes_through_server, rel=0.1)
+
+
+def choco_bytes(rounds=20, start=None, grid=None, **options):
+    """Return the bytes for each number that a node reads in a round."""
+    app = ClientApp(mods=[gossip_mod])
+
+    @app.train()
+    def train(message, context):
+        rng = np.random.default_rng([context.node_id, message.content["config"]["server-round"]])
+        trained = message.content["arrays"]["0"].numpy() + rng.standard_normal(10_000, np.float32)
+        content = {"arrays": ArrayRecord([trained]), "metrics": MetricRecord({"num-examples": 1})}
+        return Message(RecordDict(content), reply_to=message)
+
+    arrays = ArrayRecord([np.zeros(10_000, np.float32)])
+    strategy = Gossip("ring", codec="choco:block-int8", fraction_evaluate=0, **options)
+    result = play(strategy, app, 4, rounds, arrays, grid=grid, **start or {})
+    return result.traffic.bytes_between_clients / (10_000 * 4 * 2 * rounds)
+
+
+def test_a_simulation_counts_the_differences_of_choco(caplog) -> None:
+    assert choco_bytes() < 2  # whole copies take 4
+    assert not warnings_in(caplog)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rounds_per_message", [7, 70])
+def test_choco_has_the_traffic_of_real_peers(rounds_per_message) -> None:
+    with peers(4) as hosts:
+        real = choco_bytes(70, grid=over_grpc(hosts), rounds_per_message=rounds_per_message)
+    assert choco_bytes(70, rounds_per_message=rounds_per_message) == pytest.approx(real, rel=0.05)
+
+
+def test_a_run_says_why_choco_saves_nothing(caplog) -> None:
+    start = {"evaluate_fn": lambda round, arrays: None}
+    assert choco_bytes(3, start, evaluate_every=1) > 4
+    (warning,) = warnings_in(caplog)
+    assert "'choco:block-int8' saves nothing in this run" in warning
 
 
 @pytest.mark.slow

@@ -9,9 +9,10 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet, WeakValueDictionary
 
-from flwr.app import RecordDict
+from flwr.app import ArrayRecord, RecordDict
 
 from ....server_free.arrays.layouts import Names
+from ....server_free.compression.codec import NONE
 from ....server_free.errors import ModelError, PeerError
 from ....server_free.flower_internals import record_with
 from ....strategies.bridge.arrays.sealed import TrainedModels, Weights, shares_of
@@ -21,12 +22,13 @@ from ....strategies.bridge.rounds import Reply, Rounds, Sent, records_of
 from ....strategies.loop.evaluating import Evaluated, add_evaluation
 from ....strategies.loop.preparation import readmit
 from ....strategies.loop.segments import SegmentLoop
-from ....strategies.values.outcome import MixingChange, ProgressChange
+from ....strategies.values.outcome import MixingChange, ModelChange, ProgressChange
 from ...secure.server.conduct import unequal
 from .known_models import KnownModels
 from .model_store import ModelRef
 from .ordered_steps import OrderedSteps, Silent, Wave
 from .server_steps import STEPS_AT_NODES, check_stepped
+from .step_watch import comment_on_codec, is_optimizer_step
 from .summed_models import SummedModels
 
 _Means = WeakValueDictionary[Hashable, ModelRef]
@@ -79,6 +81,8 @@ class OrderedRounds(Rounds):
         self._unchanged: WeakSet[ModelRef] = WeakSet()  # the first model, and all means
         self._means: _Means = WeakValueDictionary()  # of the latest round
         self._has_begun = False
+        self._start: ArrayRecord | None = None  # of the latest round, while steps are watched
+        self._watches_steps = not run.spec.has_optimizer and run.spec.settings.codec != NONE
         self._summed = SummedModels(self._store)
         self._held = initial  # the model with which the strategy goes on
         self._replaced = None  # after a resume, the initial model, until the loop has another one
@@ -111,6 +115,8 @@ class OrderedRounds(Rounds):
         waves = self._waves(sent, round, trains=True)
         if sent:
             self._last_used = sent[0].model
+        if waves and self._watches_steps:
+            self._watch_step(waves[0].model, round)
         self._known.begin_round([wave.model for wave in waves])
         turn = sorted((node, place) for wave in waves for node, place in wave.places.items())
         nodes = [node for node, _ in turn]
@@ -282,6 +288,20 @@ class OrderedRounds(Rounds):
                     alike.append(_Wave(ref, {}))
                 next(wave for wave in alike if node not in wave.places).places[node] = place
         return [wave for alike in waves.values() for wave in alike]
+
+    def _watch_step(self, sent: ModelRef, round: int) -> None:
+        """Recognize a project's own optimizer by the model that it has made of the last mean."""
+        run, records = self._run, self._store.records
+        # Only the record is kept: a reference to the model would make the ServerApp fetch it.
+        start, self._start = self._start, records.get(sent)
+        means = [records[mean] for mean in self._means.values() if mean in records]
+        if start is None or self._start is None or len(means) != 1:
+            return
+        if is_optimizer_step(start, means[0], self._start):
+            self._watches_steps, self._start = False, None
+            run.apply(ModelChange(codecs=run.codecs.suit_optimizer(round)))
+            name = self._strategy.traits.name
+            comment_on_codec(name, run.spec.settings, may_be_adaptive=True, may_move=False)
 
     def _check_steps(self, sent: set[ModelRef], round: int) -> None:
         """Stop unless the training goes on from the optimizer's one step, whose moments it gets."""

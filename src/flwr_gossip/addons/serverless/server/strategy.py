@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from logging import INFO, WARNING
+from logging import INFO
 from typing import Any
 
 from ....server_free.algorithms import DSGD
@@ -35,20 +35,11 @@ from .server_steps import (
     server_optimizer,
     without_steps,
 )
+from .step_watch import comment_on_codec
 
 _COMPLETE = "complete"
 _MANY_NODES = 32
 _SPARSE = "base-graph:3"
-
-_STEPS_AT_SERVER = (
-    "%s overrides a method, so the ServerApp takes the steps of its optimizer, and their results "
-    "reach the nodes uncompressed. If it only logs or saves, add checkpoint=True: the nodes then "
-    "take the steps, and the codec saves more."
-)
-_COARSE_SUM = (
-    "%s has an adaptive optimizer, which turns the rounding errors of a secure sum with a codec "
-    "into large steps: leave codec out, or use FedAvgM."
-)
 
 
 class Serverless(ProjectStrategy):
@@ -168,12 +159,16 @@ class Serverless(ProjectStrategy):
             log(INFO, "The nodes do what %s decides in each round.", self.traits.name)
         else:
             text = "The nodes mix their models by a fixed plan: %s."
-            log(INFO, text, self._inner(count).describe())
+            rule = self._inner(count).describe()
+            log(INFO, text, f"topology: {self.topology}" if self.traits.selects else rule)
             if plan.has_idle_nodes and self.traits.setting.has_network and not self.is_seeded:
                 text = "With %s on a simulated network, a seed draws the nodes instead of %s."
                 log(INFO, text, self.planned_by, self.traits.name)
-        if Codec(self.settings.codec).sends_updates and not self.optimizer:
-            self._log_steps_at_server()
+        if not self.optimizer and (inner := self.traits.optimizers):
+            is_adaptive = any(isinstance(server_optimizer(one), FedAdagrad) for one in inner)
+            comment_on_codec(
+                self.traits.name, self.settings, is_adaptive, may_move=self.traits.has_optimizer
+            )
         if self.central_dp:
             self.central_dp.log(plan.num_slots, self.settings)
         is_dense = plan.topology.spec == _COMPLETE and not plan.has_idle_nodes
@@ -188,14 +183,6 @@ class Serverless(ProjectStrategy):
             )
             saved = 100 * (1 - most / (count - 1))
             log(INFO, text, count - 1, _SPARSE, most, int(saved), self.traits.name)
-
-    def _log_steps_at_server(self) -> None:
-        """Say what an update codec does to an optimizer that stays in the ServerApp."""
-        optimizer = server_optimizer(self.traits)
-        if optimizer and not self.settings.secure:
-            log(INFO, _STEPS_AT_SERVER, self.traits.name)
-        elif isinstance(optimizer, FedAdagrad):  # not refused, since earlier releases ran it
-            log(WARNING, _COARSE_SUM, self.traits.name)
 
     def _follow(self, earlier: Plan) -> None:
         self._earlier = earlier

@@ -1,0 +1,235 @@
+"""A codec keeps the result of Flower's own strategy, or the run says why it may not.
+
+The clients return weights, changes or gradients, and the server may have an optimizer.
+"""
+
+import logging
+import random
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, Strategy
+
+from flwr_gossip import Gossip, gossip_mod, serverless
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.simulation import Network
+from support import logs
+from support.apps import over_grpc, play
+from support.secure_sites import tls_peers
+
+NODES, ROUNDS = 4, 6
+PLAIN = {"fraction_evaluate": 0.0, "min_available_nodes": NODES}
+WHOLE_MODEL_CODECS = ["bf16", "fp16", "block-int8:lossy"]
+
+
+def warnings_in(caplog):
+    """Return the warnings, without those about the skipped evaluation."""
+    return [text for text in logs.warnings_in(caplog) if "fraction_evaluate" not in text]
+
+
+class Stepping(FedAvg):
+    """Turns the mean reply into an update, and applies it, perhaps with its own Adagrad."""
+
+    def __init__(self, reply, rate=None):
+        super().__init__(**PLAIN)
+        self.reply, self.rate, self.squares = reply, rate, {}
+
+    def configure_train(self, server_round, arrays, config, grid):
+        self.model = [array.numpy() for array in arrays.values()]
+        return super().configure_train(server_round, arrays, config, grid)
+
+    def aggregate_train(self, server_round, replies):
+        mean, metrics = super().aggregate_train(server_round, replies)
+        stepped = []
+        for index, (old, array) in enumerate(zip(self.model, mean.values(), strict=True)):
+            new = array.numpy()
+            update = {"weights": new - old, "changes": new, "gradients": -0.1 * new}[self.reply]
+            if self.rate:
+                self.squares[index] = self.squares.get(index, 0) + update**2
+                update = self.rate * update / (np.sqrt(self.squares[index]) + self.rate / 10)
+            stepped.append(old + update)
+        return ArrayRecord(stepped), metrics
+
+
+class CountingAdam(FedAdam):
+    def aggregate_train(self, server_round, replies):
+        self.latest_round = server_round
+        return super().aggregate_train(server_round, replies)
+
+
+class Wrapper(Strategy):
+    def __init__(self, inner):
+        self.inner = inner
+
+    def configure_train(self, *arguments):
+        return self.inner.configure_train(*arguments)
+
+    def aggregate_train(self, *arguments):
+        return self.inner.aggregate_train(*arguments)
+
+    def configure_evaluate(self, *arguments):
+        return []
+
+    def aggregate_evaluate(self, *arguments):
+        return None
+
+    def summary(self):
+        pass
+
+
+def adam(kind, scale):
+    return kind(eta=scale / 10, tau=scale / 100, **PLAIN)
+
+
+OPTIMIZERS = {
+    "at the nodes": lambda case: adam(FedAdam, case.scale),
+    "subclass": lambda case: adam(CountingAdam, case.scale),
+    "wrapper": lambda case: Wrapper(Wrapper(adam(FedAdam, case.scale))),
+    "wrapped momentum": lambda case: Wrapper(FedAvgM(server_momentum=0.9, **PLAIN)),
+    "by hand": lambda case: Stepping(case.reply, rate=case.scale / 10),
+}
+
+
+@dataclass
+class Case:
+    """Fine-tuning: each site's best weights are about ``scale`` away from the pretrained ones."""
+
+    reply: str = "weights"
+    scale: float = 0.01
+    optimizer: str | None = None
+    sizes: tuple[int, ...] = (10_000, 300, 10)
+    start: str = "random"
+
+    def pretrained(self):
+        rng = np.random.default_rng(0)
+        make = {"random": rng.standard_normal, "ones": np.ones, "zeros": np.zeros}[self.start]
+        return [make(size).astype(np.float32) for size in self.sizes]
+
+    def app(self):
+        app, pretrained = ClientApp(mods=[gossip_mod]), self.pretrained()
+
+        @app.train()
+        def train(message, context):
+            node = context.node_config["partition-id"]
+            shared, local = np.random.default_rng(99), np.random.default_rng(node + 1)
+            arrays = []
+            for start, array in zip(pretrained, message.content["arrays"].values(), strict=True):
+                shift = shared.normal(size=start.size) + local.normal(size=start.size)
+                weights = array.numpy()
+                gradient = weights - start - np.float32(self.scale * shift)
+                step = -0.1 * gradient
+                replies = {"weights": weights + step, "changes": step, "gradients": gradient}
+                arrays.append(replies[self.reply])
+            metrics = MetricRecord({"num-examples": 10 * (node + 1)})
+            content = RecordDict({"arrays": ArrayRecord(arrays), "metrics": metrics})
+            return Message(content, reply_to=message)
+
+        return app
+
+    def learned(self, grid=None, **options):
+        """Return what Flower's strategy has learned, or with options what ``serverless`` has."""
+        strategy = OPTIMIZERS[self.optimizer](self) if self.optimizer else Stepping(self.reply)
+        if options:
+            strategy = serverless(strategy, **options)
+        pretrained = self.pretrained()
+        self.result = play(strategy, self.app(), NODES, ROUNDS, ArrayRecord(pretrained), grid=grid)
+        return np.concatenate(self.result.arrays.to_numpy_ndarrays()) - np.concatenate(pretrained)
+
+    def error(self, **options):
+        expected = self.learned()
+        return np.linalg.norm(self.learned(**options) - expected) / np.linalg.norm(expected)
+
+
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed > 3)) for seed in range(60)]
+)
+def test_a_drawn_run_keeps_its_result_or_warns(seed, caplog):
+    draw = random.Random(seed)
+    reply = draw.choice(["weights", "changes", "gradients"])
+    optimizers = list(OPTIMIZERS) if reply == "weights" else ["by hand"]
+    case = Case(reply, 10 ** draw.uniform(-3, 0), draw.choice([None, draw.choice(optimizers)]))
+    codec = draw.choice(["update:int8"] * 3 + ["update:int4", *WHOLE_MODEL_CODECS])
+    secure = codec.startswith("update") and draw.random() < 0.3
+    is_adaptive_sum = secure and reply == "weights" and case.optimizer != "wrapped momentum"
+    may_harm = case.optimizer and reply == "weights" and codec in WHOLE_MODEL_CODECS
+    if case.optimizer == "at the nodes" and (may_harm or is_adaptive_sum):
+        with pytest.raises(PlanError, match="codec"):
+            case.error(codec=codec, secure=secure)
+        return
+    error = case.error(codec=codec, secure=secure)
+    warnings = warnings_in(caplog)
+    if may_harm:
+        (warning,) = warnings
+        assert "update:int8" in warning
+    elif not (case.optimizer and is_adaptive_sum):
+        assert not warnings
+    if codec == "update:int8" and not warnings:
+        assert error < 0.05
+
+
+@pytest.mark.parametrize(
+    ("case", "options", "limit"),
+    [
+        (Case("changes", 1e-3), {"codec": "update:int8"}, 0.01),
+        (Case("changes", sizes=(50, 20), start="ones"), {"codec": "update:int8"}, 0.01),
+        (Case("gradients", 1e-3), {"codec": "update:int4", "secure": True}, 0.05),
+    ],
+    ids=["changes", "only short arrays", "secure"],
+)
+def test_a_reply_that_is_no_model_is_rounded_itself(case, options, limit):
+    assert case.error(**options) < limit
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("secure", [False, True])
+def test_real_peers_round_changes_as_a_simulation_does(secure, small_parts, tmp_path, caplog):
+    case = Case("changes", 1e-3)
+    with tls_peers(NODES, tmp_path) as hosts:
+        assert case.error(grid=over_grpc(hosts), codec="update:int8", secure=secure) < 0.01
+    assert not warnings_in(caplog)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("optimizer", list(OPTIMIZERS)[1:])
+def test_an_optimizer_in_the_server_app_is_recognized(optimizer, caplog):
+    case = Case(optimizer=optimizer)
+    case.learned(codec="bf16")
+    (warning,) = warnings_in(caplog)
+    assert "has a server optimizer" in warning and "use codec='update:int8'" in warning
+
+    slow_links = {"network": Network(compute_s=0.01, upload_bytes_per_s=1e4)}
+    case.learned(grid=slow_links, codec="auto")
+    assert set(case.result.codecs.values()) <= {"update:int8", "update:int4"}
+    assert case.result.codecs
+
+
+def test_the_advice_for_a_subclass_of_an_optimizer_names_an_update_codec(caplog):
+    network = Network(compute_s=1.0, upload_bytes_per_s=3e4)
+    with caplog.at_level(logging.INFO):
+        Case(optimizer="subclass").learned(grid={"network": network}, codec="none")
+    assert 'codec="auto" would choose update:int' in caplog.text
+
+
+@pytest.mark.parametrize("reply", ["weights", "changes"])
+def test_a_sum_of_updates_from_zero_is_no_optimizer(reply, caplog):
+    Case(reply, start="zeros").learned(codec="bf16")
+    assert not warnings_in(caplog)
+
+
+@pytest.mark.parametrize(
+    ("wrap", "call"),
+    [
+        (serverless, r"serverless\("),
+        (lambda tracker: Gossip(strategy=tracker), r"Gossip\(strategy="),
+    ],
+)
+def test_a_wrapper_that_is_no_strategy_is_told_to_wrap_the_inner_one(wrap, call):
+    class Tracker:
+        def start(self, *arguments):
+            return FedAvg().start(*arguments)
+
+    with pytest.raises(PlanError, match=rf"wrap that inner strategy instead: Tracker\({call}"):
+        wrap(Tracker())
