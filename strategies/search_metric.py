@@ -13,12 +13,17 @@ LOSSES = ("loss", "eval_loss", "eval-loss", "test_loss", "val_loss")
 _ACCURACY = re.compile(r"(?:(?<![a-zA-Z])a|A)(?i:cc(?:uracy)?)(?![a-z])")
 """Finds the word in "accuracy", "val_acc" and "testAcc", but not in "accepted" or "jaccard"."""
 
-_WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
+_WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+")
 _SPREAD = re.compile(
-    "std.*|sd|sem?|var|variance|variation|dev|deviation|mad|cv|ci|iqr|range|spread|gap|diff.*|"
-    "disparity|dispersion|gini",
-    re.I,
+    "std.*|sd|var|variance|variation|deviation|iqr|range|spread|gap|disparity|dispersion|gini", re.I
 )
+_SPREAD_AT_END = re.compile("dev|cv|sem?|mad|ci|diff.*", re.I)
+"""At the beginning of a name, "dev" and "cv" are the data on which it was measured."""
+
+_NEUTRAL = re.compile(
+    "val|valid.*|test|eval.*|dev|cv|mean|avg|average|overall|total|global|central.*|server", re.I
+)
+"""The words that leave an accuracy the overall one."""
 
 
 def default_metric(evaluations: Sequence[Mapping[str, float]]) -> str:
@@ -47,13 +52,17 @@ def best_accuracies(names: Collection[str]) -> list[str]:
 
 def without_spreads(names: Collection[str]) -> list[str]:
     """Return the names without those of spreads, such as "acc_std"."""
-    return [name for name in names if not any(map(_SPREAD.fullmatch, _WORD.findall(name)))]
+    return [name for name in names if not _is_spread(_WORD.findall(name))]
+
+
+def _is_spread(words: list[str]) -> bool:
+    return any(map(_SPREAD.fullmatch, words)) or any(map(_SPREAD_AT_END.fullmatch, words[1:]))
 
 
 def _rank(name: str) -> tuple[bool, ...]:
     """Return a sort key that prefers "accuracy" to "val_acc", "acc_0" and "train_acc" in turn."""
-    prefix, *_, suffix = _ACCURACY.split(name)
-    return "train" in name.lower(), bool(suffix), any(map(str.isdigit, name)), bool(prefix)
+    words = _WORD.findall(_ACCURACY.sub(" ", name))
+    return "train" in name.lower(), not all(map(_NEUTRAL.fullmatch, words)), bool(words)
 
 
 def _varies(values: Sequence[float]) -> bool:

@@ -30,17 +30,23 @@ _SAMPLE = 16 * BLOCK
 class Magnitudes(NamedTuple):
     """The largest numbers of one array in a reply, and in its difference to the base."""
 
-    size: int
+    is_telling: bool
+    """See :func:`is_telling`."""
     reply: float
     difference: float
 
 
-def is_no_model(arrays: Collection[Magnitudes]) -> bool:
-    """Return whether a long array, or all arrays together, are far smaller than their differences.
+def is_telling(base: Array) -> bool:
+    """Return whether a far smaller reply than this array shows by itself that it is no model.
 
-    A short array proves nothing by itself, since it may be near zero by chance.
+    A short array may be near zero by chance, and a variance often shrinks in its first round.
     """
-    if any(size >= BLOCK and _MARGIN * reply < difference for size, reply, difference in arrays):
+    return base.size >= BLOCK and bool(base.min() < 0)
+
+
+def is_no_model(arrays: Collection[Magnitudes]) -> bool:
+    """Return whether a telling array, or all together, are far smaller than their differences."""
+    if any(tells and _MARGIN * reply < difference for tells, reply, difference in arrays):
         return True
     return _MARGIN * fsum(array.reply for array in arrays) < fsum(a.difference for a in arrays)
 
@@ -70,4 +76,4 @@ def _magnitudes(reply: Array, base: Array, stride: int = 1) -> Magnitudes:
         difference = np.subtract(reply, base, dtype=np.float32) * (reply != 0)
     peaks = (peaks_of(in_blocks(values)).tolist() for values in (reply, difference))
     # Unlike numpy's sum, fsum gives the same bits on every processor.
-    return Magnitudes(reply.size, *(fsum(blocks) / len(blocks) for blocks in peaks))
+    return Magnitudes(is_telling(base), *(fsum(blocks) / len(blocks) for blocks in peaks))

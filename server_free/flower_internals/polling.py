@@ -21,8 +21,8 @@ from .error_replies import unavailable
 _START = signature(Strategy.start).parameters
 
 OWN_POLLING = (
-    "The strategy polls for replies itself, and has waited %g seconds for them. A timeout in that "
-    "loop has no effect here, so late nodes still count. To leave them out, call "
+    "The strategy polls for replies itself, and has waited %g seconds for them. If that loop has "
+    "a timeout, it has no effect here, and late nodes count too. To leave them out, call "
     "grid.send_and_receive(messages, timeout=timeout) instead."
 )
 """The warning for a project's own loop, whose deadline on the real clock never comes."""

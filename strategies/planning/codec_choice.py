@@ -84,6 +84,8 @@ class CodecChoice:
         self.safe = _FOR_OPTIMIZERS if spec.has_optimizer else _safe_codecs(settings, plan)
         if chosen:
             latest = chosen[max(chosen)]
+            if latest in UPDATES and latest not in self.safe and spec.orders_models:
+                self.safe = _FOR_OPTIMIZERS  # the earlier run has observed one
             place = (CHOICE if latest in CHOICE else EXACT_CHOICE).index(latest)
             nearest = self.safe[min(place, len(self.safe) - 1)]
             self.current = latest if latest in self.safe else nearest

@@ -343,6 +343,8 @@ def test_a_search_warns_if_its_metric_is_the_same_for_all_candidates(caplog) -> 
         ("acc_0 class0_acc std_acc accStd train_acc validation_acc", ["validation_acc"]),
         ("acc_test acc_test-min acc_test-weighted", ["acc_test"]),
         ("val_acc test_acc", ["val_acc", "test_acc"]),
+        ("dev_accuracy train_accuracy acc_dev", ["dev_accuracy"]),
+        ("acc_mean worst_acc class0_acc", ["acc_mean"]),
         ("acc_0 acc_1", ["acc_0", "acc_1"]),
         ("acc_std accuracy_variance acc_gap", []),
     ],

@@ -6,6 +6,7 @@ The clients return weights, changes or gradients, and the server may have an opt
 import logging
 import random
 from dataclasses import dataclass
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -14,6 +15,8 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, Strategy
 
 from flwr_gossip import Gossip, gossip_mod, serverless
+from flwr_gossip.addons.serverless.server.step_watch import is_optimizer_step
+from flwr_gossip.server_free.compression import Direct
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.simulation import Network
 from support import logs
@@ -198,7 +201,7 @@ def test_an_optimizer_in_the_server_app_is_recognized(optimizer, caplog):
     case = Case(optimizer=optimizer)
     case.learned(codec="bf16")
     (warning,) = warnings_in(caplog)
-    assert "has a server optimizer" in warning and "use codec='update:int8'" in warning
+    assert "as a server optimizer does" in warning and "use codec='update:int8'" in warning
 
     slow_links = {"network": Network(compute_s=0.01, upload_bytes_per_s=1e4)}
     case.learned(grid=slow_links, codec="auto")
@@ -206,11 +209,45 @@ def test_an_optimizer_in_the_server_app_is_recognized(optimizer, caplog):
     assert case.result.codecs
 
 
-def test_the_advice_for_a_subclass_of_an_optimizer_names_an_update_codec(caplog):
-    network = Network(compute_s=1.0, upload_bytes_per_s=3e4)
+@pytest.mark.parametrize("optimizer", ["subclass", "by hand"])
+def test_the_advice_for_an_optimizer_names_an_update_codec(optimizer, caplog):
+    network = Network(compute_s=1.0, upload_bytes_per_s=6e4)
     with caplog.at_level(logging.INFO):
-        Case(optimizer="subclass").learned(grid={"network": network}, codec="none")
+        Case(optimizer=optimizer).learned(grid={"network": network}, codec="none")
     assert 'codec="auto" would choose update:int' in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("change", "is_step"),
+    [
+        (lambda old, mean: old + 1e-3 * np.sign(mean - old), True),
+        (lambda old, mean: mean * (np.abs(mean) > 1), False),
+        (lambda old, mean: np.clip(mean, -2, 2), False),
+    ],
+    ids=["signs", "pruned", "clamped"],
+)
+def test_a_step_is_told_from_other_changes_also_beside_large_statistics(change, is_step):
+    rng = np.random.default_rng(0)
+    weights, variances = rng.normal(size=1000), np.full(1000, 5.0)
+    mean = weights + 1e-4 * rng.normal(size=1000)
+    models = [weights, variances], [mean, variances + 1], [change(weights, mean), variances + 1]
+    assert is_optimizer_step(*map(ArrayRecord, models)) == is_step
+
+
+@pytest.mark.slow
+def test_a_resumed_run_keeps_the_update_codec_of_an_observed_optimizer(tmp_path):
+    def start(rounds, grid, **options):
+        strategy = Stepping("weights", rate=1e-3)
+        strategy.fraction_train = 0.75
+        strategy = serverless(strategy, codec="auto", **options)
+        return play(strategy, case.app(), NODES, rounds, ArrayRecord(case.pretrained()), grid=grid)
+
+    case = Case()
+    start(4, {"network": Network(upload_bytes_per_s=1e4)}, checkpoint=tmp_path)
+    with patch.object(Direct, "encode", side_effect=AssertionError("a whole model is rounded")):
+        result = start(6, {}, resume=tmp_path)
+    assert not result.failures
+    assert set(result.codecs.values()) <= {"update:int8", "update:int4"}
 
 
 @pytest.mark.parametrize("reply", ["weights", "changes"])

@@ -38,6 +38,14 @@ def test_a_model_stays_a_difference_although_it_is_pruned_or_its_bias_passes_zer
     assert [coding.from_zero for coding in scale.codings.values()] == [False, False]
 
 
+def test_a_variance_that_shrinks_leaves_a_model_a_difference():
+    base = BASE | {"variance": np.ones(512, np.float32)}
+    model = base | {"variance": base["variance"] / 10, "bias": np.float32([1e-5, -1e-5])}
+    assert rounded_directly(model, base) == set()
+    start = StartModel(base)
+    assert not start.scale(start.survey(model, 1.0), 3, 8, BY_NAME).codings["bias"].from_zero
+
+
 @pytest.mark.parametrize("update_bits", [0, 8])
 def test_a_secure_sum_keeps_tiny_changes_and_zeros(update_bits):
     base = BASE | {"frozen": np.full(20_000, 50, np.float32)}

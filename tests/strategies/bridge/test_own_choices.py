@@ -58,7 +58,7 @@ def polling_warnings(strategy, caplog, *arguments):
     network = Network(compute_s=[1, 1, 100], server_bytes_per_s=1e9)
     with InProcessGrid(shifting_app(), 3, network=network) as grid:
         strategy.start(grid, ArrayRecord([np.zeros(2)]), 2, *arguments)
-    return [text for text in warnings_in(caplog) if "A timeout in that loop has no effect" in text]
+    return [text for text in warnings_in(caplog) if "a timeout, it has no effect" in text]
 
 
 @pytest.mark.parametrize(
@@ -72,6 +72,7 @@ def test_a_polling_loop_that_outlasts_its_timeout_gets_one_warning(wrap, timeout
     assert len(polling_warnings(strategy, caplog, *timeout)) == count
 
 
-def test_so_does_a_loop_whose_timeout_is_unknown(caplog):
-    strategy = serverless(PollingByAttribute(fraction_evaluate=0.0))
+@pytest.mark.parametrize("wrap", [lambda strategy: strategy, serverless])
+def test_so_does_a_loop_whose_timeout_is_unknown(wrap, caplog):
+    strategy = wrap(PollingByAttribute(fraction_evaluate=0.0))
     assert len(polling_warnings(strategy, caplog)) == 1

@@ -42,7 +42,7 @@ from numpy.typing import NDArray
 from ...server_free.arrays.mixing import BLOCK
 from ...server_free.arrays.models import Model, same_bits
 from ...server_free.arrays.roles import Role, Roles
-from ...server_free.compression.small_replies import Magnitudes, is_no_model
+from ...server_free.compression.small_replies import Magnitudes, is_no_model, is_telling
 from ...server_free.errors import ModelError
 from ...server_free.sections.secure_sums import MOST_WITHHELD
 from ...server_free.support.rng import random_words, uniforms
@@ -127,6 +127,11 @@ class StartModel:
         return [name for name, array in self.model.items() if array.dtype.kind == "f"]
 
     @cached_property
+    def telling(self) -> set[str]:
+        """The arrays that can show by themselves that a reply is no model."""
+        return {name for name in self.floats if is_telling(self.model[name])}
+
+    @cached_property
     def non_negative(self) -> list[str]:
         """The floating-point arrays without a negative number."""
         return [name for name in self.floats if not _has_negative(self.model[name])]
@@ -159,7 +164,7 @@ class StartModel:
         """Return the bounds of the arrays whose bodies stand for h, since it is no model."""
         changed = self._change_bounds(survey)
         arrays = {
-            name: Magnitudes(self.model[name].size, word / ONE, changed[name])
+            name: Magnitudes(name in self.telling, word / ONE, changed[name])
             for name, word in zip(self.floats, survey[len(changed) :], strict=False)
         }
         if not is_no_model(arrays.values()):

@@ -82,7 +82,8 @@ class OrderedRounds(Rounds):
         self._means: _Means = WeakValueDictionary()  # of the latest round
         self._has_begun = False
         self._start: ArrayRecord | None = None  # of the latest round, while steps are watched
-        self._watches_steps = not run.spec.has_optimizer and run.spec.settings.codec != NONE
+        may_compress = run.spec.settings.codec != NONE or run.runtime.has_transfers  # or advise it
+        self._watches_steps = may_compress and not run.spec.has_optimizer
         self._summed = SummedModels(self._store)
         self._held = initial  # the model with which the strategy goes on
         self._replaced = None  # after a resume, the initial model, until the loop has another one
@@ -295,7 +296,7 @@ class OrderedRounds(Rounds):
         # Only the record is kept: a reference to the model would make the ServerApp fetch it.
         start, self._start = self._start, records.get(sent)
         means = [records[mean] for mean in self._means.values() if mean in records]
-        if start is None or self._start is None or len(means) != 1:
+        if start is None or self._start is None or len(means) != 1 or self._start is means[0]:
             return
         if is_optimizer_step(start, means[0], self._start):
             self._watches_steps, self._start = False, None

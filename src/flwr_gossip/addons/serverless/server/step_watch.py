@@ -15,18 +15,19 @@ from logging import INFO, WARNING
 import numpy as np
 from flwr.app import ArrayRecord
 
+from ....server_free.arrays.roles import Array
 from ....server_free.compression import Codec
 from ....server_free.flower_internals import from_record
 from ....server_free.support.logs import log
 from ....strategies.settings import Settings
 
 _ROUNDED_MODELS = (
-    "%s has a server optimizer, whose steps amplify the errors of the codec %r, since that rounds "
-    "whole models. This can spoil the result: use codec='update:int8'."
+    "%s changes the mean as a server optimizer does, which amplifies the errors of the codec %r, "
+    "since that rounds whole models. This can spoil the result: use codec='update:int8'."
 )
 _COARSE_SUM = (
-    "%s has a server optimizer. An adaptive one turns the rounding errors of a secure sum with a "
-    "codec into large steps: leave codec out, or use FedAvgM."
+    "%s changes the mean as a server optimizer does. An adaptive one turns the rounding errors of "
+    "a secure sum with a codec into large steps: leave codec out, or use FedAvgM."
 )
 _STEPS_AT_SERVER = (
     "%s overrides a method, so the ServerApp takes the steps of its optimizer, and their results "
@@ -35,6 +36,7 @@ _STEPS_AT_SERVER = (
 )
 
 _SAMPLE = 1024
+_SHORT = 64  # the codecs hardly round shorter arrays
 _TOLERANCE = 0.05
 
 
@@ -60,18 +62,24 @@ def is_optimizer_step(start: ArrayRecord, mean: ArrayRecord, result: ArrayRecord
     That is not so if it goes on from the mean, or if the replies are changes or gradients.
     """
     models = [from_record(record) for record in (start, mean, result)]
-    samples = [
-        [model[name].ravel()[:: array.size // _SAMPLE | 1] for model in models]
+    # Each array counts by itself, since statistics that are only averaged may be far larger.
+    return any(
+        _is_stepped(*(model[name].ravel()[:: array.size // _SAMPLE | 1] for model in models))
         for name, array in models[0].items()
-        if array.dtype.kind == "f" and all(np.shape(m.get(name, ())) == array.shape for m in models)
-    ]
-    if not samples:
-        return False
-    before, averaged, after = np.nan_to_num(np.hstack(samples).astype(float), posinf=0, neginf=0)
-    step, norm = after - before, np.linalg.norm
-    update = norm(averaged - before)
-    # The second term allows for a strategy that adds the update to the model in float32.
-    goes_on_from_mean = norm(after - averaged) <= _TOLERANCE * update + 1e-6 * norm(before)
+        if array.dtype.kind == "f"
+        and array.size > _SHORT
+        and all(np.shape(model.get(name, ())) == array.shape for model in models)
+    )
+
+
+def _is_stepped(*samples: Array) -> bool:
+    before, mean, after = np.nan_to_num(np.array(samples, float), posinf=0, neginf=0)
+    update, step, norm = mean - before, after - before, np.linalg.norm
+    # Pruning or clamping the mean is no step, and leaves most of the other numbers as they are. The
+    # second term allows for a strategy that adds the update to the model in float32.
+    is_moved = np.abs(after - mean) > _TOLERANCE * np.abs(update) + 1e-6 * np.abs(before)
+    is_judged = (after != 0) & (update != 0)
     # A sum of changes that began at zero is still close to the next change, as weights would be.
-    adds_mean = abs(step @ averaged) >= (1 - 1e-6) * norm(step) * norm(averaged)
-    return bool(update < norm(averaged) / 2 and not (goes_on_from_mean or adds_mean))
+    adds_mean = abs(step @ mean) >= (1 - 1e-6) * norm(step) * norm(mean)
+    are_weights = norm(update) < norm(mean) / 2 and not adds_mean
+    return bool(are_weights and 2 * is_moved[is_judged].sum() > is_judged.sum())
