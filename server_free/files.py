@@ -15,6 +15,8 @@ from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from functools import cache
+from gzip import GzipFile
+from io import BytesIO
 from pathlib import Path
 from typing import Any
 
@@ -70,13 +72,15 @@ def read_text(path: str | os.PathLike[str], most: int = 1 << 26) -> str:
         ) from error
 
 
-def read_saved_text(path: str | os.PathLike[str], most: int) -> str:
+def read_saved_text(path: str | os.PathLike[str], most: int, may_be_gzipped: bool = False) -> str:
     """Return the text of a file as spreadsheets and Windows save it; raises as ``read_text``.
 
     Without a byte order mark, bytes that are not UTF-8 become escapes such as ``\\xfc``. Their
     encoding is unknown, but they are never part of a number.
     """
     content = _read_bytes(path, most)
+    if may_be_gzipped and content.startswith(b"\x1f\x8b"):
+        content = _gunzipped(path, content, most)
     encoding = "utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
     text = content.decode(encoding, "backslashreplace")
     if "\0" in text:
@@ -85,6 +89,16 @@ def read_saved_text(path: str | os.PathLike[str], most: int) -> str:
             "save its content as CSV in UTF-8."
         )
     return text
+
+
+def _gunzipped(path: str | os.PathLike[str], content: bytes, most: int) -> bytes:
+    try:
+        content = GzipFile(fileobj=BytesIO(content)).read(most + 1)
+    except (OSError, EOFError, zlib.error) as error:
+        raise PlanError(f"{path} cannot be unpacked: {error}.") from error
+    if len(content) > most:
+        raise PlanError(f"{path} must have at most {most:,} bytes when it is unpacked.")
+    return content
 
 
 def _read_bytes(path: str | os.PathLike[str], most: int) -> bytes:

@@ -9,6 +9,7 @@ import numpy as np
 
 from .algorithms import DSGD, Algorithm
 from .algorithms.push_sum import PushSum
+from .contact_runs import check_contacts
 from .decisions import checked_row
 from .errors import PlanError
 from .options import ChosenOptions, refuse
@@ -16,9 +17,10 @@ from .plans import Plan
 from .schedules import VACANT, Chosen, Listed
 from .support.logs import log
 from .support.validation import check_size
-from .topologies import Topology, num_parts
+from .topologies import Topology
 from .topologies.base import MAX_WEIGHTS, Weights, has_original_rows
 from .topologies.explicit import from_rows
+from .topologies.live import num_parts_in_run
 
 _PACKAGE = __name__.partition(".")[0] + "."
 _MOST_ROWS = MAX_WEIGHTS // 100
@@ -102,10 +104,13 @@ def check_graph(plan: Plan, chosen: ChosenOptions) -> None:
         )
     noun = "slot" if plan.has_idle_nodes else "node"
     effects = []
-    if (parts := num_parts(topology, range(plan.num_slots))) > 1:
+    if topology._window_s:
+        check_contacts(plan)
+    if not plan.average_every and (parts := num_parts_in_run(topology, plan.num_rounds)) > 1:
+        within = f" within {plan.num_rounds} rounds" if topology.period != 1 else ""
         effects.append(
-            f"It has {parts} parts that do not all reach each other, so the {noun}s may never "
-            "agree. Each node keeps its own model, and result.arrays is the mean of these."
+            f"It has {parts} parts that do not all reach each other{within}, so the {noun}s may "
+            "never agree. Each node keeps its own model, and result.arrays is the mean of these."
         )
     if topology._sums == "rows" and not is_corrected:
         shares = 100 * _shares(topology, min(max(1, plan.num_rounds), _MOST_ROUNDS))

@@ -27,6 +27,7 @@ from .schedules import (
     Turns,
 )
 from .support.validation import check_int
+from .topologies.contacts import CONTACTS
 
 _WITH_NEWCOMERS = 2
 """The first format that has ``joined``."""
@@ -117,7 +118,7 @@ class PlanContent(msgspec.Struct):
             schedule = Teleport(self.num_nodes, self.num_active, seed=self.seed)
         if self.rows:
             topology = topologies.from_bytes(self.rows.encode())
-        elif "edges:" in self.topology:
+        elif "edges:" in self.topology or CONTACTS in self.topology:
             # Such a plan brings its rows. Else another machine could make us read any file.
             raise PlanError(f"the plan has the topology {self.topology!r} but not its rows.")
         else:

@@ -120,7 +120,7 @@ def test_the_table_of_pairs_is_the_one_logged() -> None:
 
 def test_the_topologies_are_those_that_exist() -> None:
     text = (ROOT / "docs/reference/topologies.md").read_text()
-    listed = re.findall(r"^\| `([a-zA-Z:,-]+)` \|", text, flags=re.MULTILINE)
+    listed = re.findall(r"^\| `([a-zA-Z:,=-]+)` \|", text, flags=re.MULTILINE)
     assert sorted(listed) == sorted(topologies.SPECS)
 
 

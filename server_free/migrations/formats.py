@@ -125,4 +125,4 @@ PLAN = Format(
     {0: fields.plan_0_to_1, 1: dict, 2: dict, 3: dict, 4: dict},
     fields.plan_number,
 )
-TOPOLOGY = Format("topology", 1, PlanError, unnumbered=_first)
+TOPOLOGY = Format("topology", 2, PlanError, {1: dict}, _first)  # only contact traces have format 2

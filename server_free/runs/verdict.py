@@ -69,7 +69,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         The rounds that lacked a model, and all rounds; both are 0 if none did. A round lacks a
         model that any node did not get, and that of a node that did not train since it had failed.
     missing_nodes : tuple of int
-        The nodes whose models they lacked, those with the most rounds first.
+        The nodes whose models they lacked, or that were offline when they were to receive one.
+        Those with the most rounds come first.
     shares, intended_shares : tuple of float
         Each node's part of the training in the final model, and the part that it would have had
         without failures and with exact means. Each sums to 1. They are empty with ``robust`` or
@@ -79,7 +80,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         The nodes whose share differs from the intended one by more than a tenth of it, and by more
         than three of their trainings. The largest difference comes first.
     rounds_apart : int
-        The rounds in which two sides of the network both trained on, each without the other.
+        The rounds in which two sides of the network both trained on, each without the other. That
+        includes those in which absent nodes have split a graph that is not rebuilt.
     is_secure : bool
         True if the updates were added in secure sums.
     skipped_rounds : tuple of int

@@ -170,7 +170,9 @@ class Table:
             # The line that has most of the names was probably meant as the header.
             number, line = max(
                 (one for one in self._top() if one[1].strip()),
-                key=lambda one: sum(_key(column) in _key(one[1]) for column in self.places),
+                key=lambda one: sum(
+                    column_key(column) in column_key(one[1]) for column in self.places
+                ),
                 default=(1, "(none)"),
             )
             needed = f"needed is a header with {','.join(self.places)}"
@@ -217,8 +219,8 @@ class Table:
             if synonyms and COMMENT.match(line):
                 return
             cells = split_cells(line.lstrip("#"), separator)
-            keys = [_key(cell) for cell in cells]
-            for names in ([_key(name) for name in one] for one in (columns, *synonyms)):
+            keys = [column_key(cell) for cell in cells]
+            for names in ([column_key(name) for name in one] for one in (columns, *synonyms)):
                 places = [keys.index(name) for name in names if name in keys]
                 # "Links from A to B" is a title.
                 is_title = synonyms and separator == " " and places != list(range(len(names)))
@@ -308,7 +310,7 @@ def is_number(text: str) -> bool:
     return not isnan(parse_number(text)[0])
 
 
-def _key(name: str) -> str:
+def column_key(name: str) -> str:
     """Return the letters and digits of a name, so that ``From (s)`` is ``from_s``."""
     return re.sub(r"[\W_]", "", name.casefold())
 

@@ -25,6 +25,7 @@ from .catalogue import (
     torus,
     two_cliques,
 )
+from .contacts import from_contacts
 from .explicit import (
     davis_southern_women,
     from_bytes,
@@ -50,6 +51,7 @@ __all__ = [
     "erdos_renyi",
     "exponential",
     "from_bytes",
+    "from_contacts",
     "from_edge_file",
     "from_matrix",
     "from_networkx",

@@ -16,6 +16,7 @@ from functools import cache, lru_cache
 from logging import WARNING
 from typing import TYPE_CHECKING, Any, Literal
 
+import msgspec
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
@@ -35,6 +36,7 @@ from .base import (
     undirected,
     wrong_sum,
 )
+from .contacts import Contacts, from_links
 from .graph_files import in_order, names_in, read_graph
 
 if TYPE_CHECKING:
@@ -238,6 +240,8 @@ def from_bytes(payload: bytes) -> Topology:
     try:
         content = dict(json.loads(payload))
         content = TOPOLOGY.upgrade(content, content.get("format"), "this topology")
+        if "links" in content:
+            return from_links(msgspec.convert(content, Contacts, str_keys=True))
         phases = [
             [{int(j): float(w) for j, w in row if float(w)} for row in rows]
             for rows in content["phases"]

@@ -12,9 +12,11 @@ from math import lcm
 from ..errors import PlanError
 from .base import Topology, Weights
 from .explicit import balanced, connected_parts
-from .specs import from_spec
+from .specs import LAZY, from_spec
 
 MOST_PHASES = 64
+
+_DRAWN_ONCE = ("erdos-renyi:", "small-world:")
 
 NEAR_PHASES = 16
 """The first rounds of a topology, whose edges define the distance between two nodes."""
@@ -30,27 +32,62 @@ def resized(topology: Topology, num_nodes: int) -> Topology | None:
         return None
 
 
+def rebuilt(topology: Topology, num_nodes: int) -> Topology | None:
+    """Return the topology that takes the place of this one if nodes leave; None if it stays.
+
+    A graph that was drawn once stays, since another draw would have almost none of its links.
+    """
+    is_drawn_once = topology.spec.removeprefix(f"{LAZY}:").startswith(_DRAWN_ONCE)
+    return None if is_drawn_once else resized(topology, num_nodes)
+
+
+def is_given_sequence(topology: Topology) -> bool:
+    """Return whether the user has given each round its own graph, whose links alone exist then."""
+    return bool(topology.payload and (topology.period != 1 or topology._window_s))
+
+
 def num_parts(topology: Topology, live: Sequence[int]) -> int:
     """Return into how many groups the ``live`` nodes fall that never exchange a model.
 
-    Only the first rounds of a topology with a long period, or with none, are looked at.
+    All graphs of a period count. Of a topology without a period, only the first 64 do.
     """
+    return _num_parts(topology, live, topology.period or MOST_PHASES)
+
+
+def num_parts_in_run(topology: Topology, num_rounds: int) -> int:
+    """Return :func:`num_parts` for all nodes, without the given graphs that a run never reaches."""
+    if is_given_sequence(topology):
+        return _num_parts_until(topology, min(max(1, num_rounds), topology.period or MOST_PHASES))
+    return num_parts(topology, range(topology.num_nodes))
+
+
+@lru_cache(maxsize=2)  # a run asks for each order, and a sequence may be long
+def _num_parts_until(topology: Topology, num_rounds: int) -> int:
+    return _num_parts(topology, range(topology.num_nodes), num_rounds)
+
+
+def _num_parts(topology: Topology, live: Sequence[int], num_rounds: int) -> int:
     if live and topology.spec == "complete":  # its rows would take quadratic time and memory
         return 1
-    rounds = range(1, min(topology.period or MOST_PHASES, MOST_PHASES) + 1)
-    rows = [(node, topology.weights(node, round)) for round in rounds for node in live]
-    if rows and _has_hub(rows, live):
+    senders: dict[int, set[int]] = {node: set() for node in live}
+    for round in range(1, num_rounds + 1):
+        for node in live:
+            senders[node].update(topology.weights(node, round))
+    if live and senders[live[0]].issuperset(live) and all(live[0] in senders[n] for n in live):
         return 1  # without scipy, which takes long to import
-    heads = [node for node, row in rows for _ in row]
-    tails = [sender for _, row in rows for sender in row]
+    heads = [node for node, row in senders.items() for _ in row]
+    tails = [sender for row in senders.values() for sender in row]
     labels = connected_parts(topology.num_nodes, heads, tails)
     return len(set(labels[list(live)].tolist()))
 
 
-def _has_hub(rows: Sequence[tuple[int, Weights]], live: Sequence[int]) -> bool:
-    """Return whether the first node reads all ``live`` ones, and all of them read it."""
-    hub, senders = rows[0]
-    return senders.keys() >= set(live) and all(hub in row for _, row in rows)
+def is_split(topology: Topology, present: Sequence[int]) -> bool:
+    """Return whether a constant graph that is not rebuilt falls apart with only these nodes."""
+    may_split = topology.period == 1 and 0 < len(present) < topology.num_nodes
+    if not may_split or topology._window_s or rebuilt(topology, len(present)):
+        return False
+    parts = num_parts(topology, present)
+    return parts > 1 and parts > num_parts(topology, range(topology.num_nodes))
 
 
 def extended(topology: Topology, live: Sequence[int], later: Sequence[Topology]) -> Topology:
@@ -86,7 +123,7 @@ def restricted(topology: Topology, live: Sequence[int]) -> Topology:
     The average over the live nodes must stay the goal, so W must stay doubly stochastic over them:
 
     - A topology that exists for any number of nodes, such as a ring, is made anew for the live
-      ones, in their order.
+      ones, in their order. That does not apply to Erdős-Rényi and small-world graphs.
     - Otherwise, if W is constant but not symmetric, it is balanced anew for the live nodes. That
       does not apply if only its rows sum to 1, since the user has chosen other shares.
     - Otherwise each node adds the weights of its missing neighbours to its own. This is exact for a
@@ -95,12 +132,14 @@ def restricted(topology: Topology, live: Sequence[int]) -> Topology:
 
     The nodes keep their numbers. The row of a node that is not live is the average of its live
     neighbours, from which it starts if it returns. Without any, it is the model of the nearest live
-    node. It is empty if no live node's model ever reaches the node.
+    node. It is empty if no live node's model ever reaches the node. In a sequence of graphs that
+    the user has given, it is empty without a live neighbour, and in a contact trace it always is.
+    The node then continues from its own model.
     """
     place_of = {node: place for place, node in enumerate(live)}
     away = [node for node in range(topology.num_nodes) if node not in place_of]
     nearest = cache(partial(_nearest_live, topology, set(away)))  # seldom needed
-    smaller = resized(topology, len(live)) or topology
+    smaller = rebuilt(topology, len(live)) or topology
     is_directed = not topology.symmetric and topology._sums != "rows"
     if smaller is topology and topology.period == 1 and is_directed:
         rows = [
@@ -112,6 +151,8 @@ def restricted(topology: Topology, live: Sequence[int]) -> Topology:
             smaller = balanced(topology.spec, rows)
 
     def row(node: int, phase: int) -> Weights:
+        if topology._window_s and node not in place_of:  # an offline device meets nobody
+            return {}
         if node in place_of and smaller is not topology:
             weights = smaller.weights(place_of[node], phase + 1)
             return {live[place]: weight for place, weight in weights.items()}
@@ -138,6 +179,8 @@ def restricted(topology: Topology, live: Sequence[int]) -> Topology:
     def readers(node: int, phase: int) -> Iterable[int]:
         if node not in place_of:
             return ()
+        if topology._window_s:
+            return [reader for reader in topology.readers(node, phase + 1) if reader in place_of]
         found = (*topology.readers(node, phase + 1), *far_readers(phase).get(node, ()))
         if smaller is topology:
             return found
@@ -163,6 +206,8 @@ def _nearest_live(topology: Topology, away: Collection[int]) -> dict[int, int]:
 
     Of several, it is the one with the lowest number. Nodes that no model reaches are left out.
     """
+    if is_given_sequence(topology):
+        return {}
     readers: defaultdict[int, set[int]] = defaultdict(set)
     for round in range(1, min(topology.period or NEAR_PHASES, NEAR_PHASES) + 1):
         for node in away:

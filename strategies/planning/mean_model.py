@@ -19,7 +19,7 @@ from ...server_free.messages import MeanTeam
 from ...server_free.plans import Plan
 from ...server_free.schedules import AllActive, Teleport
 from ...server_free.stored_averages import StoredAverages, any_holder_serves
-from ...server_free.topologies import num_parts
+from ...server_free.topologies.live import num_parts_in_run
 from ..settings import Settings
 from ..values.order import Task
 from ..values.spec import RunSpec
@@ -32,7 +32,7 @@ def is_shared(spec: RunSpec, plan: Plan) -> bool:
     """Return whether all nodes get the mean model after the last round.
 
     Nodes that exchange no models, as with the topology "alone", do not do so at the end either.
-    Nor is a mean forced on nodes that mix by the user's rule.
+    Nor is a mean forced on nodes that mix by the user's rule, or along a contact trace.
     """
     return spec.has_common_model and _may_share(spec.settings, plan)
 
@@ -50,9 +50,11 @@ def is_between_averages(plan: Plan, evaluate_every: int | None) -> bool:
 
 
 def _may_share(settings: Settings, plan: Plan) -> bool:
-    if not settings.final_average or plan.mixer:
+    if not settings.final_average or plan.mixer or plan.topology._window_s:
         return False
-    return plan._has_decided_rows or num_parts(plan.topology, range(plan.num_slots)) == 1
+    if plan._has_decided_rows or plan.average_every:
+        return True
+    return num_parts_in_run(plan.topology, plan.num_rounds) == 1
 
 
 def is_reusable(spec: RunSpec, plan: Plan, round: int) -> bool:

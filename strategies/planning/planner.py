@@ -17,7 +17,8 @@ from ...server_free.messages import MeanTeam
 from ...server_free.plans import VACANT, Plan, holders
 from ...server_free.schedules import Batches, warn_of_waiting
 from ...server_free.support.logs import log, node_list
-from ...server_free.topologies import num_parts, resized
+from ...server_free.topologies import num_parts
+from ...server_free.topologies.live import rebuilt
 from ..nodes.arrivals import Arrivals
 from ..nodes.retries import Retries
 from ..nodes.roster import Roster
@@ -219,15 +220,15 @@ def _with_measurements(task: Task, measuring: Task) -> Task:
 def _warn_of_topology(plan: Plan, first: int, live: set[int]) -> None:
     """Warn if the topology over the ``live`` nodes is unstable, or falls apart.
 
-    It can only fall apart in a graph that exists for a fixed number of nodes.
+    It can only fall apart in a graph that is not rebuilt. A contact trace need not be connected.
     """
     held = mean_model.held_slots(plan, first)
     if not held:
         return
-    smaller = resized(plan.topology, len(held))
+    smaller = rebuilt(plan.topology, len(held))
     if smaller is not None:
         plan.algorithm.warn_if_unstable(smaller, first)
-    if smaller or len(held) == plan.num_slots:
+    if smaller or len(held) == plan.num_slots or plan.topology._window_s:
         return
     topology, _ = plan.topology_in(first)
     parts = num_parts(topology, held)
@@ -235,7 +236,7 @@ def _warn_of_topology(plan: Plan, first: int, live: set[int]) -> None:
         log(
             WARNING,
             "Without %s, the topology %s falls into %d parts that exchange no models. Bring a "
-            "node back, or use a topology that exists for any number of nodes, such as ring.",
+            "node back, or use a topology that is rebuilt for the others, such as ring.",
             node_list(set(range(plan.num_nodes)) - live),
             plan.topology.spec,
             parts,

@@ -17,6 +17,7 @@ from logging import WARNING
 from ...server_free.plans import Plan
 from ...server_free.schedules import AllActive
 from ...server_free.support.logs import brief, listed, log
+from ...server_free.topologies import contacts
 from ...server_free.topologies.explicit import from_rows
 from ...server_free.topologies.graph_files import in_order
 
@@ -29,6 +30,8 @@ def by_name(plan: Plan, sites: Sequence[str]) -> Plan:
     topology, names = plan.topology, plan.topology._names
     if not isinstance(plan.schedule, AllActive) or sorted(names) != sorted(sites):
         return plan
+    if topology._window_s:
+        return replace(plan, topology=contacts.renumbered(topology, sites))
     place = {site: node for node, site in enumerate(sites)}
     rows = {
         name: {place[names[sender]]: weight for sender, weight in topology.weights(node, 1).items()}

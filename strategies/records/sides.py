@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Set
+from functools import cache, partial
 
-from ...server_free.messages import NO_ANSWER, MissingModel
+from ...server_free.messages import NO_ANSWER, MissingModel, blamed_node
 from ...server_free.plans import VACANT, Plan
 from ...server_free.topologies.explicit import connected_parts
-from ...server_free.topologies.live import NEAR_PHASES
+from ...server_free.topologies.live import NEAR_PHASES, is_split
 
 Link = tuple[int, int]
 """The node that reads a model, and the node that holds it."""
@@ -24,13 +25,23 @@ def rounds_apart(plan: Plan, last: int, missing: Iterable[MissingModel]) -> int:
     """Return in how many rounds up to ``last`` two sides each did without the other's models.
 
     A topology that changes connects its nodes only in the course of its period. So the first rounds
-    of a split are not counted in it.
+    of a split are not counted in it. A graph that is not rebuilt is also split by absent nodes.
     """
     broken: defaultdict[int, set[Link]] = defaultdict(set)
+    absent: defaultdict[int, set[int]] = defaultdict(set)
     for one in missing:
+        if one.kind == "offline":
+            absent[one.round].add(blamed_node(one))
         if one.kind in _NO_CONNECTION and one.reader != one.holder and 0 < one.round <= last:
             broken[one.round].add((one.reader, one.holder))
-    return sum(_is_apart(plan, round, broken) for round in broken)
+    apart = {round for round in broken if _is_apart(plan, round, broken)}
+    splits = cache(partial(is_split, plan.topology))
+    for round in range(1, last + 1) if plan.live or absent else ():
+        gone = {VACANT, *absent.get(round, ())}
+        present = tuple(slot for slot, node in enumerate(plan.active(round)) if node not in gone)
+        if not plan._averages(round) and splits(present):
+            apart.add(round)
+    return len(apart)
 
 
 def _is_apart(plan: Plan, round: int, broken: Mapping[int, Set[Link]]) -> bool:

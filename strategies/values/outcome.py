@@ -105,6 +105,8 @@ class SimulatedRound:
     received: Mapping[int, int] = field(default_factory=dict)
     """Node -> its bytes in the exchange after this round alone."""
     sent: Mapping[int, int] = field(default_factory=dict)
+    trained_s: Mapping[int, float] = field(default_factory=dict)
+    """Node -> the time of its training in this round."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -120,6 +120,19 @@ def edge_file(draw: st.DrawFn) -> Instance:
     return f"edges:{name}", n
 
 
+@st.composite
+def contact_file(draw: st.DrawFn) -> Instance:
+    """Write the edges of a connected graph, each at a time of its own, into the current folder."""
+    n, seed = draw(st.integers(2, 24)), draw(st.integers(0, 10**6))
+    rows = (
+        f"{time},{i},{j}\n"
+        for time, (i, j) in enumerate(nx.random_labeled_tree(n, seed=seed).edges)
+    )
+    name = f"contacts-{n}-{seed}.csv"
+    Path(name).write_text("t,i,j\n" + "".join(rows))
+    return f"contacts:{name},window=5", n
+
+
 def numbered(graph: nx.Graph) -> nx.Graph:
     """Return the graph with its nodes renumbered to 0..n-1 in sorted order."""
     return nx.convert_node_labels_to_integers(graph, ordering="sorted")
@@ -145,6 +158,7 @@ FORMS: dict[str, Form] = {
     "binary-tree": plain("static", "binary-tree", binary_tree, modes=False),
     "chain": plain("static", "chain", lambda n, _: nx.path_graph(n)),
     "complete": plain("static", "complete", lambda n, _: nx.complete_graph(n), scale=None),
+    "contacts:FILE,window=SECONDS": Form("varying", contact_file(), modes=False),
     "davis-southern-women": plain(
         "static",
         "davis-southern-women",

@@ -128,7 +128,7 @@ def test_nodes_without_a_batch_do_not_wait_in_silence(monkeypatch: pytest.Monkey
 
 def test_averages_are_not_given_up_in_silence(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(options, "log", log := Mock())
-    plan = Mock(topology=None, is_complete=False, algorithm=PLAN.algorithm)
+    plan = Mock(topology=PLAN.topology, is_complete=False, algorithm=PLAN.algorithm)
     options.warn_without_averages(plan, {"average_every": "auto", "max_staleness": 1})
     assert "max_staleness" in log.call_args.args
 

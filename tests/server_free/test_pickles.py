@@ -36,7 +36,10 @@ def test_a_built_in_topology(form, tmp_path):
     name, colon, arguments = form.partition(":")
     file = tmp_path / "edges.txt"
     file.write_text("".join(f"{node} {node + 1}\n" for node in range(NODES - 1)))
-    spec = name + colon + (ARGUMENTS | {"FILE": str(file)}).get(arguments, arguments)
+    if name == "contacts":
+        file.write_text("".join(f"{node} {node} {node + 1}\n" for node in range(NODES - 1)))
+    files = {"FILE": str(file), "FILE,window=SECONDS": f"{file},window=2"}
+    spec = name + colon + (ARGUMENTS | files).get(arguments, arguments)
     topology = from_spec(spec, 32 if "davis" in spec else NODES)
     file.unlink()
     assert copy_of(topology) == topology

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import asdict
@@ -425,16 +426,16 @@ def doubly_stochastic(w: Vector) -> Vector:
 def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
     """Return the weights that the round applies, (k, k). A row is 0 if none of its models arrived.
 
-    If some slots have no holder, the others use the same topology for their number, from its
-    first round on, or with ``in_phase_from`` in the run's phase.
-    If it does not exist for this number, a strongly connected directed graph is
-    scaled anew. Otherwise the models of the vacant slots count as missing. The weight of a missing
-    model goes to the reader's own slot. If the own model is missing too, the other weights are
-    divided by their sum. Nodes that join later are no part of the topology. Each starts from its
-    neighbours in round 1 of the topology that it joins, or else from the last two live nodes.
-    A vacant slot without live neighbours starts from the nearest live one. The rows that
-    ``configure_round`` has changed take the place of all this, and so does a global average: it is
-    the plain mean of the models that arrive.
+    If some slots have no holder, the others use the same topology for their number, from its first
+    round on, or with ``in_phase_from`` in the run's phase. If it does not exist for this number or
+    was drawn once, it stays, and a strongly connected directed graph is scaled anew. Otherwise the
+    models of the vacant slots count as missing. The weight of a missing model goes to the reader's
+    own slot. If the own model is missing too, the other weights are divided by their sum. Nodes
+    that join later are no part of the topology. Each starts from its neighbours in round 1 of the
+    topology that it joins, or else from the last two live nodes. A vacant slot without live
+    neighbours starts from the nearest live one, except in a given sequence of graphs. Along
+    contacts, it reads nobody. The rows that ``configure_round`` has changed take the place of all
+    this, and so does a global average: it is the plain mean of the models that arrive.
     """
     live = np.array(plan.active(round)) != VACANT
     begins = max([1, *(first for first, _ in plan.live if first <= round)])
@@ -443,11 +444,15 @@ def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
     topology = from_spec(spec, size) if later else plan.topology
     w = np.zeros((plan.num_slots, plan.num_slots))
     in_phase = plan.in_phase_from is not None and begins >= plan.in_phase_from
+    in_phase = in_phase or topology._window_s > 0
     w[:size, :size] = _over_live(topology, live[:size], round, 1 if in_phase else begins)
     if (decision := plan._decision(round)) and decision.rows:
         w = decision.topology.matrix(1)
-    for slot in np.flatnonzero(~w[:size, live].any(axis=1)):
-        w[slot, _nearest(topology, live[:size], slot)] = 1.0
+    if topology._window_s:
+        w[~live] = 0.0
+    elif not topology.payload or topology.period == 1:
+        for slot in np.flatnonzero(~w[:size, live].any(axis=1)):
+            w[slot, _nearest(topology, live[:size], slot)] = 1.0
     for slot, joins in enumerate(later, size):
         count = size + sum(t <= joins for t in later)
         w[slot, :count] = from_spec(spec, count).matrix(1)[slot]
@@ -485,8 +490,9 @@ def _over_live(topology: Topology, live: NDArray[np.bool_], round: int, begins: 
     own_round = round - begins + 1
     w = topology.matrix(own_round)
     with suppress(PlanError):
-        w[np.ix_(live, live)] = from_spec(topology.spec, live.sum()).matrix(own_round)
-        w[np.ix_(live, ~live)] = 0.0
+        if not (topology.payload or re.search("erdos-renyi|small-world", topology.spec)):
+            w[np.ix_(live, live)] = from_spec(topology.spec, live.sum()).matrix(own_round)
+            w[np.ix_(live, ~live)] = 0.0
     left = w[np.ix_(live, live)]
     connected = (np.linalg.matrix_power(left + np.eye(len(left)), len(left)) > 0).all()
     if topology.payload and (w != w.T).any() and connected:

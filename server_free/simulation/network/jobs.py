@@ -114,6 +114,8 @@ class Job:
         The models that it mixes.
     outputs : list of Transfer
         The transfers of its model to the next round's jobs, once that round exists.
+    total_s : float
+        The whole training time, without pauses.
     """
 
     round: RoundJobs
@@ -130,6 +132,10 @@ class Job:
     newest: int = 0
     inputs: list[Transfer] = field(default_factory=list)
     outputs: list[Transfer] = field(default_factory=list)
+    total_s: float = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.total_s = self.seconds
 
     @property
     def is_next(self) -> bool:

@@ -95,7 +95,9 @@ class StaleFetcher:
             return
         used = sender.newest if source.trained is None else source.newest
         if used < least:
-            self._clock.mark_missing(transfer, "untrained")
+            # No node skips a segment's last round, so a reader that lacks it has been offline.
+            is_early = more_to_come and round == self._last
+            self._clock.mark_missing(transfer, "receiver offline" if is_early else "untrained")
             return
         if used < round:
             self._used[reader.slot, round, transfer.slot] = used

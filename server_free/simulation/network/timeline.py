@@ -14,6 +14,9 @@ With overlap, a node that has published its model of round t - 1 begins to train
 or at the start of the segment. It fetches as above meanwhile, and publishes when both are done.
 Other nodes see no difference to a shorter training after the transfers, so it is played as one.
 
+Along a contact trace, each round is planned by itself, with the nodes that are online when its
+window begins. The models of the round before travel then, except to a node that has missed it.
+
 :mod:`.staleness` describes ``max_staleness``.
 """
 
@@ -134,7 +137,10 @@ class Step(OldStep):
 
 
 def untrained_edges(step: Step) -> frozenset[MissingEdge]:
-    """Return those of a step's ``absent_edges`` that the topology has, which are far fewer."""
+    """Return those of a step's ``absent_edges`` that the topology has, which are far fewer.
+
+    Along a contact trace, the edges to a slot that has not trained are missing as well.
+    """
     if VACANT not in step.active:
         return frozenset()
     topology, own_round = step.plan.topology_in(min(step.round, step.plan.num_rounds))
@@ -143,6 +149,7 @@ def untrained_edges(step: Step) -> frozenset[MissingEdge]:
         for reader in range(topology.num_nodes)
         for slot in _sources(topology, topology.phase(own_round), reader)
         if step.active[slot] == VACANT
+        or (step.plan.topology._window_s and step.active[reader] == VACANT)
     )
 
 
@@ -231,6 +238,14 @@ class Timeline:
                     "determines the live nodes; give a plan without live lists, or leave "
                     "replan_every out."
                 )
+        self._window_s = plan.topology._window_s
+        if self._window_s and replan_every not in (None, 1):
+            raise PlanError(
+                f"replan_every must be left out with contacts, got {replan_every!r}: each round "
+                "is planned when its window begins."
+            )
+        if self._window_s and not plan.live:
+            replan_every = 1
         network.check(plan.num_nodes)
         self.network, self.model_bytes, self.slot_bytes = network, model_bytes, slot_bytes
         self.max_staleness = check_int("max_staleness", max_staleness, least=0)
@@ -316,11 +331,13 @@ class Timeline:
 
     def _begin_segment(self, first: int) -> None:
         before = self._rounds[first - 1]
-        time_s = self._ordered_at(first, before.ended_at)
+        time_s = max(self._ordered_at(first, before.ended_at), (first - 1) * self._window_s)
         self._clock.advance_to(self._replan(first, time_s) if self._replans else time_s)
         self._last = self._segment_end(first)
         self._averages.speeds.begin_order(first)
-        if self._last >= self._plan.num_rounds:
+        if self._window_s:
+            self._last = first
+        elif self._last >= self._plan.num_rounds:
             self._last = self._plan.num_rounds + 1  # the final exchange
         self._stale_fetcher.begin_segment(last=min(self._last, self._plan.num_rounds))
         self._round(first)
@@ -340,6 +357,8 @@ class Timeline:
 
         Returns the time at which the segment can begin: ``time_s``, or when enough nodes are back.
         """
+        if first > self._plan.num_rounds:
+            return time_s
         everyone = tuple(range(self._plan.num_nodes))
         time_s = self._await_nodes(first, time_s)
         live = self._presence.online_at(time_s)
@@ -423,6 +442,8 @@ class Timeline:
         for slot, job in round.jobs.items():
             if slot in averages:
                 job.pending += 1
+            elif self._window_s and slot in before.jobs and before.jobs[slot].trained is False:
+                self._connect(before.jobs, [slot], job, sizes)  # it has missed its contacts
             else:
                 self._connect(before.jobs, self._sources(topology, phase, slot), job, sizes)
 

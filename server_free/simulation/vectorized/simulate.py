@@ -371,6 +371,7 @@ def _verdict(training: Trainer, history: Sequence[Record]) -> Verdict:
         few_trainers=few_trainers(trained, plan),
         left_out=tuple(node for node in asked if node not in usage or not usage[node].rounds),
         num_compared=plan.num_slots,
+        rounds_apart=training.rounds_apart,
     )
     return training.missing.added_to(verdict, len(history))
 

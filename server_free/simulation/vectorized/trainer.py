@@ -8,16 +8,20 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from functools import lru_cache, partial
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from ...algorithms import State
+from ...contact_runs import warn_if_behind
+from ...decisions import held_in
 from ...plans import VACANT, Plan
 from ...runs.verdict import MissingTally
 from ...schedules import check_seed
 from ...support.validation import check_int
+from ...topologies.live import is_split
 from ..network.distributions import Floats, Ints, Words
 from ..network.pairs import MissingEdge
 from ..network.timeline import NodeUsage, Step, Timeline, untrained_edges
@@ -142,6 +146,9 @@ class Trainer:
         self._step = self.timeline.play(1) if self.timeline and plan.num_rounds else None
         self.usage = defaultdict[int, NodeUsage](NodeUsage)  # on a simulated network
         self.missing = MissingTally()
+        self.rounds_apart = 0
+        self._splits = lru_cache(maxsize=1)(partial(is_split, plan.topology))
+        self._warned: set[str] = set()
         self._momenta = None
         # The mixed model that each node has had last, also if it is idle now.
         self._newest = model.start.repeat(plan.num_nodes, 1) if self.keeps_all else None
@@ -217,7 +224,12 @@ class Trainer:
         self._mix(round, missing)
         if missing:
             holders = step.plan.active(round)
-            self.missing.add({holders[slot] for _, _, slot in missing} - {VACANT})
+            blamed = (holders[_blamed_slot(edge, before, step)] for edge in missing)
+            self.missing.add(set(blamed) - {VACANT})
+        present = tuple(held_in(before.active))
+        self.rounds_apart += not self.plan._averages(round) and self._splits(present)
+        if present:
+            warn_if_behind(self._warned, self.plan, round, float(np.nanmin(before.start)))
         if step.stale:
             self._mix_older(step.stale, round, missing)
         if self.compression and not (is_last or missing or self.plan.algorithm.keeps_errors):
@@ -355,6 +367,14 @@ class Trainer:
             fitting = self._chunk_bytes // (model_and_gradient + width * self._bytes_per_sample)
             for chunk in _split(len(slots), self.chunk_nodes or fitting):
                 yield slots[chunk], drawn[:, chunk], own[chunk]
+
+
+def _blamed_slot(edge: MissingEdge, trained: Step, exchange: Step) -> int:
+    """Return the slot because of which a model is missing: its sender, or an offline reader."""
+    reader, _, sender = edge
+    reason = exchange.missing.get(edge)
+    has_missed_contact = reason is None and trained.active[sender] != VACANT
+    return reader if reason == "receiver offline" or has_missed_contact else sender
 
 
 def _side_by_side(state: State) -> Tensor:

@@ -35,7 +35,7 @@ def test_anything_else_is_refused(value: Any) -> None:
 @pytest.mark.parametrize("spec", sorted(topologies.SPECS))
 def test_topologies_take_numpy_integers(spec: str) -> None:
     name, colon, _ = spec.partition(":")
-    if name in {"edges", "davis-southern-women", "side-by-side"}:
+    if name in {"contacts", "edges", "davis-southern-women", "side-by-side"}:
         pytest.skip("has its own number of nodes")
     given = {"torus": "2x4", "grid": "2x4", "groups": "2", "erdos-renyi": "0.9"}
     given |= {"small-world": "2,0.1"}

@@ -16,8 +16,10 @@ from ...server_free.support.pictures import check_picture, save_picture
 from ...server_free.support.validation import check_size
 from ...server_free.theory.advice import DEFAULT_GAMMA, recommend
 from ...server_free.theory.plots import check_drawable, draw_curves, draw_topology
-from ...server_free.topologies import from_spec
-from ...server_free.topologies.specs import maker_of
+from ...server_free.topologies import Topology, from_spec
+from ...server_free.topologies.contacts import has_contacts
+from ...server_free.topologies.specs import maker_of, trace_of
+from .contacts_output import contact_facts, print_contacts
 from .flags import TopologyOptions, parse_size
 from .topology_output import advice_facts, facts, print_advice, print_topology, read_losses
 
@@ -68,6 +70,8 @@ def run_topology(options: TopologyOptions) -> None:
 def _show(options: TopologyOptions, spec: str, console: Console) -> Callable[[], Figure]:
     """Describe a topology, and return the function that plots it."""
     make, nodes = maker_of(spec), options.nodes
+    if has_contacts(spec):
+        return _show_contacts(options, trace_of(spec, nodes))
     if nodes is None:
         sides = re.fullmatch(r"(?:torus|grid):(\d{1,9})x(\d{1,9})", spec, flags=re.ASCII)
         if sides is not None:
@@ -86,6 +90,17 @@ def _show(options: TopologyOptions, spec: str, console: Console) -> Callable[[],
     else:
         print_topology(console, topology, known, options.matrix)
     return partial(draw_topology, topology, gamma=gamma)
+
+
+def _show_contacts(options: TopologyOptions, topology: Topology) -> Callable[[], Figure]:
+    """Describe a contact trace. It has no spectrum to speak of, since it need not repeat."""
+    if options.plot is not None or options.matrix or options.gamma is not None:
+        raise PlanError("--plot, --matrix and --gamma do not apply to contacts: leave them out.")
+    if options.as_json:
+        print(json.dumps(contact_facts(topology), indent=2))
+    else:
+        print_contacts(contact_facts(topology))
+    return partial(draw_topology, topology)
 
 
 def _advise(options: TopologyOptions, console: Console) -> Callable[[], Figure]:

@@ -17,7 +17,7 @@ from itertools import groupby
 import numpy as np
 from numpy.typing import NDArray
 
-from ...server_free.messages import SITS_OUT
+from ...server_free.messages import SITS_OUT, blamed_node
 from ...server_free.plans import VACANT, Plan
 from ...server_free.schedules import AllActive, Chosen
 from ...server_free.support.rng import sample
@@ -93,7 +93,7 @@ def activity_of(reading: Reading) -> Activity | None:
     lacking: defaultdict[int, dict[int, int]] = defaultdict(dict)
     for one in reading.missing_models:
         if one.kind == "offline":
-            lacking[one.round][one.holder] = ABSENT
+            lacking[one.round][blamed_node(one)] = ABSENT
         elif one.reason.endswith(SITS_OUT):
             lacking[one.round][one.holder] = IDLE
     for failure in failures(reading):

@@ -27,7 +27,7 @@ from msgspec import structs
 from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.compat.arguments import current_value
 from ...server_free.errors import PlanError, RunError
-from ...server_free.messages import SITS_OUT, MissingModel
+from ...server_free.messages import SITS_OUT, MissingModel, blamed_node
 from ...server_free.plans import Plan, holders
 from ...server_free.reachability import relay_advice, relayed_text
 from ...server_free.runs.metric_names import is_loss, metric_kind
@@ -37,7 +37,7 @@ from ...server_free.runs.single_file import read_single_file
 from ...server_free.runs.verdict import MissingTally, Verdict
 from ...server_free.schedules import Batches, Chosen, Teleport
 from ...server_free.support.names import name_in, names_in, naming
-from ...server_free.topologies.live import num_parts
+from ...server_free.topologies.live import num_parts_in_run
 from ...server_free.topologies.specs import SIDE_BY_SIDE
 from .delivery import Delivery
 from .wall_clock import WallClock
@@ -119,7 +119,9 @@ class Reading:
             return False
         own = options.get("robust") or options.get("private") or not options.get("final_average")
         own = own or self.plan.mixer
-        is_connected = num_parts(self.plan.topology, range(self.plan.num_slots)) == 1
+        topology = self.plan.topology
+        num_rounds = topology.period if self.plan.average_every else self.plan.num_rounds
+        is_connected = not topology._window_s and num_parts_in_run(topology, num_rounds or 1) == 1
         return is_connected and not own and self.run.config.status == "finished"
 
     @property
@@ -554,7 +556,7 @@ def _with_missing_rows(verdict: Verdict, run: Run) -> Verdict:
     holders: defaultdict[int, set[int]] = defaultdict(set)
     for one in run.missing_models:
         if not one.reason.endswith(SITS_OUT):
-            holders[one.round].add(one.holder)
+            holders[one.round].add(blamed_node(one))
     # The rows tell nothing of the rounds before a resume, nor of those after the last row that fit.
     is_cut = run.end is not None and run.end.missing_left_out > 0
     last = max(holders, default=0) if is_cut else run.last_round

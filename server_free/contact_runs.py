@@ -1,0 +1,62 @@
+"""Checks a run along a contact trace, and says how its devices and its times are read."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from logging import INFO, WARNING
+
+from .errors import PlanError
+from .plans import Plan
+from .schedules import AllActive
+from .support.logs import brief, counted, log, node_list, time_text, warn_once
+from .topologies.contacts import contacts_of
+
+ONLY_GOSSIP = (
+    "a contact trace has links between fixed devices, but Teleportation and sampling move models "
+    "between any two. Use Gossip, in which all devices that are online train."
+)
+
+
+def check_contacts(plan: Plan) -> None:
+    """Log how a plan uses its contact trace; raise ``PlanError`` if it needs other links."""
+    topology, contacts = plan.topology, contacts_of(plan.topology)
+    if type(plan.schedule) is not AllActive or plan.average_every:
+        raise PlanError(ONLY_GOSSIP)
+    windows = counted(f"{contacts.num_windows:,}", "window")
+    text = (
+        "The contacts span %s of %s from time %.15g on. %s Each device keeps its own model, and "
+        "result.arrays is the mean of those that are online in the end."
+    )
+    log(
+        INFO,
+        text,
+        windows,
+        time_text(contacts.window_s),
+        contacts.start_s,
+        ids_text(topology._names),
+    )
+    if unnamed := [node for node, name in enumerate(topology._names) if not name]:
+        log(WARNING, "The trace has no device for %s, so they meet nobody.", node_list(unnamed))
+    if plan.num_rounds > contacts.num_windows:
+        text = "The run has %d rounds, but the contacts span only %s. They repeat from round %d on."
+        log(WARNING, text, plan.num_rounds, windows, contacts.num_windows + 1)
+
+
+def ids_text(names: Sequence[str]) -> str:
+    """Return a sentence on which id of a trace is which node."""
+    pairs = [f"{brief(name)} is node {node}" for node, name in enumerate(names) if name]
+    if len(pairs) > 4:
+        pairs[2:-1] = ["..."]
+    return f"Of the ids, {', '.join(pairs)}." if pairs else ""
+
+
+def warn_if_behind(warned: set[str], plan: Plan, round: int, began_s: float) -> None:
+    """Warn once if a simulated round begins only after its window of contacts has ended."""
+    window_s = plan.topology._window_s
+    if window_s and began_s >= round * window_s:
+        text = (
+            "Round %d begins after %s, when its window of contacts is over. While the run is "
+            "behind, its contacts and its outages are of different times. Choose a longer window, "
+            "or keep a device online."
+        )
+        warn_once(warned, "behind", text, round, time_text(began_s))

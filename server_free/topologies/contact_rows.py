@@ -1,0 +1,158 @@
+"""Reads the rows of a contact trace, each with a time and two device ids, and numbers the devices.
+
+A file without a header has the columns ``t i j``, as SocioPatterns publishes them. Labels may
+follow, but no further numbers: those could be the end of a contact, or its real time.
+"""
+
+from __future__ import annotations
+
+import re
+from array import array
+from collections.abc import Iterable, Sequence
+from itertools import product
+from math import inf, isfinite
+from numbers import Real
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ..errors import PlanError
+from ..files import read_saved_text
+from ..support.logs import brief
+from ..support.tables import ERROR_CELL, MAX_HEADER_LENGTH, Row, Table, column_key, is_number
+from .graph_files import MAX_BYTES, in_order
+
+DeviceId = int | float | str
+
+_COLUMNS = ("time", "id1", "id2")
+_TIMES = ["time", "t", "times", "timestamp", "seconds", "contacttime"]
+_PAIRS = [("i", "j"), ("u", "v"), ("a", "b"), ("source", "target"), ("from", "to"), ("src", "dst")]
+_PAIRS += [
+    (noun + first, noun + second)
+    for noun in ("id", "node", "device")
+    for first, second in ("12", "ab", "ij")
+]
+_INTERVAL = re.compile("(time|contact)?(end|stop|duration)(time)?s?")
+_ADVICE = f"add the header {','.join(_COLUMNS)}, in the order of your columns"
+
+
+class Trace(NamedTuple):
+    """The rows of a trace: their times, (rows,), and their devices as indices of ``ids``."""
+
+    times: NDArray[np.float64]
+    pairs: NDArray[np.int64]
+    ids: list[DeviceId]
+
+
+def read_rows(rows: Iterable[Sequence[Any]]) -> Trace:
+    """Return the trace with these rows of (time, id, id); a data frame may have them too."""
+    if hasattr(rows, "itertuples"):  # iterating over a data frame gives the names of its columns
+        rows = rows.itertuples(index=False)
+    if not isinstance(rows, Iterable):
+        raise PlanError(f"contacts must be a path or rows of (time, id, id), got {rows!r:.80}.")
+    return _collected("contacts", (_checked(index, row) for index, row in enumerate(rows)))
+
+
+def _checked(index: int, row: Any) -> tuple[float, DeviceId, DeviceId]:
+    values = list(row) if isinstance(row, Iterable) and not isinstance(row, str) else []
+    if len(values) == 3:
+        time, *ids = values
+        are_ids = all(id != "" if isinstance(id, str) else _is_finite(id) for id in ids)
+        if are_ids and _is_finite(time) and time >= 0:
+            return time, ids[0], ids[1]
+    raise PlanError(
+        f"contacts[{index}] must be a time in seconds from 0, and two ids that are numbers or "
+        f"names, got {row!r:.80}."
+    )
+
+
+def _is_finite(value: Any) -> bool:
+    return isinstance(value, Real) and isfinite(value)
+
+
+def read_file(path: str) -> Trace:
+    """Return the trace in a text file, which may be gzipped."""
+    text = read_saved_text(path, MAX_BYTES, may_be_gzipped=True)
+    # Trying all headers on each line would take seconds, so only those are tried whose words occur.
+    letters = column_key(text[:MAX_HEADER_LENGTH])
+    headers = [(time, *pair) for time, pair in product(_TIMES, _PAIRS)]
+    possible = [names for names in headers if all(name in letters for name in names)]
+    table = Table(path, text, _COLUMNS, possible or [_COLUMNS])
+    for name in filter(lambda name: _INTERVAL.fullmatch(column_key(name)), table.header):
+        raise PlanError(
+            f"{path} has the column {brief(name)!r}, but a row is a contact at one moment. Write "
+            "a row for each window of a contact, and remove that column."
+        )
+    known: dict[str, DeviceId] = {}
+    trace = _collected(path, (_parsed(row, known) for row in table))
+    if not table.header and _ends_with_times(trace):
+        cause = f"the third column looks more like the time than the first; {_ADVICE}"
+        raise table.error(next(iter(table)).line, cause)
+    return trace
+
+
+def _parsed(row: Row, known: dict[str, DeviceId]) -> tuple[float, DeviceId, DeviceId]:
+    """Return the values of a row; ``known`` caches the ids by their texts."""
+    cells = row.cells
+    if not row.table.header and (
+        len(cells) < 3 or not is_number(cells[0]) or any(map(is_number, cells[3:]))
+    ):
+        cause = f"{' '.join(cells)[:60]!r} is not a time in seconds and two ids"
+        raise row.table.error(row.line, f"{cause}; correct it, or {_ADVICE}")
+    time = row.number("time")
+    if not 0 <= time < inf:
+        raise row.error("time", "seconds from 0")
+    for column in _COLUMNS[1:]:
+        if row.text(column) not in known:
+            known[row.text(column)] = _device_id(row, column)
+    return time, known[row.text("id1")], known[row.text("id2")]
+
+
+def _device_id(row: Row, column: str) -> DeviceId:
+    """Return an id, in which "7" and "7.0" are the same number."""
+    text = row.text(column)
+    if not text or ERROR_CELL.fullmatch(text) or text.lower() == "nan":
+        raise row.error(column, "the name or the number of a device")
+    if text.isdecimal():  # a float would merge long ids
+        return int(text)
+    # A hexadecimal id such as "1e10" is a name.
+    is_numeric = is_number(text) and not text.isalnum()
+    return row.number(column, whole=True) if is_numeric else text
+
+
+def _collected(source: str, rows: Iterable[tuple[float, DeviceId, DeviceId]]) -> Trace:
+    times, devices = array("d"), array("q")
+    index_of: dict[DeviceId, int] = {}
+    for time, *ids in rows:
+        times.append(time)
+        devices.extend([index_of.setdefault(id, len(index_of)) for id in ids])
+    if not times:
+        raise PlanError(f"{source} must have rows with a time and two ids, but has none.")
+    ids = [id if isinstance(id, str) or id != int(id) else int(id) for id in index_of]
+    return Trace(np.array(times), np.array(devices).reshape(-1, 2), ids)
+
+
+def _ends_with_times(trace: Trace) -> bool:
+    """Return whether a file seems to have the columns ``i j t``, which other collections use."""
+    if any(isinstance(id, str) for id in trace.ids):
+        return False
+    second, third = np.array(trace.ids, float)[trace.pairs.T]
+    if (np.diff(third) >= 0).all() and (np.diff(trace.times) < 0).any():
+        return True
+    return len(np.unique(third)) > 4 * len(np.union1d(trace.times, second))
+
+
+def numbered(spec: str, ids: list[DeviceId], num_nodes: int | None) -> tuple[list[int], list[str]]:
+    """Return the node of each id, and the name of each node; "" if the trace does not have it."""
+    count = num_nodes or len(ids)
+    if len(ids) > count:
+        raise PlanError(f"{spec} has {len(ids):,} devices, but there are only {count:,} nodes.")
+    for first in (0, 1):
+        if set(ids) <= set(everyone := range(first, first + count)):
+            return [int(id) - first for id in ids], list(map(str, everyone))
+    are_numbers = not any(isinstance(id, str) for id in ids)
+    ordered = in_order(ids) if are_numbers else in_order(list(map(str, ids)))
+    node_of = {str(id): node for node, id in enumerate(ordered)}
+    names = [*map(str, ordered), *[""] * (count - len(ids))]
+    return [node_of[str(id)] for id in ids], names

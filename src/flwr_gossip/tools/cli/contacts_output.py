@@ -1,0 +1,45 @@
+"""Describes a contact trace for ``flwr-gossip topology``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from ...server_free.contact_runs import ids_text
+from ...server_free.support.logs import brief, listed, time_text
+from ...server_free.topologies import Topology
+from ...server_free.topologies.contacts import contacts_of
+
+
+def contact_facts(topology: Topology) -> dict[str, Any]:
+    """Return the properties of a trace as a JSON object. A pair counts once in a window."""
+    contacts = contacts_of(topology)
+    counts, has_met = [0] * contacts.num_windows, np.zeros(topology.num_nodes, np.bool_)
+    for window in contacts.links:
+        counts[window] = len(contacts.pairs(window))
+        has_met[contacts.pairs(window)] = True
+    return {
+        "spec": topology.spec,
+        "num_nodes": topology.num_nodes,
+        "ids": topology._names,
+        "max_degree": topology.max_degree,
+        "period": topology.period,
+        "window_s": contacts.window_s,
+        "start_s": contacts.start_s,
+        "contacts_per_window": counts,
+        "never_meet": np.flatnonzero(~has_met).tolist(),
+    }
+
+
+def print_contacts(facts: dict[str, Any]) -> None:
+    """Print the result of :func:`contact_facts`."""
+    counts, ids = facts["contacts_per_window"], facts["ids"]
+    lonely = [brief(ids[node] or f"node {node}") for node in facts["never_meet"]]
+    print(f"devices: {facts['num_nodes']:,}. {ids_text(ids)}")
+    print(
+        f"windows: {len(counts):,} of {time_text(facts['window_s'])} from time "
+        f"{facts['start_s']:.15g} on, {counts.count(0):,} without contacts"
+    )
+    print(f"contacts per window: {np.mean(counts):,.1f} on average, at most {max(counts):,}")
+    print(f"devices that never meet anyone: {listed(lonely, 20) or 'none'}")

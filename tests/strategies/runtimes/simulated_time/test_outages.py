@@ -1,0 +1,109 @@
+"""Devices that go offline and return: when they train, whose models they get, and who is blamed."""
+
+from collections import Counter
+from math import inf
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
+
+from flwr_gossip import Gossip, Network, Teleportation, gossip_mod, serverless
+from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.simulation import OnlineTrace
+from support.apps import play
+from support.logs import warnings_in
+
+
+def run(strategy, num_nodes, rounds, online=None, size=None, **network):
+    """Return the result, and (round, node) -> the model, whose entry i counts node i's updates."""
+    app, starts = ClientApp(mods=[gossip_mod]), {}
+
+    @app.train()
+    def train(message, context):
+        node = context.node_config["partition-id"]
+        (model,) = message.content["arrays"].to_numpy_ndarrays()
+        starts[message.content["config"]["server-round"], node] = model[:num_nodes]
+        arrays = ArrayRecord([model + (np.arange(len(model)) == node)])
+        content = {"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}
+        return Message(RecordDict(content), reply_to=message)
+
+    times = {node: [(0, inf)] for node in range(num_nodes)} | (online or {})
+    grid = {"network": Network(availability=OnlineTrace(times), **network)}
+    initial = ArrayRecord([np.zeros(size or num_nodes)])
+    return play(strategy, app, num_nodes, rounds, initial, grid=grid), starts
+
+
+def fedavg():
+    return FedAvg(fraction_evaluate=0.0)
+
+
+STRATEGIES = {
+    "gossip": lambda: Gossip(fraction_evaluate=0.0),
+    "serverless": lambda: serverless(fedavg()),
+    "converted": lambda: Gossip(strategy=fedavg(), average_every=4),
+    "complete": lambda: Gossip("complete", fraction_evaluate=0.0),
+    "overlap": lambda: Gossip(overlap=True, fraction_evaluate=0.0),
+    "stale": lambda: Gossip("ring", max_staleness=2, fraction_evaluate=0.0),
+    "wait_for": lambda: serverless(fedavg(), wait_for=0.8),
+    "secure": lambda: serverless(fedavg(), secure=True),
+    "teleportation": lambda: Teleportation(4, fraction_evaluate=0.0),
+}
+NAMES = [
+    pytest.param(name, marks=[pytest.mark.slow] * (name != "serverless")) for name in STRATEGIES
+]
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_device_trains_soon_after_it_has_come_online(name):
+    _, starts = run(STRATEGIES[name](), 4, 12, {3: [(4.5, inf)]})
+    assert min(round for round, node in starts if node == 3) in (6, 7)
+    assert Counter(node for _, node in starts)[3] >= 6
+
+
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("seed", [pytest.param(s, marks=[pytest.mark.slow] * s) for s in range(3)])
+def test_the_verdict_blames_only_devices_that_were_offline(name, seed):
+    rng = np.random.default_rng(seed)
+    online = {}
+    for node in (1, 4):
+        leaves = rng.uniform(1, 12)
+        online[node] = [(0, leaves), (leaves + rng.uniform(10, 25), inf)]
+    links = {"compute_s": rng.uniform(0.8, 1.2, 7), "latency_s": 0.025, "upload_bytes_per_s": 1e6}
+    result, _ = run(STRATEGIES[name](), 7, 8, online, size=[7, 60_000][seed % 2], **links)
+    assert set(result.verdict.missing_nodes) <= {1, 4}
+
+
+def test_a_given_sequence_keeps_its_rounds_and_its_links_when_a_device_returns():
+    weights = np.array([np.eye(3)] * 8)
+    weights[4] = [[0.5, 0.5, 0], [0.5, 0.5, 0], [0, 0, 1]]
+    strategy = Gossip(topologies.from_matrix(weights), fraction_evaluate=0.0)
+    _, starts = run(strategy, 3, 6, {1: [(1.5, inf)], 2: [(2.5, 4)]})
+    assert [starts[round, 1][0] for round in range(3, 7)] == [0, 0, 0, 2.5]
+
+
+@pytest.mark.parametrize(("rounds", "is_connected"), [(70, True), (5, False)])
+def test_connectivity_is_judged_over_the_graphs_that_the_run_uses(rounds, is_connected, caplog):
+    weights = np.array([np.eye(2)] * 69 + [np.full((2, 2), 0.5)])
+    run(Gossip(topologies.from_matrix(weights), fraction_evaluate=0.0), 2, rounds)
+    assert ("parts that do not all reach each other" not in caplog.text) == is_connected
+    assert topologies.num_parts(topologies.from_matrix(weights), range(2)) == 1
+
+
+@pytest.mark.parametrize("spec", ["erdos-renyi:0.4", "small-world:4,0.3", "lazy:erdos-renyi:0.4"])
+def test_a_random_graph_keeps_the_links_between_online_nodes(spec):
+    _, starts = run(Gossip(spec, fraction_evaluate=0.0), 12, 2, {0: [(0, 0)]})
+    weights = topologies.from_spec(spec, 12).matrix(1)
+    weights[np.diag_indices(12)] += weights[:, 0]
+    found = [starts[2, node][1:] for node in range(1, 12)]
+    np.testing.assert_allclose(found, weights[1:, 1:], atol=1e-12)
+
+
+@pytest.mark.parametrize("leaves_s", [0, 2.5])
+def test_the_log_and_the_verdict_say_if_offline_nodes_split_it(leaves_s, caplog):
+    strategy = Gossip("small-world:2,0", fraction_evaluate=0.0)  # a ring that is not rebuilt
+    result, _ = run(strategy, 8, 8, dict.fromkeys((0, 4), ((0, leaves_s),)))
+    assert sum("offline nodes split the topology" in text for text in warnings_in(caplog)) == 1
+    assert "The network was split" in str(result.verdict)
+    assert result.verdict.rounds_apart >= 6
