@@ -25,7 +25,7 @@ def check_contacts(plan: Plan) -> None:
     windows = counted(f"{contacts.num_windows:,}", "window")
     text = (
         "The contacts span %s of %s from time %.15g on. %s Each device keeps its own model, and "
-        "result.arrays is the mean of those that are online in the end."
+        "result.arrays is the mean of those that are online from the last round on."
     )
     log(
         INFO,

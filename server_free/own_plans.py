@@ -15,7 +15,7 @@ from .errors import PlanError
 from .options import ChosenOptions, refuse
 from .plans import Plan
 from .schedules import VACANT, Chosen, Listed
-from .support.logs import log
+from .support.logs import counted, log
 from .support.validation import check_size
 from .topologies import Topology
 from .topologies.base import MAX_WEIGHTS, Weights, has_original_rows
@@ -107,7 +107,7 @@ def check_graph(plan: Plan, chosen: ChosenOptions) -> None:
     if topology._window_s:
         check_contacts(plan)
     if not plan.average_every and (parts := num_parts_in_run(topology, plan.num_rounds)) > 1:
-        within = f" within {plan.num_rounds} rounds" if topology.period != 1 else ""
+        within = f" within {counted(plan.num_rounds, 'round')}" if topology.period != 1 else ""
         effects.append(
             f"It has {parts} parts that do not all reach each other{within}, so the {noun}s may "
             "never agree. Each node keeps its own model, and result.arrays is the mean of these."

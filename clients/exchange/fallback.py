@@ -16,6 +16,7 @@ from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId
 from ...server_free.plans import Plan, Source, further_away
 from ...server_free.schedules import AllActive
+from ...server_free.topologies.live import is_given_sequence
 from .averaging import Mixed
 from .fetcher import Fetcher, initial_arrays, without_waiting
 from .notes import NOTHING_HEARD, Heard
@@ -159,7 +160,8 @@ class Fallback(Struct, frozen=True):
     def _own_last_model(self, round: int) -> ValidModel | Missing | None:
         """Ask the own peer for this node's last model; if that is gone, so are the older ones."""
         node = self.link.context.node
-        for earlier in range(round, max(0, round - _OWN_REACH), -1):
+        reach = round if is_given_sequence(self.plan.topology) else _OWN_REACH
+        for earlier in range(round, max(0, round - reach), -1):
             slot = self.plan.slot(node, earlier)
             if slot is not None:
                 id = ModelId(earlier, slot, node)

@@ -33,7 +33,9 @@ _PAIRS += [
     for noun in ("id", "node", "device")
     for first, second in ("12", "ab", "ij")
 ]
-_INTERVAL = re.compile("(time|contact)?(end|stop|duration)(time)?s?")
+_HEADERS = [(time, *pair) for time, pair in product(_TIMES, _PAIRS)]
+_INTERVAL = re.compile("(t|time|contact)?(end|stop|finish|duration)(time)?(s|sec|seconds)?")
+_ONE_MOMENT = "a row is a contact at one moment. Write a row for each window of a contact"
 _ADVICE = f"add the header {','.join(_COLUMNS)}, in the order of your columns"
 
 
@@ -48,10 +50,16 @@ class Trace(NamedTuple):
 def read_rows(rows: Iterable[Sequence[Any]]) -> Trace:
     """Return the trace with these rows of (time, id, id); a data frame may have them too."""
     if hasattr(rows, "itertuples"):  # iterating over a data frame gives the names of its columns
-        rows = rows.itertuples(index=False)
+        rows = _in_order_of_names(rows).itertuples(index=False)
     if not isinstance(rows, Iterable):
         raise PlanError(f"contacts must be a path or rows of (time, id, id), got {rows!r:.80}.")
     return _collected("contacts", (_checked(index, row) for index, row in enumerate(rows)))
+
+
+def _in_order_of_names(frame: Any) -> Any:
+    """Return a data frame with the time first, if the name of a column says which that is."""
+    times = [name for name in frame.columns if column_key(str(name)) in _TIMES]
+    return frame[[*times, *(name for name in frame.columns if name not in times)]]
 
 
 def _checked(index: int, row: Any) -> tuple[float, DeviceId, DeviceId]:
@@ -76,18 +84,14 @@ def read_file(path: str) -> Trace:
     text = read_saved_text(path, MAX_BYTES, may_be_gzipped=True)
     # Trying all headers on each line would take seconds, so only those are tried whose words occur.
     letters = column_key(text[:MAX_HEADER_LENGTH])
-    headers = [(time, *pair) for time, pair in product(_TIMES, _PAIRS)]
-    possible = [names for names in headers if all(name in letters for name in names)]
+    possible = [names for names in _HEADERS if all(name in letters for name in names)]
     table = Table(path, text, _COLUMNS, possible or [_COLUMNS])
     for name in filter(lambda name: _INTERVAL.fullmatch(column_key(name)), table.header):
-        raise PlanError(
-            f"{path} has the column {brief(name)!r}, but a row is a contact at one moment. Write "
-            "a row for each window of a contact, and remove that column."
-        )
+        raise PlanError(f"{path} has the column {brief(name)!r}, but {_ONE_MOMENT}, without it.")
     known: dict[str, DeviceId] = {}
     trace = _collected(path, (_parsed(row, known) for row in table))
-    if not table.header and _ends_with_times(trace):
-        cause = f"the third column looks more like the time than the first; {_ADVICE}"
+    if not table.header and _has_no_ids_last(trace):
+        cause = f"the third column looks more like a time or a weight than an id; {_ADVICE}"
         raise table.error(next(iter(table)).line, cause)
     return trace
 
@@ -100,6 +104,8 @@ def _parsed(row: Row, known: dict[str, DeviceId]) -> tuple[float, DeviceId, Devi
     ):
         cause = f"{' '.join(cells)[:60]!r} is not a time in seconds and two ids"
         raise row.table.error(row.line, f"{cause}; correct it, or {_ADVICE}")
+    if cells[-1].lower() == "down":
+        raise row.table.error(row.line, f"a link goes down here, but {_ONE_MOMENT}")
     time = row.number("time")
     if not 0 <= time < inf:
         raise row.error("time", "seconds from 0")
@@ -130,17 +136,21 @@ def _collected(source: str, rows: Iterable[tuple[float, DeviceId, DeviceId]]) ->
     if not times:
         raise PlanError(f"{source} must have rows with a time and two ids, but has none.")
     ids = [id if isinstance(id, str) or id != int(id) else int(id) for id in index_of]
+    if len(set(map(str, ids))) < len(ids):
+        raise PlanError(f"{source} has an id both as a number and as text. Use one type.")
     return Trace(np.array(times), np.array(devices).reshape(-1, 2), ids)
 
 
-def _ends_with_times(trace: Trace) -> bool:
-    """Return whether a file seems to have the columns ``i j t``, which other collections use."""
+def _has_no_ids_last(trace: Trace) -> bool:
+    """Return whether a file seems to have the columns ``i j t``, or those of a weighted graph."""
     if any(isinstance(id, str) for id in trace.ids):
         return False
     second, third = np.array(trace.ids, float)[trace.pairs.T]
     if (np.diff(third) >= 0).all() and (np.diff(trace.times) < 0).any():
         return True
-    return len(np.unique(third)) > 4 * len(np.union1d(trace.times, second))
+    # The two ends of contacts are drawn from the same devices.
+    is_first_alike = np.isin(trace.times, second).mean() > np.isin(third, second).mean() + 0.25
+    return is_first_alike or len(np.unique(third)) > 4 * len(np.union1d(trace.times, second))
 
 
 def numbered(spec: str, ids: list[DeviceId], num_nodes: int | None) -> tuple[list[int], list[str]]:

@@ -23,6 +23,7 @@ from ...server_free.support.logs import log, warn_once
 from ...server_free.support.validation import as_int
 from ...server_free.topologies.base import Weights
 from ...server_free.topologies.explicit import connected_parts
+from ...server_free.topologies.live import is_given_sequence
 from ..nodes.messenger import Answers
 from ..planning.mean_model import is_shared
 from ..planning.resting import PlannedWeights, own_rows, rows_around
@@ -190,7 +191,8 @@ def _rows(plan: Plan, round: int, wanted: Round, planned: Round, where: str) -> 
         rows = rows_around(plan, round, active)
     else:
         rows = own_rows(plan, round, given, active)
-    for slot in slots:
+    # On a given sequence, a resting node keeps its own model.
+    for slot in () if is_given_sequence(plan.topology) else slots:
         if not rows[slot] and planned.weights[slot]:
             raise PlanError(
                 f"{where}: slot {slot} has no node, and no path to a slot that has one, so its "

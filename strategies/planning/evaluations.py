@@ -75,7 +75,7 @@ class Evaluators:
         During a run, these are the nodes that train next, with the models that they start from.
         After the last round, or to evaluate certain ``slots``, all live nodes can be sampled, and
         node i evaluates the model of slot i mod k, counted within the k slots. If nobody holds that
-        slot, it is one of the others.
+        slot, it is one of the others. A device of a contact trace evaluates only its own model.
         """
         if round < plan.num_rounds and not slots:
             return {node: slot for slot, node in enumerate(plan.active(round + 1))}
@@ -83,6 +83,8 @@ class Evaluators:
         active = plan.active(round)
         if plan.is_known_ahead and not plan._averages(round):
             active = plan._scheduled(round)  # a resting node has the mean of its neighbours
+        if plan.topology._window_s:
+            return {slot: slot for slot in slots if active[slot] in self.roster.live}
         held = [slot for slot in slots if active[slot] != VACANT] or slots
         wanted = {node: slots[node % len(slots)] for node in self.roster.live}
         if self.settings.secure:  # all slots have the same model, so a holder need not fetch one

@@ -52,7 +52,11 @@ def test_a_file_gives_the_links_of_each_window(content, tmp_path):
         ("t,i,j\n2009-06-29 08:00,1,2\n", "line 2, column time"),
         ("who,whom,when\n1,2,20\n", "line 1: .* add the header"),
         ("1 2 20 60\n", "line 1: .* add the header"),
-        ("3 2 20\n1 2 40\n2 3 60\n", "line 1: the third column looks more like the time"),
+        ("3 2 20\n1 2 40\n2 3 60\n", "line 1: the third column looks more like a time"),
+        ("1 2 20\n1 3 20\n2 3 40\n", "line 1: the third column looks more like a time"),
+        ("5 7 1\n7 9 0\n9 5 1\n9 7 0\n", "like a time or a weight"),
+        ("0 1 2 up\n900 1 2 down\n", "line 2: a link goes down"),
+        ("t,i,j,t_end\n20,1,2,900\n", "column 't_end'"),
         ("time,end,i,j\n20,900,1,2\n", "column 'end'"),
         ("t i j\n", "has none"),
         ("0 1 2\n1e12 1 2\n", "at most 1,000,000 windows"),
@@ -79,6 +83,11 @@ def test_the_size_limit_is_that_of_the_unpacked_text(tmp_path, monkeypatch):
 def test_an_invalid_row_is_named(row):
     with pytest.raises(PlanError, match=r"contacts\[1\] must be a time"):
         from_contacts([(0, 1, 2), row], 60)
+
+
+def test_a_data_frame_may_have_the_time_in_any_column():
+    frame = pytest.importorskip("pandas").DataFrame(ROWS, columns=["t", "i", "j"])
+    assert from_contacts(frame[["i", "j", "t"]], 60) == from_contacts(ROWS, 60)
 
 
 def test_a_window_has_metropolis_weights():

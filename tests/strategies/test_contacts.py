@@ -12,7 +12,7 @@ from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from flwr_gossip import Gossip, Network, Teleportation, gossip_mod, serverless
+from flwr_gossip import Gossip, Network, Round, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.runs import read_run
@@ -29,7 +29,7 @@ class Devices:
 
     def __init__(self, num_nodes=NODES):
         self.num_nodes = num_nodes
-        self.starts = {}
+        self.starts, self.evaluated = {}, {}
         self.app = ClientApp(mods=[gossip_mod])
         self.app.train()(self.train)
         self.app.evaluate()(self.evaluate)
@@ -44,6 +44,8 @@ class Devices:
 
     def evaluate(self, message, context):
         (model,) = message.content["arrays"].to_numpy_ndarrays()
+        round = message.content["config"]["server-round"]
+        self.evaluated[round, context.node_config["partition-id"]] = model
         metrics = MetricRecord({"first": float(model[0]), "num-examples": 1})
         return Message(RecordDict({"metrics": metrics}), reply_to=message)
 
@@ -107,7 +109,7 @@ def assert_same(found, expected):
         assert not found[key][model == 0].any()
 
 
-SEEDS = [pytest.param(seed, marks=[pytest.mark.slow] * (seed > 1)) for seed in range(30)]
+SEEDS = [pytest.param(seed, marks=[pytest.mark.slow] * (seed not in (1, 2))) for seed in range(30)]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -173,6 +175,42 @@ def test_real_peers_follow_the_contacts_and_a_device_returns_to_its_own_model(mo
     np.testing.assert_allclose(result.arrays["0"].numpy(), final.mean(axis=0), atol=1e-12)
 
 
+@pytest.mark.parametrize("wrap", [Gossip, lambda one: serverless(FedAvg(), topology=one)])
+def test_an_absent_device_evaluates_no_model_of_another(wrap):
+    alone = topologies.from_contacts([(0, 0, 0), (10, 1, 1), (10, 2, 2)], 10, 3)
+    online = OnlineTrace({0: [(0, inf)], 1: [(0, inf)], 2: [(0, 5)]})
+    devices = Devices(3)
+    devices.run(wrap(alone), 2, network=Network(compute_s=1, availability=online))
+    assert devices.evaluated
+    for (_, node), model in devices.evaluated.items():
+        assert np.flatnonzero(model).tolist() == [node]
+
+
+@pytest.mark.slow
+def test_a_device_returns_to_its_own_model_after_a_long_absence(monkeypatch):
+    monkeypatch.setattr(
+        "flwr_gossip.strategies.runtimes.timekeeper.Timekeeper.online",
+        lambda self, plan, first, nodes: set(nodes) - ({2} if 3 <= first < 83 else set()),
+    )
+    topology = topologies.from_contacts([(window, 0, 1) for window in range(86)], 1, 3)
+    devices, strategy = Devices(3), Gossip(topology, rounds_per_message=2, fraction_evaluate=0.0)
+    with peers(3) as hosts:
+        devices.run(strategy, 86, **over_grpc(hosts))
+    assert devices.starts[83, 2].tolist() == [0, 0, 2]
+
+
+class Steered(Gossip):
+    def configure_round(self, server_round, planned, nodes):
+        return Round([0, 1, -1], planned.weights) if server_round == 2 else planned
+
+
+def test_a_node_may_rest_on_a_given_sequence():
+    pairs = [[[1, 0, 0], [0, 0.5, 0.5], [0, 0.5, 0.5]], [[0.5, 0.5, 0], [0.5, 0.5, 0], [0, 0, 1]]]
+    devices = Devices(3)
+    devices.run(Steered(topologies.from_matrix(np.array(pairs))), 3)
+    assert (2, 2) not in devices.starts and devices.starts[3, 2][0] == 0
+
+
 PAIR = [(0, "ann", "bob"), (150, "bob", "eve")]
 
 
@@ -206,6 +244,7 @@ def test_a_run_says_once_that_it_is_behind_its_windows_and_outlasts_the_trace(ca
     [
         lambda topology: Gossip(topology, average_every=2),
         lambda topology: Gossip(topology, overlap=True),
+        Steered,
         lambda topology: Gossip(topology, max_staleness=1),
         lambda topology: Gossip(topology, compare="cross-site"),
         lambda topology: Teleportation(3, topology),
