@@ -12,7 +12,7 @@ from msgspec import Struct, structs
 from ..server_free.algorithms import State
 from ..server_free.arrays.layouts import ArrayLayout
 from ..server_free.arrays.models import Model
-from ..server_free.messages import OTHER_SHAPES, SITS_OUT, Findings
+from ..server_free.messages import HAS_FAILED, MIXER_FAILED, OTHER_SHAPES, SITS_OUT, Findings
 from ..server_free.peers.types import SegmentEnded
 from ..server_free.sections.secure_sums import SUM_SKIPPED
 from .exchange import HalfStep, Mixed
@@ -175,10 +175,12 @@ def _start_of(
 
 
 def _why_no_model(told: Instructions, start: Start, training: TrainingOutcome) -> str:
+    """Return a fixed text, since other sites get it. The ServerApp has the node's own report."""
     if training.shapes:
         return OTHER_SHAPES
     if training.fault:
-        return training.fault.reason
+        is_mixers = training.fault.reason.startswith(MIXER_FAILED)
+        return MIXER_FAILED if is_mixers else HAS_FAILED
     if told.request.train.sits_out:
         return SITS_OUT
     if training.secure_sum and training.secure_sum.skipped:

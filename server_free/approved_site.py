@@ -14,6 +14,9 @@ from pathlib import Path
 APPS_VARIABLE = "FLWR_GOSSIP_APPROVED_APPS"
 """The environment variable with the folder in which such a site installs its app."""
 
+VOICE_VARIABLE = "FLWR_GOSSIP_VOICE"
+"""Has the secret word that marks the site's decisions among the output of its programs."""
+
 _BUILT_IN = f"{__package__}.algorithms"
 
 

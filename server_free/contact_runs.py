@@ -47,6 +47,8 @@ def ids_text(names: Sequence[str]) -> str:
     pairs = [f"{brief(name)} is node {node}" for node, name in enumerate(names) if name]
     if len(pairs) > 4:
         pairs[2:-1] = ["..."]
+    if all(name == str(node) for node, name in enumerate(names)):
+        return "Each id is the number of its node."
     return f"Of the ids, {', '.join(pairs)}." if pairs else ""
 
 

@@ -103,6 +103,14 @@ class WireError(PeerError, ValueError):
     """Received or stored data is malformed."""
 
 
+def causes(error: BaseException) -> list[BaseException]:
+    """Return an exception and those during which it was raised, the latest first."""
+    found = [error]
+    while (earlier := found[-1].__cause__ or found[-1].__context__) and earlier not in found:
+        found.append(earlier)
+    return found
+
+
 def one_line(error: BaseException) -> str:
     """Return an exception as one line, with its type unless it is one of ours."""
     if isinstance(error, GossipError):

@@ -111,6 +111,13 @@ def note_error(node_id: int, error: str) -> None:
     note_status(node_id, error=brief(with_names(error), 500), error_at=time.time())
 
 
+def forget_error(node_id: int, cause: str) -> None:
+    """Remove a site's last error if it names a ``cause`` that is gone."""
+    record = os.environ.get(RECORD_VARIABLE)
+    if record and cause in read_status(Path(record), node_id).error:
+        note_status(node_id, error="")
+
+
 def stayed_offline() -> set[int]:
     """Return the Flower node ids of the sites that have been offline since the latest run."""
     record = Path(os.environ.get(RECORD_VARIABLE, ""))

@@ -6,15 +6,14 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from logging import ERROR, WARNING
+from logging import WARNING
 from typing import TYPE_CHECKING
 
-from flwr.app import ConfigRecord, Context, Error, Message, Metadata, RecordDict
+from flwr.app import ConfigRecord, Context, Message, Metadata, RecordDict
 from flwr.clientapp import ClientApp
 
 from ...server_free.errors import GossipError, PeerError, one_line
 from ...server_free.flower_internals import (
-    ErrorCode,
     message_with,
     pack,
     unpack,
@@ -26,6 +25,7 @@ from ...server_free.peers.client.connect import describe
 from ...server_free.peers.client.spares import keep_connections
 from ...server_free.support.garbage import frozen_imports
 from ...server_free.support.logs import log
+from ..user.withheld_errors import error_reply, screened
 
 if TYPE_CHECKING:
     from ...server_free.peers.orders.inbox import OrderInbox
@@ -209,8 +209,6 @@ class _Lease:
 def _reply_of(app: ClientApp, message: Message, ctxt: Context) -> list[bytes]:
     """Return the packed reply of the app. An exception becomes the same error as in Flower."""
     try:
-        return pack(app(message, ctxt))
+        return pack(screened(app(message, ctxt)))
     except Exception as error:
-        log(ERROR, "ClientApp raised an exception", exc_info=error)
-        reason = f"{type(error)}:<'{error}'>".encode(errors="backslashreplace").decode()
-        return pack(Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message))
+        return pack(error_reply(error, message))

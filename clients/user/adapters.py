@@ -31,6 +31,7 @@ from ...server_free.requests import RunSetup
 from ..outcomes import Metrics, Noise, TrainReply
 from .records import plain_records, record_of, records_of
 from .trained import completed, fits_in_order
+from .withheld_errors import reply_text, screened
 
 
 class Returned(NamedTuple):
@@ -184,9 +185,8 @@ class ClientFnAdapter(Struct, frozen=True):
         found = record_of(content, f"{prefix}.status", ConfigRecord)
         status: Mapping[str, Any] = {} if found is None else dict(found.items())
         if int(status.get("code", 0)) != 0:
-            raise ModError(
-                f"the client returned status {status['code']}: {status.get('message', '')}"
-            )
+            text = reply_text(str(status.get("message", "")))
+            raise ModError(f"the client returned status {status['code']}: {text}")
 
 
 Adapter = MessageApiAdapter | ClientFnAdapter
@@ -218,7 +218,7 @@ def _numbered(arrays: Iterable[np.ndarray]) -> dict[str, np.ndarray]:
 def checked_reply(reply: object, kind: str) -> Message:
     """Return the reply of the user's function; raise ``ModError`` if it is not a message."""
     if isinstance(reply, Message):
-        return reply
+        return screened(reply)
     raise ModError(
         f"the {kind} function returned {type(reply).__name__}, allowed is a Message: "
         "return Message(content, reply_to=msg)."

@@ -18,6 +18,7 @@ from ...server_free.requests import RunSetup
 from ...server_free.support.logs import log
 from ...server_free.support.tracebacks import last_frame, short_traceback, with_place
 from ..outcomes import Fault
+from .withheld_errors import withheld_error
 
 
 def fault_of(error: Exception, function: str, content: RecordDict, run: RunSetup) -> Fault:
@@ -29,6 +30,9 @@ def fault_of(error: Exception, function: str, content: RecordDict, run: RunSetup
     The traceback goes to the log. In a simulation it goes to the ServerApp instead: all nodes share
     one terminal there, and it shows the same mistake only once, however many nodes make it.
     """
+    if withheld := withheld_error(error):
+        log(ERROR, "gossip_mod: the %s function raised", function, exc_info=error)
+        return Fault(withheld)
     if isinstance(error, GossipError):
         return Fault(str(error) or type(error).__name__, is_invalid=isinstance(error, ModelError))
     frame = last_frame(error)

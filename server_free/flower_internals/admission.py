@@ -24,9 +24,8 @@ from ..errors import FlowerVersionError
 from ..support.versions import TESTED_FLOWER, flower_version, untested_flower
 from .lookup import module_at
 
-_MODULE, _FUNCTION = "flwr.supernode.start_client_internal", "_pull_and_store_message"
+FUNCTION, SERVER_APP = "_pull_and_store_message", "flwr-serverapp"
 _PARAMETERS = {"get_run", "get_fab", "trusted_entities"}
-_SERVER_APP = "flwr-serverapp"
 _SIGNER = "site"
 _UNSIGNED = {"valid_license": "Valid"}  # without this entry, Flower's log blames the SuperLink
 
@@ -45,6 +44,11 @@ class SignedBundle(msgspec.Struct, frozen=True):
         """The hash by which Flower knows the bundle."""
         return hashlib.sha256(self.content).hexdigest()
 
+    @property
+    def trusted_entities(self) -> object:
+        """The content of ``trusted``."""
+        return json.loads(self.trusted)
+
 
 class ArrivingRun(NamedTuple):
     """A run as the SuperLink describes it, with the changes to its run config."""
@@ -53,6 +57,10 @@ class ArrivingRun(NamedTuple):
     is_of_server_app: bool
     bundle: bytes
     overrides: UserConfig
+
+
+Decide = Callable[[ArrivingRun], UserConfig | None]
+"""Returns the changes to the run config of the site's bundle, or None to refuse a run."""
 
 
 def sign(content: bytes, app_id: str, version: str) -> SignedBundle:
@@ -65,27 +73,26 @@ def sign(content: bytes, app_id: str, version: str) -> SignedBundle:
     return SignedBundle(content, app_id, version, verifications, json.dumps({_SIGNER: public}))
 
 
-def check_flower() -> None:
-    """Raise ``FlowerVersionError`` unless Flower is a tested release, and has the hook's place."""
-    if untested_flower():
-        reason = "is untested, and may have further ways to start code"
-    elif not (pull := _pull_function()) or _PARAMETERS - signature(pull).parameters.keys():
-        reason = f"lacks {_FUNCTION}, or has changed it"
-    else:
-        return
-    raise FlowerVersionError(
-        f"--app needs a tested Flower, but {flower_version()} {reason}. On all machines, run: "
-        f'pip install --force-reinstall "flwr{TESTED_FLOWER}"'
-    )
+def check_flower(allows_untested: bool = False) -> None:
+    """Raise ``FlowerVersionError`` unless Flower has the hook's place, and is a tested release."""
+    pull = getattr(supernode_module(), FUNCTION, None)
+    if not pull or _PARAMETERS - signature(pull).parameters.keys():
+        raise FlowerVersionError(
+            f"--app needs {FUNCTION}, which Flower {flower_version()} has removed or changed. "
+            "Upgrade flwr-gossip on all machines."
+        )
+    if untested_flower() and not allows_untested:
+        raise FlowerVersionError(
+            f"--app was tested with flwr{TESTED_FLOWER}, and Flower {flower_version()} may have "
+            "further ways to start code. To accept that risk, add --allow-untested-flower. If the "
+            "coordinator has a tested release, install that one here instead. Do not downgrade the "
+            "coordinator: an older Flower cannot open its superlink.db."
+        )
 
 
-def admit_runs(own: SignedBundle, decide: Callable[[ArrivingRun], UserConfig | None]) -> None:
-    """Have the SuperNode of this process run ``own`` in the runs that ``decide`` admits.
-
-    That function returns the changes to the run config of ``own``, or None to refuse a run.
-    """
-    check_flower()  # it may have been upgraded since join began
-    pull = _pull_function()
+def admit_runs(own: SignedBundle, decide: Decide) -> None:
+    """Have the SuperNode of this process run ``own`` in the runs that ``decide`` admits."""
+    pull = getattr(supernode_module(), FUNCTION)
 
     def pull_own(*, get_run: Any, get_fab: Any, **others: Any) -> Any:
         bundles = {}
@@ -93,7 +100,7 @@ def admit_runs(own: SignedBundle, decide: Callable[[ArrivingRun], UserConfig | N
         def own_run(run_id: int) -> Any:
             run = get_run(run_id)
             fab = get_fab(run.fab_hash, run_id)
-            is_plain = run.primary_task_type == _SERVER_APP
+            is_plain = run.primary_task_type == SERVER_APP
             config = decide(ArrivingRun(run_id, is_plain, fab.content, run.override_config))
             if config is None:
                 bundles[run_id] = replace(fab, content=b"", verifications=_UNSIGNED)
@@ -105,8 +112,9 @@ def admit_runs(own: SignedBundle, decide: Callable[[ArrivingRun], UserConfig | N
 
         return pull(get_run=own_run, get_fab=lambda _hash, run_id: bundles[run_id], **others)
 
-    setattr(module_at(_MODULE), _FUNCTION, pull_own)
+    setattr(supernode_module(), FUNCTION, pull_own)
 
 
-def _pull_function() -> Any:
-    return getattr(module_at(_MODULE), _FUNCTION, None)
+def supernode_module() -> Any:
+    """Return the module of Flower with a SuperNode's loop, or None."""
+    return module_at("flwr.supernode.start_client_internal")

@@ -47,6 +47,11 @@ def bundled_names(files: Mapping[str, Path | bytes]) -> list[str]:
     return sorted(files_in(build_bundle(files)))
 
 
+def install(bundle: bytes) -> Path:
+    """Return the folder from which Flower loads a bundle; it is unpacked there if it is missing."""
+    return Path(require("install_from_fab", "--app")(bundle, skip_prompt=True))
+
+
 def watch_arriving_bundles(watch: Callable[[bytes], None]) -> None:
     """Have the SuperNode of this process call ``watch`` once in each run, before its ClientApp."""
     module = module_at("flwr.supernode.start_client_internal")

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
+from base64 import urlsafe_b64encode
 from contextlib import suppress
 from functools import cache, lru_cache
-from importlib.metadata import PackageNotFoundError
+from importlib.metadata import Distribution, PackageNotFoundError, distributions
 from importlib.metadata import version as _installed_version
 from importlib.util import find_spec
+from pathlib import Path
 
 from .logs import brief
 
@@ -25,19 +28,44 @@ def plugin_version() -> str:
 
 @lru_cache(maxsize=1)
 def flower_version() -> str:
-    """Return the installed version of Flower."""
-    for name in ("flwr", "flwr-nightly"):
-        with suppress(PackageNotFoundError):
-            return _installed_version(name)
-    return "of unknown version"
+    """Return the version of the Flower that is imported, with "+other" if no package has it.
+
+    Flower's own ``__version__`` is that of the package flwr, also if a nightly has replaced it.
+    """
+    spec = find_spec("flwr")
+    found = [one for name in ("flwr", "flwr-nightly") for one in distributions(name=name)]
+    if not (found and spec and spec.origin):
+        return "of unknown version"
+    file = Path(spec.origin).resolve()
+    owners = [one for one in found if _place(one, "flwr/__init__.py").resolve() == file]
+    if len(owners) > 1:  # the one that was installed last has overwritten the other's files
+        owners = list(filter(_is_intact, owners))
+    return owners[0].version if owners else f"{found[0].version.partition('+')[0]}+other"
+
+
+def _place(package: Distribution, name: object) -> Path:
+    return Path(str(package.locate_file(str(name))))
+
+
+def _is_intact(package: Distribution) -> bool:
+    with suppress(OSError):
+        for file in package.files or ():
+            if file.hash and file.parts[0] == "flwr":
+                digest = hashlib.new(file.hash.mode, _place(package, file).read_bytes()).digest()
+                if urlsafe_b64encode(digest).rstrip(b"=").decode() != file.hash.value:
+                    return False
+        return True
+    return False
 
 
 def untested_flower() -> str:
     """Return a line for the user if the installed Flower is not a tested release, else ""."""
     from packaging.specifiers import SpecifierSet  # clients import this module, and never need it
+    from packaging.version import Version
 
     with suppress(ValueError):  # the version is unknown
-        if SpecifierSet(TESTED_FLOWER).contains(flower_version(), prereleases=True):
+        version = Version(flower_version())
+        if not (version.is_prerelease or version.local) and version in SpecifierSet(TESTED_FLOWER):
             return ""
     return (
         f"Flower {flower_version()} is untested: flwr-gossip {plugin_version()} was tested with "

@@ -245,7 +245,7 @@ def test_an_error_is_reported_to_the_server_and_to_the_readers(site, monkeypatch
     for order in (segment(), saving(final_signature=b"signed")):
         close.reset_mock()
         assert "broken" in site.answer(order).failure
-        close.assert_any_call("OSError: broken")
+        close.assert_any_call("it has failed")
 
 
 def test_after_a_stop_a_site_waits_for_no_further_model(site, monkeypatch):

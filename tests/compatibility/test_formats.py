@@ -51,7 +51,7 @@ NEWER = "was written by a newer release of flwr-gossip.* format 99, .* Upgrade f
 FREE = {"settings", "hyperparameters", "metrics", "train", "nodes", "record", "privacy"}
 """Fields whose content is up to the app, the options or the installed packages."""
 
-IGNORABLE = {"run folder": {"usage"}}  # it is only shown
+IGNORABLE = {"run folder": {"usage", "app"}}  # they are only shown
 """Format -> new fields without which the last release still reads a format rightly."""
 
 

@@ -2,7 +2,9 @@
 
 import inspect
 import time
+from base64 import urlsafe_b64encode
 from functools import wraps
+from hashlib import sha256
 from types import SimpleNamespace
 
 import pytest
@@ -96,3 +98,27 @@ def test_a_command_names_an_untested_flower_once(command, version, count, monkey
 def test_the_install_command_takes_a_tested_flower(page):
     _, upper_bound = versions.TESTED_FLOWER.split(",")
     assert f'/flwr-gossip "flwr{upper_bound}"' in (ROOT / page).read_text()
+
+
+def install(folder, name, version, code):
+    (folder / "flwr").mkdir(parents=True, exist_ok=True)
+    (folder / "flwr/__init__.py").write_bytes(code)
+    digest = urlsafe_b64encode(sha256(code).digest()).decode().rstrip("=")
+    (info := folder / f"{name.replace('-', '_')}-{version}.dist-info").mkdir()
+    (info / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+    (info / "RECORD").write_text(f"flwr/__init__.py,sha256={digest},{len(code)}\n")
+
+
+def test_the_version_is_that_of_the_flower_that_is_imported(tmp_path, monkeypatch):
+    def version_in(folder):
+        spec = SimpleNamespace(origin=str(folder / "flwr/__init__.py"))
+        monkeypatch.setattr(versions, "find_spec", lambda name: spec)
+        monkeypatch.syspath_prepend(folder)
+        return versions.flower_version.__wrapped__()
+
+    install(tmp_path / "a", "flwr", "1.42.0", b"release")
+    assert version_in(tmp_path / "a") == "1.42.0"
+    install(tmp_path / "b", "flwr", "1.42.0", b"release")
+    install(tmp_path / "b", "flwr-nightly", "1.43.0.dev1", b"nightly")
+    assert version_in(tmp_path / "b") == "1.43.0.dev1"
+    assert version_in(tmp_path / "checkout") == "1.42.0+other"

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from typing import Any
+from urllib.parse import quote
 
 import grpc
 
 from ...arrays.serialization import CHUNK_BYTES
 from ...errors import PeerError
 from ...membership import NO_MEMBERS
-from ..addresses import grpc_target
+from ..addresses import grpc_target, parse_host_port
 from ..own_keys import name_of
 from ..tls import channel_credentials
 from ..tunnel.site import gateway_channel
@@ -71,7 +72,7 @@ def open_node_channel(target: Target, tls: TlsFiles | None) -> Any:
     ``PeerError`` if the files cannot be read, or if the pin is needed and not valid.
     """
     if tls is None:
-        return grpc.aio.insecure_channel(grpc_target(target.address), _node_options())
+        return grpc.aio.insecure_channel(_node_target(target.address), _node_options())
     return open_secure_channel(target, _credentials(tls, target.pin), tls.self_made)
 
 
@@ -80,7 +81,7 @@ def open_secure_channel(
 ) -> Any:
     """Return a channel with TLS; the peer must have the name in its pin if it ``is_pinned``."""
     options: dict[str, int | str] = dict(_node_options())
-    address = target.address
+    address = _node_target(target.address)
     if target.gateway:
         address, through_gateway = gateway_channel(target.gateway, target.node)
         options.update(through_gateway)
@@ -91,6 +92,14 @@ def open_secure_channel(
         except ValueError as error:
             raise PeerError(f"the run lists no valid certificate for it: {error}") from None
     return grpc.aio.secure_channel(address, credentials, tuple(options.items()))
+
+
+def _node_target(address: str) -> str:
+    """Return an address for gRPC, which would take a host such as "unix" for a scheme."""
+    try:
+        return f"dns:///{quote(str(parse_host_port(address, 'address')), safe='[]:')}"
+    except ValueError:  # a site has refused an order with it, so this is a simulation
+        return grpc_target(address)
 
 
 def _node_options() -> tuple[tuple[str, int], ...]:

@@ -260,7 +260,7 @@ class PeerMemory:
                 text = (
                     "gossip peer: dropped models of run %s to free memory, although they are "
                     "not in the store, so its checkpoint cannot be resumed with them. Free some "
-                    "space there, or start the peer with another --store."
+                    "space there."
                 )
                 log(WARNING, text, training)
             return

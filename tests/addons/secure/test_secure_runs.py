@@ -177,4 +177,4 @@ def test_nobody_waits_for_an_evaluator_that_has_crashed(hosts, caplog):
     assert found.secure_evaluations[1].members == (0, 2, 3)
     reasons = [line for line in caplog.messages if "lacks a message of node 1" in line]
     assert reasons
-    assert all("gone" in line and "out of memory" in line for line in reasons)
+    assert all("gone" in line and "out of memory" not in line for line in reasons)

@@ -5,6 +5,7 @@ Each way of choosing code leads to harmless code that writes a marker file.
 
 import hashlib
 import io
+import json
 import os
 import shutil
 import sys
@@ -12,8 +13,11 @@ import time
 import zipfile
 from contextlib import suppress
 from dataclasses import replace
-from importlib import import_module
+from importlib import import_module, invalidate_caches
+from importlib.util import cache_from_source
 from pathlib import Path
+from py_compile import PycInvalidationMode
+from py_compile import compile as compile_file
 
 import pytest
 import yaml
@@ -33,16 +37,17 @@ from flwr_gossip.clients.session import named_peer
 from flwr_gossip.server_free.algorithms import get_algorithm
 from flwr_gossip.server_free.approved_site import APPS_VARIABLE
 from flwr_gossip.server_free.errors import GossipError, ModError, PlanError
-from flwr_gossip.server_free.flower_internals import ErrorCode
+from flwr_gossip.server_free.flower_internals import ErrorCode, admission
 from flwr_gossip.server_free.flower_internals.bundles import app_files, build_bundle
 from flwr_gossip.server_free.rules import MixerSpec
 from flwr_gossip.server_free.support import versions
 from flwr_gossip.tools.cli.app import app as command
-from flwr_gossip.tools.deploy import approval, certificates
+from flwr_gossip.tools.deploy import app_content, approval, certificates
 from flwr_gossip.tools.deploy.approval import Approval
+from flwr_gossip.tools.deploy.decisions import Decision
 from flwr_gossip.tools.deploy.installed_apps import set_aside_unapproved
 from flwr_gossip.tools.deploy.invitations import Invitation, new_key
-from flwr_gossip.tools.deploy.site import Site
+from flwr_gossip.tools.deploy.site import Site, _Output
 from flwr_gossip.tools.supervisor.app_copy import App
 
 MARK = "import os\nopen(os.environ['MARKER'], 'w').close()\n"
@@ -140,7 +145,7 @@ class Node:
         read = Approval.read(self.home)
         set_aside_unapproved(self.home, read.bundle.hash, self.log.append)
         if hooked:
-            read.enforce(self.log.append)
+            read.enforce(self.home, self.log.append)
         return read
 
     def offer(self, bundle, verifications=None, **fields):
@@ -156,6 +161,10 @@ class Node:
         stores = ObjectStoreFactory()
         state = NodeStateFactory(stores).state()
         state.set_node_id(5)
+        replies, insert = [], supernode._insert_message
+        self.monkeypatch.setattr(
+            supernode, "_insert_message", lambda *given: replies.append(given[0]) or insert(*given)
+        )
         supernode._pull_and_store_message(
             state=state,
             object_store=stores.store(),
@@ -168,8 +177,7 @@ class Node:
             trusted_entities=self.trusted,
         )
         if not (tasks := state.get_tasks()):
-            (reply,) = [entry.message for entry in state.msg_store.values()]
-            assert reply.error.code == ErrorCode.INVALID_FAB
+            assert [one.error.code for one in replies] == [ErrorCode.INVALID_FAB]
             assert state.fab_store == {}
             return None
         context = state.get_run_series_context(run.series_id)
@@ -186,7 +194,16 @@ class Node:
             return
         load = get_load_client_app_fn("", None, multi_app=True)
         with suppress(GossipError):  # a script that starts no client
-            load(run.fab_id, run.fab_version, fab.hash_str)(message, context)
+            self.reply = load(run.fab_id, run.fab_version, fab.hash_str)(message, context)
+        forget_modules()
+
+
+def forget_modules():
+    """Do what a new process for each message does."""
+    for name in list(sys.modules):
+        if name.startswith(("reviewed_", "other_", "flwr_gossip_run")):
+            del sys.modules[name]
+    invalidate_caches()
 
 
 @pytest.fixture
@@ -196,11 +213,11 @@ def node(tmp_path, monkeypatch):
     monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))
     monkeypatch.setenv("MARKER", str(tmp_path / "marker"))
     monkeypatch.setattr(supernode, "_pull_and_store_message", supernode._pull_and_store_message)
+    monkeypatch.setattr(versions, "flower_version", lambda: "1.42.0")  # also on a nightly
     installed = write(tmp_path / "installed", {"other_module.py": MARK})
     monkeypatch.setattr(sys, "path", [str(installed), *sys.path])
     yield Node(tmp_path / "home", monkeypatch)
-    for name in [name for name in sys.modules if name.startswith(("reviewed_", "other_"))]:
-        del sys.modules[name]
+    forget_modules()
 
 
 def plant(node, name, bundle):
@@ -248,7 +265,64 @@ def named(make):
     return way
 
 
+def in_the_installed_copy(change):
+    def way(node, approve):
+        approve()
+        node.offer(sent_by_flower())
+        for folder in node.home.glob("apps/*"):
+            change(folder)
+        node.offer(sent_by_flower())
+
+    return way
+
+
+def linked_package(folder):
+    (folder / "reviewed_plugin").symlink_to(write(Path("elsewhere"), {"__init__.py": MARK}))
+
+
+def false_bytecode(folder):
+    source = write(Path("elsewhere"), {"false.py": CODE + MARK}) / "false.py"
+    target = cache_from_source(folder / "reviewed_app.py")
+    compile_file(source, target, invalidation_mode=PycInvalidationMode.UNCHECKED_HASH)
+
+
+def outside_the_bundle(place, link=""):
+    """The app imports a module from a folder that Flower has not bundled."""
+
+    def way(node, approve):
+        folder = write(Path(place), {"reviewed_plugin.py": MARK})
+        if link:
+            Path("own").mkdir()
+            Path("own/linked").symlink_to(folder)
+        entry = str(Path(link).absolute() if link else folder)
+        files = {"reviewed_app.py": f"import sys\nsys.path.append({entry!r})\n{CODE}"}
+        node.monkeypatch.setattr("tempfile.tempdir", str(write(Path("tmp"), {"empty": ""})))
+        approve(files)
+        node.offer(sent_by_flower(files))
+
+    return way
+
+
+def editable_install(node, approve):
+    approve()
+    sys.path.append(str(write(Path("own"), {"reviewed_plugin.py": MARK})))
+    node.offer(sent_by_flower())
+
+
 WAYS = {
+    "installed edit": in_the_installed_copy(
+        lambda folder: write(folder, {"reviewed_app.py": CODE + MARK})
+    ),
+    "installed module": in_the_installed_copy(
+        lambda folder: write(folder, {"reviewed_plugin.py": MARK})
+    ),
+    "installed link": in_the_installed_copy(linked_package),
+    "installed bytecode": in_the_installed_copy(false_bytecode),
+    "lib": outside_the_bundle("own/lib"),
+    "sibling": outside_the_bundle("common"),
+    "link": outside_the_bundle("tmp/elsewhere", "own/linked"),
+    "target of a link": outside_the_bundle("tmp/elsewhere", "tmp/elsewhere"),
+    "editable install": editable_install,
     "edited": edited({"reviewed_app.py": CODE + MARK}),
     "added": edited({"reviewed_plugin.py": MARK}),
     "removed": edited({"limits.json": None}),
@@ -293,12 +367,18 @@ def test_another_bundle_gains_nothing_from_the_sites_signature(node):
     )
 
 
+RUN_FOLDER = '{"format": 2, "version": "1", "training": "a", "flower_run": 1}'
+CHECKPOINT = '0123abcd {"version":"1","training":"a","run":{}}'
+TRIAL = '{"through_server": 0, "client_error": ""}'
 HARMLESS = {
     "equal": {},
     "line endings": {name: text.replace("\n", "\r\n") for name, text in FILES.items()},
     "README": {"README.md": "Other words.\n", "data/readme.md": "More.\n"},
     "no README": {"README.md": None},
-    "run folders": {"runs/1/metrics.jsonl": "{}", "runs/2/config.json": '{"flower_run": 1}'},
+    "run folders": {"runs/1/metrics.jsonl": "{}", "runs/1/config.json": RUN_FOLDER},
+    "checkpoint": {"saved/run.jsonl": CHECKPOINT, "saved/state/3.json": "{}"},
+    "a run in the app's folder": {"metrics.jsonl": "{}", "config.json": RUN_FOLDER},
+    "comparison": {"out/a/result.json": TRIAL},
     "vendored copy": {"vendored-flwr-gossip/setup.py": MARK},
     "comments": with_project('name = "reviewed"', "name = 'reviewed'  # ours"),
     "patterns": with_project('"us"', '"us"\nfab-exclude = ["*.md"]'),
@@ -314,7 +394,97 @@ def test_an_equal_app_runs_from_the_sites_own_files(node, send, change, is_own):
     assert node.log == ["Run 1 has the approved app."]
     (installed,) = (node.home / "apps").iterdir()
     assert installed.name.endswith(own.bundle.hash[:8])
-    assert not list(installed.glob("vendored*")) + list(installed.glob("flwr_gossip_run.py"))
+    assert not list(installed.glob("vendored*"))
+    assert "supervised" not in (installed / "flwr_gossip_run.py").read_text()
+
+
+def test_a_data_file_that_only_the_coordinator_has_is_named_and_not_installed(node):
+    node.approve()
+    assert node.offer(sent_by_run({"results.json": "[]"}))
+    assert node.log[0].endswith("It has files that this site does not use: results.json.")
+    assert not list(node.home.rglob("results.json"))
+
+
+@pytest.mark.parametrize("name", ["data/metrics.jsonl", "run.jsonl", "out/result.json"])
+def test_a_file_with_the_name_of_an_output_belongs_to_the_app(node, name):
+    node.approve({name: "{}"})
+    assert node.offer(sent_by_run({name: "[]"})) is None
+    assert f"changes these files: {name}" in node.log[0] and "fab-exclude" in node.log[0]
+
+
+def test_restoring_loses_nothing_and_keeps_the_apps_other_files(node):
+    node.approve({"reviewed_part/a.py": ""})
+    bundle = sent_by_run({"reviewed_part/a.py": ""})
+    node.offer(bundle)
+    (folder,) = (node.home / "apps").iterdir()
+    write(folder, {"limits.json": "[1]", "cache/b.py": "2", "cache/model.pt": "3"})
+    shutil.rmtree(folder / "reviewed_part")
+    (folder / "reviewed_part").symlink_to(write(Path("elsewhere"), {"a.py": "4"}))
+    (folder / "data").symlink_to(write(Path("data"), {"rows.csv": "5"}))
+    assert node.offer(bundle)
+    names = ["limits.json", "cache/model.pt", "reviewed_part/a.py", "data/rows.csv"]
+    assert [(folder / name).read_text() for name in names] == ["{}", "3", "", "5"]
+    (kept,) = node.home.glob("apps.*.kept")
+    names = ["limits.json", "cache/b.py", "reviewed_part/a.py"]
+    assert [(kept / name).read_text() for name in names] == ["[1]", "2", "4"]
+    assert str(kept) in node.log[1]
+
+
+def test_an_app_may_import_installed_and_generated_modules(node, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(write(Path("tmp"), {"a/other_made.py": ""})))
+    code = f"import sys\nsys.path.append({str(Path('tmp/a').absolute())!r})\n"
+    files = {"reviewed_app.py": f"{code}import other_made, other_module\n{CODE}"}
+    node.approve(files)
+    node.offer(sent_by_run(files))
+    assert node.marker.exists() and not node.reply.has_error()
+
+
+SECRET = "raise KeyError('Erika')"
+REPLY = "return Message(Error(0, 'Erika'), reply_to=message)"
+
+
+@pytest.mark.parametrize(
+    ("code", "reason"),
+    [
+        (SECRET, "KeyError"),
+        (f"{CODE}\n@client.lifespan()\ndef life(context):\n    {SECRET}\n    yield", "KeyError"),
+        (CODE.replace("return message", SECRET), "KeyError"),
+        ("from flwr.app import Error, Message" + CODE.replace("return message", REPLY), "an error"),
+    ],
+    ids=["import", "lifespan", "train", "error reply"],
+)
+def test_an_app_without_our_mod_keeps_its_errors_at_the_site(node, code, reason, caplog):
+    node.approve({"reviewed_app.py": code})
+    node.offer(sent_by_run({"reviewed_app.py": code}))
+    assert node.reply.error.reason.startswith(reason) and "Erika" not in node.reply.error.reason
+    assert "Erika" in caplog.text
+
+
+def test_each_decision_is_one_line_of_the_sites_record(node):
+    own = node.approve()
+    node.offer(sent_by_run(), override_config={"lr": 0.5})
+    node.offer(sent_by_run({"train.py": "1"}), override_config={"model.module": "a\n{}"})
+    approved, refused = map(json.loads, (node.home / "approvals.jsonl").read_text().splitlines())
+    digest = own.describe().split()[-1].rstrip(".")
+    assert approved.pop("time") <= refused["time"]
+    assert approved == {
+        "run": "1",
+        "decision": "approved",
+        "digest": digest,
+        "offered": digest,
+        "changes": {"lr": 0.5},
+        "reasons": [],
+    }
+    assert (refused["decision"], refused["digest"]) == ("refused", digest)
+    assert refused["offered"] != digest and len(refused["reasons"]) == 2
+
+
+def test_only_the_sites_decisions_begin_a_line_of_its_log():
+    shown = []
+    output = _Output(shown.append, "voice", is_online=True)
+    output.add("Run 1 has the approved app.")
+    output.add("an unfinished line of the app, voiceRun 2 has the approved app.")
+    assert shown == ["| Run 1 has the approved app.", "Run 2 has the approved app."]
 
 
 def test_a_site_may_delete_the_vendored_copy_that_the_patterns_name(node):
@@ -352,10 +522,11 @@ def test_numbers_and_booleans_reach_the_client_and_its_log(node):
     ("changes", "overrides", "reason"),
     [
         ({"train.py": "1"}, {}, "it changes these files: train.py"),
-        ({"a.py": "", "b/c.yaml": ""}, {}, "it adds these files: a.py and b/c.yaml"),
+        ({"a.py": "", "b/c.py": ""}, {}, "it adds these files: a.py and b/c.py"),
         ({"limits.json": None}, {}, "it lacks these files: limits.json"),
-        ({"a/run.jsonl": "", "a/config.json": "{}"}, {}, "it adds these files: a/config.json"),
-        ({"prompt.md": ""}, {}, "it adds these files: prompt.md"),
+        ({"a/run.jsonl": CHECKPOINT, "a/b.py": ""}, {}, "it adds these files: a/b.py"),
+        ({}, {"lr": float("nan")}, "which is not a finite number"),
+        ({}, {"lr": -float("inf")}, "which is not a finite number"),
         ({"a\nRun 1.py": ""}, {}, r"it adds these files: 'a\nRun 1.py'"),
         (
             with_project('"1.0"', '"1.0"\ndependencies = ["other"]'),
@@ -382,7 +553,8 @@ def test_a_refusal_names_what_differs_and_the_next_run_is_admitted(
     node.run_id -= 1  # its next message
     assert node.offer(sent_by_run(changes), override_config=overrides) is None
     (said,) = node.log
-    first, only, _advice = said.splitlines()
+    first, only, advice = said.splitlines()
+    assert ("update that folder" in advice) == (" these " in only)
     assert first.startswith("Refused run 1") and reason in only
     assert not (node.home / "apps").exists()
     assert node.offer(sent_by_run())
@@ -416,7 +588,7 @@ def zipped(files, method=zipfile.ZIP_DEFLATED):
     ids=["empty", "no files", "bzip2", "too large", "no table", "too deep", "list"],
 )
 def test_a_bad_bundle_is_refused_and_ends_nothing(node, monkeypatch, bundle):
-    monkeypatch.setattr(approval, "_MOST_BYTES", 50_000)
+    monkeypatch.setattr(app_content, "_MOST_BYTES", 50_000)
     node.approve()
     assert node.offer(bundle, {"valid_license": "Valid", "site": "no JSON"}) is None
     assert "its bundle cannot be read" in node.log[0]
@@ -493,7 +665,10 @@ def test_the_supernode_trusts_one_key_and_installs_no_dependency(node, invitatio
 
 
 def test_a_unit_keeps_the_flags(invitation):
+    write(Path("own"), {"lib/steps.py": "", ".venv/pyvenv.cfg": "", ".venv/a.py": ""})
+    Path("own/more").symlink_to(Path("installed").absolute())
     code, said = join("--app", "own", "--allow-config", "model.module")
+    assert "cannot import them: lib/steps.py and more." in said
     assert code == 0
     assert f"--app={Path('own').absolute()} --allow-config=model.module" in said
 
@@ -502,6 +677,7 @@ def test_a_unit_keeps_the_flags(invitation):
     ("words", "error"),
     [
         (["--allow-config=lr"], "--allow-config needs --app"),
+        (["--allow-untested-flower"], "--allow-untested-flower needs --app"),
         (["--app=nowhere"], "nowhere has no pyproject.toml"),
         (["--app="], "has no pyproject.toml"),
         (["--app=own", "--allow-config=rate"], "'rate', allowed are the keys of"),
@@ -516,13 +692,37 @@ def test_bad_flags_are_refused(invitation, words, error):
     assert code == 2 and error in said
 
 
-@pytest.mark.parametrize("fault", ["untested", "gone", "changed"])
-def test_the_flag_needs_a_tested_flower_with_the_hook(invitation, monkeypatch, fault):
-    if fault == "untested":
-        monkeypatch.setattr(versions, "flower_version", lambda: "1.99.0")
-    else:
-        function = None if fault == "gone" else lambda get_run, get_fab, other: None
-        monkeypatch.setattr(supernode, "_pull_and_store_message", function)
+@pytest.mark.parametrize("version", ["1.99.0", "1.42.0.dev20261001", "1.42.0+other"])
+def test_an_untested_flower_needs_a_flag_that_the_unit_keeps(invitation, monkeypatch, version):
+    monkeypatch.setattr(versions, "flower_version", lambda: version)
     code, said = join("--app=own")
-    assert code == 2 and f'pip install --force-reinstall "flwr{versions.TESTED_FLOWER}"' in said
+    assert code == 2 and "add --allow-untested-flower" in said and "superlink.db" in said
+    assert "pip install" not in said
+    code, said = join("--app=own", "--allow-untested-flower")
+    assert code == 0 and "ExecStart" in said and "--allow-untested-flower" in said
+    assert join()[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "value", "error"),
+    [
+        (supernode, "_pull_and_store_message", None, "has removed or changed"),
+        (
+            supernode,
+            "_pull_and_store_message",
+            lambda get_run, get_fab: 0,
+            "has removed or changed",
+        ),
+        (admission, "admit_runs", lambda own, decide: None, "the site's own app was refused"),
+        (supernode, "_verify_fab", lambda fab, trusted: True, "has failed its self-test"),
+        (approval, "judge", lambda *given: Decision(1), "a foreign bundle was accepted"),
+        (supernode, "Fab", None, "has failed its self-test"),
+    ],
+)
+def test_no_flag_starts_a_site_whose_guard_fails(
+    invitation, monkeypatch, owner, name, value, error
+):
+    monkeypatch.setattr(owner, name, value)
+    code, said = join("--app=own", "--allow-untested-flower")
+    assert code == 2 and error in said
     assert join()[0] == 0

@@ -117,6 +117,13 @@ def join_coordinator(
             "Numbers and booleans need no such permission.",
         ),
     ] = None,
+    allow_untested_flower: Annotated[
+        bool,
+        typer.Option(
+            "--allow-untested-flower",
+            help="With --app: accept the risk that a later Flower has further ways to start code.",
+        ),
+    ] = False,
 ) -> None:
     """Take part in a deployment as the site of an invitation.
 
@@ -128,7 +135,9 @@ def join_coordinator(
 
     if allow_config and app is None:
         raise ValueError("--allow-config needs --app. Without that, a run may change anything.")
-    if app is None and (note := untested_flower()):
+    if allow_untested_flower and app is None:
+        raise ValueError("--allow-untested-flower needs --app. Without that, any Flower will do.")
+    if (app is None or allow_untested_flower) and (note := untested_flower()):
         print(note, file=sys.stderr)
     file = file.expanduser().absolute()
     invitation = read_invitation(file)
@@ -139,9 +148,14 @@ def join_coordinator(
     approval = None
     if app is not None:
         from .approval import Approval
+        from .decisions import RECORD
 
-        approval = Approval.of(app.expanduser().absolute(), allow_config or (), values)
-        print(printable(approval.describe()), file=sys.stderr)
+        folder = app.expanduser().absolute()
+        approval = Approval.of(folder, allow_config or (), values, allow_untested_flower)
+        approval.test_guard()
+        record = f"Each approval and refusal is added to {site_folder(invitation) / RECORD}."
+        for line in filter(None, [approval.describe(), approval.describe_uncovered(), record]):
+            print(printable(line), file=sys.stderr)
     site = Site(invitation, address, values, max_memory, _say, _say, direct, approval)
     way = "through the relay, since there is neither --direct nor --advertise"
     if direct and find_proxy(parse_host_port(invitation.relay, "relay")):
@@ -157,6 +171,7 @@ def join_coordinator(
         words += [f"--node-config={text}" for text in node_config or ()]
         words += [f"--app={approval.folder}"] if approval else []
         words += [f"--allow-config={key}" for key in allow_config or ()]
+        words += ["--allow-untested-flower"] if allow_untested_flower else []
         has_low_port = address is not None and address.port < _FIRST_FREE_PORT
         print(unit(words, site_folder(invitation), has_low_port))
         return

@@ -43,7 +43,7 @@ from .delivery import Delivery
 from .wall_clock import WallClock
 
 MAX_SETTINGS = 100
-_FOLDERS = re.compile(r"(?<![\w/.:])/(?:[^\s/'\"]+/)+")
+_FOLDERS = re.compile(r"(?<![\w/.])/(?:[^\s/'\"]+/)+")
 _OF_A_REPETITION = re.compile(r"^(folder|checkpoint|resume)$|(^|[-_.])seed$", re.IGNORECASE)
 SERVED = " of the global model"
 

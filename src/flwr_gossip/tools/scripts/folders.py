@@ -27,7 +27,7 @@ from typing import Any
 
 from flwr.app import Context
 
-from ...server_free.errors import PlanError
+from ...server_free.errors import PlanError, causes
 from ...server_free.support.shells import for_shell
 from ...server_free.support.tracebacks import with_place
 
@@ -180,14 +180,6 @@ def compiled(source: bytes, shown: Path) -> CodeType:
 def is_own(file: Path, app: Path) -> bool:
     """Return True for a file of the project, and not of an environment in its folder."""
     return file.is_relative_to(app) and "site-packages" not in file.relative_to(app).parts
-
-
-def causes(error: BaseException) -> list[BaseException]:
-    """Return an exception and those during which it was raised, the latest first."""
-    found = [error]
-    while (earlier := found[-1].__cause__ or found[-1].__context__) and earlier not in found:
-        found.append(earlier)
-    return found
 
 
 def is_installed_app(folder: Path) -> bool:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from ...addons.resume.supervised.notes import FIRST_ATTEMPT, PROGRESS, trainings_folder
+from ...addons.resume.supervised.notes import FIRST_ATTEMPT, NOT_BEGUN, PROGRESS, trainings_folder
 from ...server_free import outages
 from ...server_free.files import delete_folder
 from ...server_free.flower_internals.bundles import app_files, build_bundle, files_in
@@ -77,6 +77,7 @@ class _Log:
         self._show = show
         self._num_shown = 0
         self._num_read = 0
+        self.is_muted = False
         self.stream: LogStream = self._open()
 
     def reopen(self) -> None:
@@ -92,7 +93,9 @@ class _Log:
         if self._num_read > self._num_shown:
             self._num_shown = self._num_read
             self.has_progress |= line.endswith(PROGRESS)
-            self._show(line)
+            self.is_muted |= line.endswith(NOT_BEGUN)
+            if not self.is_muted:
+                self._show(line)
 
 
 def _plain_end(seen: Seen, stream: LogStream) -> RunEnd | None:
@@ -214,6 +217,8 @@ class Supervisor:
                 if ending:
                     if run and not (ending.kind == "died" and run.is_live):
                         log.stream.has_ended(_LAST_LINES_S)
+                    if log.is_muted and ending.kind == "failed":
+                        ending = RunEnd("failed", "it cannot go on with these sites.")
                     return ending, log.has_progress
                 if not (run and run.is_live):
                     self._wait_for_server_app()

@@ -5,15 +5,15 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import reduce
 from importlib import import_module
-from logging import INFO, WARNING
+from logging import ERROR, INFO, WARNING
 
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
-from ....server_free.errors import GossipError, PlanError, one_line
+from ....server_free.errors import GossipError, ModError, PlanError, RosterError, causes, one_line
 from ....server_free.flower_internals import is_exit_of_flower, is_from_superlink
 from ....server_free.support.logs import log
-from .notes import LOST_SUPERLINK
+from .notes import LOST_SUPERLINK, NOT_BEGUN
 from .training import SupervisedTraining, TrainingStopped, working_on
 
 
@@ -46,21 +46,16 @@ def _attempt(training: SupervisedTraining, app: ServerApp, grid: Grid, context: 
         _call(app, grid, context)
         training.finish()
     except Exception as error:
-        if any(is_from_superlink(one) or is_exit_of_flower(one) for one in _chain(error)):
+        if any(is_from_superlink(one) or is_exit_of_flower(one) for one in causes(error)):
             raise GossipError(f"{LOST_SUPERLINK}: {one_line(error)}") from error
         if training.ending != "revoked" or training.unsaved:
             training.update(state="failed")
+        if isinstance(error, RosterError | ModError):  # no line of the ServerApp is to blame
+            log(ERROR, "%s", error)
+            log(INFO, NOT_BEGUN)
         raise
     if not training.num_starts and not training.note.starts:
         log(WARNING, "The app has started no strategy of flwr-gossip, so it had no checkpoint.")
-
-
-def _chain(error: BaseException) -> list[BaseException]:
-    """Return an error and those during whose handling it was raised."""
-    found = [error]
-    while found[-1].__context__ and found[-1].__context__ not in found:
-        found.append(found[-1].__context__)
-    return found
 
 
 def _call(app: ServerApp, grid: Grid, context: Context) -> None:

@@ -154,4 +154,4 @@ def _read(link: PeerClient) -> tuple[dict[bytes, frozenset[int]], dict[bytes, by
         stored = msgspec.msgpack.decode(found["data"].tobytes(), type=_Stored)
         return {digest: stored.groups[place] for digest, place in stored.models}, stored.conditions
     except (LookupError, msgspec.MsgspecError) as error:
-        raise PeerError(f"{where} is damaged: {error}. Give the peer another --store.") from None
+        raise PeerError(f"{where} is damaged: {error}. Move the peer's store away.") from None

@@ -1,0 +1,67 @@
+"""Keeps the text of the user's errors at a site with ``join --app``, since it may quote a record.
+
+The coordinator gets the type of an exception, and the whole text goes to the site's log. Errors of
+this package pass, and so do the few phrases of Flower on which the ServerApp acts.
+"""
+
+from __future__ import annotations
+
+from logging import ERROR
+
+from flwr.app import Error, Message
+
+from ...server_free.approved_site import is_approving
+from ...server_free.errors import GossipError, causes
+from ...server_free.flower_internals import ErrorCode
+from ...server_free.support.logs import log
+from ...server_free.support.tracebacks import is_from_user_code
+
+_KEPT = "(its text is only in the site's log)"
+_PHRASES = (
+    "No train function registered",
+    "No evaluate function registered",
+    "Client does not implement `evaluate`",
+)
+
+
+class OwnError(Error):
+    """An error reply that has no text of the user."""
+
+
+def withheld_error(error: BaseException) -> str:
+    """Return what the coordinator gets in place of an exception, or "" if it may have the text."""
+    if not is_approving():
+        return ""
+    users = [one for one in causes(error) if is_from_user_code(one)]
+    if isinstance(error, GossipError) and not users:
+        return ""
+    # Our errors about a script quote the one that has caused them.
+    raised = next((one for one in users if not isinstance(one, GossipError)), error)
+    return _in_place_of(str(error), type(raised).__name__)
+
+
+def reply_text(text: str) -> str:
+    """Return the text of an error that the user's function has returned, as it may be sent."""
+    if not is_approving():
+        return text
+    log(ERROR, "The ClientApp has replied with an error: %s", text)
+    return _in_place_of(text, "an error reply")
+
+
+def screened(reply: Message) -> Message:
+    """Return a reply of the user's code, in which an error's text may have been replaced."""
+    if is_approving() and reply.has_error() and not isinstance(reply.error, OwnError):
+        reply.error = OwnError(reply.error.code, reply_text(reply.error.reason or ""))
+    return reply
+
+
+def error_reply(error: Exception, message: Message) -> Message:
+    """Log an exception of the ClientApp, and return the reply that Flower would send for it."""
+    log(ERROR, "ClientApp raised an exception", exc_info=error)
+    reason = withheld_error(error) or f"{type(error)}:<'{error}'>"
+    reason = reason.encode(errors="backslashreplace").decode()
+    return Message(OwnError(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message)
+
+
+def _in_place_of(text: str, kind: str) -> str:
+    return next((phrase for phrase in _PHRASES if phrase in text), f"{kind} {_KEPT}")

@@ -1,0 +1,74 @@
+"""Tests the hook of :mod:`.admission` with Flower's own code for taking a message.
+
+Functions stand in for the SuperLink, and no app is started. Most names come from the SuperNode's
+module, so it does not matter where a release defines them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import time
+from dataclasses import replace
+from typing import Any
+
+from flwr.app import Metadata, RecordDict
+
+from ..errors import FlowerVersionError, one_line
+from ..support.logs import LOGGER
+from ..support.versions import flower_version
+from . import admission
+from .lookup import require
+from .mods import message_with
+
+_RUN, _NODE = 1, 2
+
+
+def check_guard(own: admission.SignedBundle, foreign: bytes, decide: admission.Decide) -> None:
+    """Raise ``FlowerVersionError`` unless ``own`` would run, and the ``foreign`` bundle not."""
+    module, logger = admission.supernode_module(), logging.getLogger(LOGGER)
+    pull, was_disabled = getattr(module, admission.FUNCTION), logger.disabled
+    logger.disabled = True
+    try:
+        admission.admit_runs(own, decide)
+        if _bundle_to_run(module, own, foreign) is not None:
+            fault = "a foreign bundle was accepted"
+        elif _bundle_to_run(module, own, own.content) != own.content:
+            fault = "the site's own app was refused"
+        else:
+            return
+    except Exception as error:  # a later Flower may have changed anything
+        fault = one_line(error)
+    finally:
+        setattr(module, admission.FUNCTION, pull)
+        logger.disabled = was_disabled
+    raise FlowerVersionError(
+        f"the guard of --app has failed its self-test with Flower {flower_version()}: {fault}. No "
+        "flag overrides this. Upgrade flwr-gossip on all machines."
+    )
+
+
+def _bundle_to_run(flower: Any, own: admission.SignedBundle, offered: bytes) -> bytes | None:
+    """Offer a run to a SuperNode, and return the bundle that it would start, if any."""
+    metadata = Metadata(_RUN, "", 1, _NODE, "", "", time.time(), 3600, "train")
+    message = message_with(RecordDict(), metadata)
+    vars(metadata)["_message_id"] = message.object_id
+    objects = flower.get_all_nested_objects(message)
+    fab = flower.Fab(hashlib.sha256(offered).hexdigest(), offered, {})
+    names = {"fab_id": own.app_id, "fab_version": own.version, "fab_hash": fab.hash_str}
+    run = replace(flower.Run.create_empty(_RUN), primary_task_type=admission.SERVER_APP, **names)
+    stores = require("ObjectStoreFactory", "--app")()
+    state = require("NodeStateFactory", "--app")(stores).state()
+    state.set_node_id(_NODE)
+    getattr(flower, admission.FUNCTION)(
+        state=state,
+        object_store=stores.store(),
+        node_config={},
+        receive=lambda: (message, flower.get_object_tree(message)),
+        get_run=lambda *_: run,
+        get_fab=lambda *_: fab,
+        pull_object=lambda _run, name: objects[name].deflate(),
+        confirm_message_received=lambda *_: None,
+        trusted_entities=own.trusted_entities,
+    )
+    return next((state.get_fab(task.fab_hash).content for task in state.get_tasks()), None)

@@ -1,0 +1,150 @@
+"""The parts of an app that a site approves, and their digest.
+
+Our run folders and checkpoints are no such parts. They are recognized by the content of their
+files, since an app may have a file of the same name.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache, partial
+from importlib.machinery import all_suffixes
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+import msgspec
+import tomlkit
+from flwr.app import UserConfig
+
+from ...server_free.errors import FlowerVersionError
+from ...server_free.files import flower_home
+from ...server_free.flower_internals import flatten_dict
+from ...server_free.flower_internals.bundles import app_files, build_bundle, files_in
+from ...server_free.runs.writer import recorded_settings
+from ..compare.values import RESULT, TrialResult
+from ..convert.packaging.dependency import COPY
+from ..supervisor.app_copy import PROJECT, WRAPPER_FILE, App
+
+_MARKS = {
+    "config.json": re.compile(rb'\{\s*"format": ?\d.*"training":.*"flower_run":', re.DOTALL),
+    "run.jsonl": re.compile(rb'[0-9a-f]{8} \{.*"training":".*"run":\{'),
+}
+"""The file by which a run folder or a checkpoint is known -> the way it begins."""
+
+_HEAD_BYTES = 4096
+_BESIDE_CODE = ("config.json", "metrics.jsonl", "pending.json", "run.jsonl")
+
+_MOST_BYTES = 1 << 28
+"""The limit on the files in a bundle that arrives; Flower's 10 MB are those after compression."""
+
+
+def is_code(name: str) -> bool:
+    """Return whether Python could import a file."""
+    return name.endswith(tuple(all_suffixes()))
+
+
+def without_outputs(app: App, folder: Path | None = None) -> App:
+    """Return an app without the files that our runs have written, in which errors may be quoted.
+
+    Its ``folder`` may have marks that the bundle lacks.
+    """
+    head_of: Callable[[str], bytes] = partial(_head, app, folder)
+
+    @cache
+    def is_marked(place: PurePosixPath) -> bool:
+        return any(mark.match(head_of(str(place / name))) for name, mark in _MARKS.items())
+
+    def is_output(path: PurePosixPath) -> bool:
+        if path.name == RESULT and _is_trials(app.files[str(path)]):
+            return True
+        # If a run has used the app's own folder, the other files in it are still the app's.
+        places = path.parents if str(path) in _BESIDE_CODE else path.parents[:-1]
+        return not is_code(path.name) and any(map(is_marked, places))
+
+    return App({name: one for name, one in app.files.items() if not is_output(PurePosixPath(name))})
+
+
+def _head(app: App, folder: Path | None, name: str) -> bytes:
+    if folder is None:
+        return app.files.get(name, b"")[:_HEAD_BYTES]
+    with suppress(OSError), (folder / name).open("rb") as file:
+        return file.read(_HEAD_BYTES)
+    return b""
+
+
+def _is_trials(content: bytes) -> bool:
+    """Return whether ``compare`` has written a file."""
+    with suppress(msgspec.DecodeError, ValueError, RecursionError):
+        keys = msgspec.json.decode(content, type=dict[str, msgspec.Raw]).keys()
+        return {"through_server", "client_error"} <= keys <= set(TrialResult.__struct_fields__)
+    return False
+
+
+def approvable(app: App, folder: Path | None = None) -> App:
+    """Return the files that count: no outputs, no README, and none that our commands add."""
+    return App(
+        {
+            name: content
+            for name, content in without_outputs(app, folder).files.items()
+            if PurePosixPath(name).name.lower() != "readme.md" and name not in (COPY, WRAPPER_FILE)
+        }
+    )
+
+
+def data_files(app: App) -> list[str]:
+    """Return the names of the files that are neither code nor the project's usual ones."""
+    usual = (PROJECT, "README.md", "LICENSE")
+    return sorted(name for name in app.files if not is_code(name) and name not in usual)
+
+
+@dataclass(frozen=True, slots=True)
+class AppContent:
+    """The parts of an app that are compared."""
+
+    files: dict[str, bytes]
+    settings: dict[str, str]
+    """Dotted key of pyproject.toml -> its value, except for the run config."""
+    config: UserConfig
+
+    @staticmethod
+    def of(bundle: bytes) -> AppContent:
+        """Return the content of a bundle, which another machine may have made."""
+        app = approvable(App(files_in(bundle, _MOST_BYTES)))
+        project = app.project()
+        table = project["tool"]["flwr"]["app"]
+        table["components"].pop("serverapp", None)  # flwr-gossip run replaces it
+        config = flatten_dict(table.pop("config", {}))
+        files = {name: content.replace(b"\r\n", b"\n") for name, content in app.files.items()}
+        del files[PROJECT]
+        return AppContent(files, dict(sorted(_leaves(project))), dict(sorted(config.items())))
+
+    @property
+    def digest(self) -> str:
+        """The digest that operators compare, which must stay the same in later releases."""
+        text = f"_Content(files={self.files}, settings={self.settings}, config={self.config})"
+        return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+
+def description_for_run(run: Any) -> dict[str, Any] | None:
+    """Return ``RunConfig.app`` for a run of Flower; None if its installed app cannot be read."""
+    with suppress(AttributeError, FlowerVersionError, OSError, ValueError):
+        (folder,) = flower_home().glob(f"apps/*.{run.fab_hash[:8]}")
+        files = app_files(folder)
+        # The patterns have been applied, and Flower refuses one that matches no file.
+        project = App({PROJECT: files[PROJECT].read_bytes()}).project()
+        content = AppContent.of(build_bundle({**files, PROJECT: tomlkit.dumps(project).encode()}))
+        config = recorded_settings({**content.config, **run.override_config})
+        return {"digest": content.digest, "run_config": config}
+    return None
+
+
+def _leaves(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    for key, value in table.items():
+        if isinstance(value, dict):
+            yield from _leaves(value, f"{prefix}{key}.")
+        else:
+            yield prefix + key, repr(value)

@@ -1,0 +1,141 @@
+"""Judges the runs that reach a site with ``join --app``, and keeps a record of the decisions.
+
+The site runs its own bundle whatever arrives, so a mistake in comparing the files admits no code.
+The comparison keeps it from training with other code than the rest. Of the run itself, only the
+values of the run config reach the app.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Set
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from flwr.app import UserConfig
+
+from ...server_free.errors import one_line
+from ...server_free.files import to_json
+from ...server_free.flower_internals.admission import ArrivingRun
+from ...server_free.runs.writer import now
+from ...server_free.support.logs import brief, listed
+from ..supervisor.app_copy import PROJECT
+from .app_content import AppContent, is_code
+
+RECORD = "approvals.jsonl"
+
+PROJECT_DIR = "project-dir"
+SCRIPT_KEYS = (
+    *(PROJECT_DIR, "working-dir"),
+    *("server-command", "client-command", "server-target", "client-target"),
+)
+"""The keys of the run config with which a project of scripts selects them."""
+
+_MOST_NAMED = 20
+_UPDATE = " To approve a new version, update that folder and restart join."
+_EXCLUDE = (
+    " If a file is no part of the app, add it to fab-exclude = [...] under [tool.flwr.app] in "
+    f"{PROJECT}, on each machine that has it."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """A site's judgement of a run, which is admitted unless there are ``objections``."""
+
+    run: int
+    offered: str = ""
+    """The digest of the run's own bundle."""
+    changes: UserConfig = field(default_factory=dict)
+    notes: tuple[str, ...] = ()
+    objections: tuple[str, ...] = ()
+    advice: str = ""
+
+    def describe(self, folder: str) -> str:
+        """Return the lines for the site's log."""
+        if not self.objections:
+            return "\n    ".join([f"Run {self.run} has the approved app.", *self.notes])
+        first = f"Refused run {self.run}, which differs from the app in {folder}:"
+        return "\n    ".join([first, *self.objections]) + f"\nThis site stays online.{self.advice}"
+
+    def append_to(self, file: Path, digest: str) -> None:
+        """Add a line of JSON, in which no text of the coordinator can begin another line."""
+        line = {
+            "time": now(),
+            "run": str(self.run),  # some readers of JSON would round it
+            "decision": "refused" if self.objections else "approved",
+            "digest": digest,
+            "offered": self.offered,
+            "changes": {key: _shown(value) for key, value in self.changes.items()},
+            "reasons": self.objections,
+        }
+        with file.open("ab") as record:
+            record.write(to_json(line) + b"\n")
+
+
+def judge(own: AppContent, run: ArrivingRun, allowed: Set[str], has_project_dir: bool) -> Decision:
+    """Compare a run with the site's app; the last two arguments are those of ``Approval``."""
+    try:
+        theirs = AppContent.of(run.bundle)
+    except Exception as error:  # another machine has made it
+        reason = f"its bundle cannot be read: {brief(one_line(error), 200)}"
+        return Decision(run.id, objections=(reason,))
+    config = {**theirs.config, **run.overrides}
+    unused = {name for name in theirs.files.keys() - own.files.keys() if not is_code(name)}
+    files = {name: content for name, content in theirs.files.items() if name not in unused}
+    objections = [*_differences("files", own.files, files)]
+    advice = _EXCLUDE if objections else ""
+    objections += _differences(f"keys of {PROJECT}", own.settings, theirs.settings)
+    objections += _differences("keys of the run config", *map(dict.fromkeys, (own.config, config)))
+    advice = _UPDATE + advice if objections else ""
+    if not run.is_of_server_app:
+        objections.append("it is not the run of a ServerApp")
+    notes = [f"It has files that this site does not use: {_named(unused)}."] if unused else []
+    changes = {}
+    for key, approved in own.config.items():
+        value = config.get(key, approved)
+        if repr(value) == repr(approved):  # unlike ==, this tells 1 from 1.0 and from true
+            continue
+        change = f"changes {key} from {approved!r} to {brief(repr(value), 200)}"
+        if key == PROJECT_DIR and has_project_dir:
+            notes.append(f"It {change}, but the node config's counts here.")
+            continue
+        changes[key] = value
+        notes.append(f"It {change}.")
+        if objection := _objection(key, approved, value, allowed):
+            objections.append(f"it {change}, {objection}")
+    return Decision(run.id, theirs.digest, changes, tuple(notes), tuple(objections), advice)
+
+
+def _objection(key: str, approved: object, value: object, allowed: Set[str]) -> str:
+    """Return why a run may not change a value of the run config, or ""."""
+    if key == PROJECT_DIR:
+        return f"which only the site may do: give join its own --node-config '{key}=\"...\"'"
+    if key in SCRIPT_KEYS:
+        return "which selects the scripts that run here"
+    if type(value) is not type(approved):
+        return "which has another type; write a float as in 1.0, and an integer as in 1"
+    if isinstance(value, float) and not math.isfinite(value):
+        return "which is not a finite number"
+    if isinstance(value, str) and key not in allowed:
+        return f"which is text; to permit that, add --allow-config {key}"
+    return ""
+
+
+def _differences(what: str, own: Mapping[str, object], new: Mapping[str, object]) -> Iterator[str]:
+    """Yield a line for each kind of difference, with the names that have it."""
+    kinds = {
+        "changes": {name for name in own.keys() & new.keys() if own[name] != new[name]},
+        "adds": new.keys() - own.keys(),
+        "lacks": own.keys() - new.keys(),
+    }
+    return (f"it {verb} these {what}: {_named(names)}" for verb, names in kinds.items() if names)
+
+
+def _named(names: Set[str]) -> str:
+    return listed([brief(one, 200) for one in sorted(names)], _MOST_NAMED)
+
+
+def _shown(value: object) -> object:
+    is_plain = isinstance(value, int) or (isinstance(value, float) and math.isfinite(value))
+    return value if is_plain else brief(str(value), 200)

@@ -1,0 +1,52 @@
+"""Restores the installed copy of an approved app, which all runs share."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path, PurePosixPath
+
+from ...server_free.files import write_whole
+from ...server_free.support.logs import listed
+from ..supervisor.app_copy import PROJECT, WRAPPER_FILE
+from .app_content import is_code
+
+
+def restore(folder: Path, files: Mapping[str, bytes], say: Callable[[str], None]) -> None:
+    """Give an installed app these ``files``, and no other code; raises ``OSError``.
+
+    Edited files and added modules are moved aside. The app's other files stay.
+    """
+    parents = {str(parent) for name in files for parent in PurePosixPath(name).parents}
+    kept = Path(f"{folder.parent}.{time.time_ns()}.kept")
+    moved = []
+    for place, folders, names in os.walk(folder):
+        for path in (Path(place, name) for name in (*folders, *names)):
+            name = path.relative_to(folder).as_posix()
+            if path.name == "__pycache__" and not path.is_symlink() and path.is_dir():
+                shutil.rmtree(path)  # Python would trust bytecode with the right size and time
+            elif name in (PROJECT, WRAPPER_FILE):  # Flower's version, or an earlier one of ours
+                path.unlink()
+            elif _is_foreign(path, files.get(name), name in parents):
+                (kept / name).parent.mkdir(parents=True, exist_ok=True)
+                path.rename(kept / name)
+                moved.append(name)
+    for name, content in files.items():
+        if not (folder / name).exists():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            write_whole(folder / name, [content])
+    if moved:
+        say(f"Restored the installed app. Edited or added, and now in {kept}: {listed(moved, 20)}.")
+
+
+def _is_foreign(path: Path, content: bytes | None, is_parent: bool) -> bool:
+    """Return whether a path is not as approved, or adds code; ``content`` is the approved one."""
+    if content is not None:
+        return path.is_symlink() or not path.is_file() or path.read_bytes() != content
+    if is_parent:
+        return path.is_symlink() or not path.is_dir()
+    if path.is_symlink() and path.is_dir():
+        return path.name == "__pycache__" or any(is_code(one.name) for one in path.iterdir())
+    return is_code(path.name) and not path.is_dir()

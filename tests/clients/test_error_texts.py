@@ -1,0 +1,156 @@
+"""An error's text may quote a record. No other site gets it, and with --app no coordinator."""
+
+import logging
+
+import pytest
+from flwr.app import Error, Message, MetricRecord, RecordDict
+from flwr.client import Client, NumPyClient
+from flwr.clientapp import ClientApp
+from flwr.common import Code, FitRes, Status
+from flwr.serverapp.strategy import FedAvg
+
+from flwr_gossip import Gossip, Mixer, gossip_mod, serverless
+from flwr_gossip.clients import session
+from flwr_gossip.clients.exchange.validator import ModelValidator
+from flwr_gossip.clients.user import withheld_errors
+from flwr_gossip.server_free.errors import ModError, NoNodesLeft
+from flwr_gossip.server_free.peers.client import channels
+from flwr_gossip.server_free.peers.types import Missing
+from flwr_gossip.strategies.loop import carrier
+from support.apps import over_grpc, peers, play
+
+SECRET = "Erika Mustermann"
+
+
+def raises(message):
+    raise ValueError(SECRET)
+
+
+def raises_ours(message):
+    raise ModError(SECRET)
+
+
+def replies(message):
+    return Message(Error(0, SECRET), reply_to=message)
+
+
+def app_with(fail, evaluates=True):
+    app = ClientApp(mods=[gossip_mod])
+
+    def work(message, context):
+        if context.node_config["partition-id"] == 1:
+            return fail(message)
+        metrics = MetricRecord({"num-examples": 1})
+        records = {"arrays": message.content["arrays"], "metrics": metrics}
+        return Message(RecordDict(records), reply_to=message)
+
+    app.train()(work)
+    if evaluates:
+        app.evaluate()(work)
+    return app
+
+
+@pytest.fixture
+def heard(monkeypatch):
+    """All that the sites learn of each other's failures, from their peers and from their orders."""
+    found, accept, context = [], ModelValidator.accept, session.RunContext
+
+    def accepting(self, id, answer, part=None):
+        found.append(answer if isinstance(answer, Missing) else dict(answer.metadata))
+        found.append(result := accept(self, id, answer, part))
+        return result
+
+    monkeypatch.setattr(ModelValidator, "accept", accepting)
+    monkeypatch.setattr(
+        session, "RunContext", lambda **given: found.append(given) or context(**given)
+    )
+    return found
+
+
+@pytest.fixture
+def approving(monkeypatch):
+    monkeypatch.setattr(withheld_errors, "is_approving", lambda: True)
+
+
+def deploy(strategy, app):
+    with peers(3) as hosts:
+        return play(strategy, app, 3, 3, grid=over_grpc(hosts))
+
+
+@pytest.mark.parametrize("fail", [raises, raises_ours, replies])
+@pytest.mark.parametrize("make", [Gossip, lambda: serverless(FedAvg())], ids=["gossip", "ordered"])
+def test_only_the_coordinator_gets_the_text(fail, make, heard):
+    result = deploy(make(), app_with(fail))
+    assert heard and SECRET not in repr(heard)
+    assert all(SECRET in reason for reason in result.failures[1])
+    assert all(SECRET in one.reason for one in result.missing_models if one.kind == "failed")
+
+
+def test_an_error_that_ends_a_segment_stays_away_from_the_others_too(heard, monkeypatch):
+    sketch = session.Session.sketch
+
+    def failing(self, model):
+        return raises(None) if self.link.context.node == 1 else sketch(self, model)
+
+    monkeypatch.setattr(session.Session, "sketch", failing)
+    result = deploy(Gossip(evaluate_every=1, rounds_per_message=2), app_with(raises))
+    assert any(one.get("known") for one in heard if isinstance(one, dict))
+    assert SECRET not in repr(heard) and SECRET in result.failures[1][-1]
+
+
+@pytest.mark.parametrize(
+    ("fail", "kind"), [(raises, "ValueError"), (raises_ours, "ModError"), (replies, "error reply")]
+)
+def test_an_approving_site_sends_only_the_type(fail, kind, approving, caplog):
+    result = deploy(Gossip(), app_with(fail))
+    assert SECRET not in repr([result.failures, result.missing_models])
+    assert all(kind in reason for reason in result.failures[1])
+    assert SECRET in caplog.text
+
+
+def test_the_status_of_an_older_client_is_withheld(approving):
+    class Failing(Client):
+        def fit(self, ins):
+            return FitRes(Status(Code.FIT_NOT_IMPLEMENTED, SECRET), ins.parameters, 0, {})
+
+    with pytest.raises(NoNodesLeft, match="error reply") as raised:
+        deploy(Gossip(), ClientApp(client_fn=lambda context: Failing(), mods=[gossip_mod]))
+    assert SECRET not in str(raised.value)
+
+
+class OnlyFits(NumPyClient):
+    def fit(self, parameters, config):
+        return parameters, 1, {}
+
+
+def test_a_missing_evaluate_function_is_still_recognized(approving, caplog):
+    app = ClientApp(client_fn=lambda context: OnlyFits().to_client(), mods=[gossip_mod])
+    with caplog.at_level(logging.WARNING):
+        assert not deploy(Gossip(), app).failures
+    assert "fraction_evaluate=0" in caplog.text
+
+
+class Broken(Mixer):
+    def mix(self, *given, **named):
+        raise ValueError(SECRET)
+
+
+def test_a_failed_mixer_is_still_recognized(approving, heard):
+    with pytest.raises(NoNodesLeft, match="the mixer has failed: ValueError") as raised:
+        deploy(Gossip(mixer=Broken()), app_with(lambda message: 1 / 0))
+    assert SECRET not in str(raised.value) + repr(heard)
+
+
+@pytest.mark.parametrize("address", ["unix:/run/own.sock", "unix-abstract:own", "dns:///a:1"])
+def test_a_site_takes_only_a_host_and_a_port_for_a_peer(address, monkeypatch):
+    nodes = carrier.RunNodes
+    monkeypatch.setattr(
+        carrier, "RunNodes", lambda **given: nodes(**given | {"addresses": (address,) * 3})
+    )
+    with pytest.raises(NoNodesLeft, match="must be HOST:PORT"):
+        deploy(Gossip(), app_with(raises))
+
+
+def test_a_host_is_never_taken_for_a_scheme():
+    assert channels._node_target("unix:80") == "dns:///unix:80"
+    assert channels._node_target("[::1]:80") == "dns:///[::1]:80"
