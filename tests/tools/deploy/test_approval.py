@@ -136,6 +136,7 @@ class Node:
         self.home, self.monkeypatch = home, monkeypatch
         self.marker = home.parent / "marker"
         self.log, self.trusted, self.run_id = [], None, 0
+        self.config = {}
 
     def approve(self, changes=None, allowed=(), node_config=(), hooked=True):
         own = write(Path("own"), FILES | (changes or {}))
@@ -168,7 +169,7 @@ class Node:
         supernode._pull_and_store_message(
             state=state,
             object_store=stores.store(),
-            node_config={},
+            node_config=self.config,
             receive=lambda: (message, get_object_tree(message)),
             get_run=lambda run_id: run,
             get_fab=lambda fab_hash, run_id: fab,
@@ -378,6 +379,7 @@ HARMLESS = {
     "run folders": {"runs/1/metrics.jsonl": "{}", "runs/1/config.json": RUN_FOLDER},
     "checkpoint": {"saved/run.jsonl": CHECKPOINT, "saved/state/3.json": "{}"},
     "a run in the app's folder": {"metrics.jsonl": "{}", "config.json": RUN_FOLDER},
+    "a checkpoint in the app's folder": {"run.jsonl": CHECKPOINT, "state/3.json": "{}"},
     "comparison": {"out/a/result.json": TRIAL},
     "vendored copy": {"vendored-flwr-gossip/setup.py": MARK},
     "comments": with_project('name = "reviewed"', "name = 'reviewed'  # ours"),
@@ -412,6 +414,23 @@ def test_a_file_with_the_name_of_an_output_belongs_to_the_app(node, name):
     assert f"changes these files: {name}" in node.log[0] and "fab-exclude" in node.log[0]
 
 
+def test_the_users_files_beside_a_checkpoint_belong_to_the_app(node):
+    node.approve({"conf/run.jsonl": CHECKPOINT, "conf/model.yaml": "a: 1"})
+    assert node.offer(sent_by_run()) is None
+    assert "it lacks these files: conf/model.yaml\n" in node.log[0]
+
+
+@pytest.mark.parametrize("project", ["own", "elsewhere"])
+@pytest.mark.parametrize(("module", "runs"), [("steps", True), ("test_steps", False)])
+def test_a_script_imports_only_the_approved_modules_of_its_project(node, project, module, runs):
+    files = {"reviewed_app.py": SCRIPTS, "train.py": f"import reviewed_part.{module}"}
+    files |= {"reviewed_part/__init__.py": "", f"reviewed_part/{module}.py": MARK}
+    node.config = {"project-dir": str(write(Path(project), FILES | files))}
+    node.approve(files, node_config=node.config)
+    assert node.offer(sent_by_run(files))
+    assert node.marker.exists() == runs
+
+
 def test_restoring_loses_nothing_and_keeps_the_apps_other_files(node):
     node.approve({"reviewed_part/a.py": ""})
     bundle = sent_by_run({"reviewed_part/a.py": ""})
@@ -433,7 +452,8 @@ def test_restoring_loses_nothing_and_keeps_the_apps_other_files(node):
 def test_an_app_may_import_installed_and_generated_modules(node, monkeypatch):
     monkeypatch.setattr("tempfile.tempdir", str(write(Path("tmp"), {"a/other_made.py": ""})))
     code = f"import sys\nsys.path.append({str(Path('tmp/a').absolute())!r})\n"
-    files = {"reviewed_app.py": f"{code}import other_made, other_module\n{CODE}"}
+    files = {"reviewed_app.py": f"{code}import other_made, other_module, other_a.b.c\n{CODE}"}
+    write(Path("installed"), {"other_a/b/c/__init__.py": ""})
     node.approve(files)
     node.offer(sent_by_run(files))
     assert node.marker.exists() and not node.reply.has_error()

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, partial
 from importlib.machinery import all_suffixes
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -29,14 +28,21 @@ from ..compare.values import RESULT, TrialResult
 from ..convert.packaging.dependency import COPY
 from ..supervisor.app_copy import PROJECT, WRAPPER_FILE, App
 
-_MARKS = {
-    "config.json": re.compile(rb'\{\s*"format": ?\d.*"training":.*"flower_run":', re.DOTALL),
-    "run.jsonl": re.compile(rb'[0-9a-f]{8} \{.*"training":".*"run":\{'),
-}
-"""The file by which a run folder or a checkpoint is known -> the way it begins."""
+_OUTPUTS = (
+    (
+        "config.json",
+        re.compile(rb'\{\s*"format": ?\d.*"training":.*"flower_run":', re.DOTALL),
+        re.compile(r"(|.*/)(config\.json|metrics\.jsonl|pending\.json)"),
+    ),
+    (
+        "run.jsonl",
+        re.compile(rb'[0-9a-f]{8} \{.*"training":".*"run":\{'),
+        re.compile(r"(|.*/)(run\.jsonl|state/\d+\.json|peer/[0-9a-f]{32}/training\.json)"),
+    ),
+)
+"""For a run folder and a checkpoint: the file that marks it, how that begins, and all its files."""
 
 _HEAD_BYTES = 4096
-_BESIDE_CODE = ("config.json", "metrics.jsonl", "pending.json", "run.jsonl")
 
 _MOST_BYTES = 1 << 28
 """The limit on the files in a bundle that arrives; Flower's 10 MB are those after compression."""
@@ -52,20 +58,16 @@ def without_outputs(app: App, folder: Path | None = None) -> App:
 
     Its ``folder`` may have marks that the bundle lacks.
     """
-    head_of: Callable[[str], bytes] = partial(_head, app, folder)
 
-    @cache
-    def is_marked(place: PurePosixPath) -> bool:
-        return any(mark.match(head_of(str(place / name))) for name, mark in _MARKS.items())
+    def is_output(name: str) -> bool:
+        if PurePosixPath(name).name == RESULT:
+            return _is_trials(app.files[name])
+        return any(
+            (found := files.fullmatch(name)) and head.match(_head(app, folder, f"{found[1]}{mark}"))
+            for mark, head, files in _OUTPUTS
+        )
 
-    def is_output(path: PurePosixPath) -> bool:
-        if path.name == RESULT and _is_trials(app.files[str(path)]):
-            return True
-        # If a run has used the app's own folder, the other files in it are still the app's.
-        places = path.parents if str(path) in _BESIDE_CODE else path.parents[:-1]
-        return not is_code(path.name) and any(map(is_marked, places))
-
-    return App({name: one for name, one in app.files.items() if not is_output(PurePosixPath(name))})
+    return App({name: content for name, content in app.files.items() if not is_output(name)})
 
 
 def _head(app: App, folder: Path | None, name: str) -> bytes:

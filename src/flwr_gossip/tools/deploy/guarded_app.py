@@ -24,6 +24,9 @@ from ...clients.user.withheld_errors import error_reply, screened
 from ...server_free.support.logs import log
 
 _PACKAGES = {"site-packages", "dist-packages"}
+_CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_MODULES_CACHE", "TORCH_HOME")
+"""Libraries generate modules in these folders, and in the temporary one."""
+
 _OURS = __name__.partition(".")[0]
 
 
@@ -42,7 +45,7 @@ class GuardedApp(ClientApp):
     def __call__(self, message: Message, context: Context) -> Message:
         """Return the app's reply, or an error reply without the text of the error."""
         project = str((context.run_config | context.node_config).get("project-dir", ""))
-        guard = _ImportGuard(self._installed, self._closed, os.path.expanduser(project))
+        guard = _ImportGuard(self._installed, self._closed, project)
         sys.meta_path.insert(0, guard)
         try:
             return screened(resolve_name(self._reference)(message, context))
@@ -56,49 +59,54 @@ class _ImportGuard:
     """A finder that refuses the modules that are neither approved nor installed at the site."""
 
     def __init__(self, installed: Path, closed: Iterable[str], project: str) -> None:
-        self._installed = _real([installed, sysconfig.get_path("stdlib")])
-        self._closed = _real(closed)
-        self._project = _real([project] if os.path.isabs(project) else [])
         self._on_path = _real(sys.path)
-        # Libraries such as PyTorch generate modules there.
-        caches = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-        self._generated = _real([tempfile.gettempdir(), caches])
+        packages = (folder for folder in self._on_path if folder.name in _PACKAGES)
+        self._packages = _real([sysconfig.get_path("stdlib"), *packages])
+        self._installed = os.path.realpath(installed)
+        self._closed = _real([installed, *closed])  # a link may lead out of the installed copy
+        self._project = _real([project] if project else [])
+        caches = [os.environ.get(name) for name in _CACHE_VARIABLES]
+        self._generated = _real([tempfile.gettempdir(), "~/.cache", *filter(None, caches)])
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         """Return the result of the later finders; raise ``ImportError`` if it is refused."""
         for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
-            if spec := finder.find_spec(name, path, target):
+            if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)):
                 break
         else:
             return None
         if name.partition(".")[0] == _OURS or not (spec.origin and spec.has_location):
             return spec
+        # A script's modules are read from the installed copy, but have paths in project-dir.
+        file = Path(getattr(spec.loader, "source_file", spec.origin))
         # An editable install has a finder of its own, and a package decides on its modules' place.
-        parent = getattr(sys.modules.get(name.partition(".")[0]), "__file__", None)
-        if self._allows(Path(spec.origin), is_vouched_for=finder is not PathFinder or bool(parent)):
+        package = getattr(sys.modules.get(name.partition(".")[0]), "__file__", None)
+        if self._allows(name, file, is_vouched_for=finder is not PathFinder or bool(package)):
             return spec
         text = (
-            f"{spec.origin} is not part of the app that this site has approved. Move it to a place "
-            "in the app that Flower bundles, or install it as a package."
+            f"{file} is not part of the app that this site has approved. Move it to a place in the "
+            "app that Flower bundles. A library must be installed, or in the PYTHONPATH of join."
         )
         log(WARNING, "%s", text)  # the app may catch the error
         raise ImportError(text, name=name)
 
-    def _allows(self, file: Path, is_vouched_for: bool) -> bool:
-        real = Path(os.path.realpath(file))
-        if _is_in(real, self._installed) or _PACKAGES.intersection(file.parts):
+    def _allows(self, name: str, file: Path, is_vouched_for: bool) -> bool:
+        if Path(os.path.realpath(file)).is_relative_to(self._installed):
             return True
-        reached = {real, *_real(file.parents)}  # a link leads out of a folder
-        if reached.intersection(self._closed) or _is_in(real, self._closed):
+        # With links, a file lies in the folders on its way, and in those of its target.
+        parents = Path(os.path.abspath(file)).parents
+        folders = {*_real(parents), *Path(os.path.realpath(file)).parents}
+        if folders.intersection(self._packages):
+            return True
+        if folders.intersection(self._closed):
             return False
-        if is_vouched_for or real.parent in self._on_path or real.parent.parent in self._on_path:
+        depth = name.count(".") + file.name.startswith("__init__.")
+        if set(_real(parents[depth : depth + 1])) & (set(self._on_path) - set(self._project)):
             return True
-        return _is_in(real, self._generated) and not reached.intersection(self._project)
+        if folders.intersection(self._project):
+            return False
+        return is_vouched_for or bool(folders.intersection(self._generated))
 
 
 def _real(folders: Iterable[str | Path]) -> list[Path]:
-    return [Path(os.path.realpath(one)) for one in folders]
-
-
-def _is_in(file: Path, folders: Iterable[Path]) -> bool:
-    return any(map(file.is_relative_to, folders))
+    return [Path(os.path.realpath(os.path.expanduser(folder))) for folder in folders]

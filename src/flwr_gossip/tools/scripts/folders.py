@@ -160,6 +160,7 @@ class _Loader(SourceFileLoader):
     def __init__(self, name: str, path: str, folders: Folders) -> None:
         super().__init__(name, path)
         self._folders = folders
+        self.source_file = folders.source_path(Path(path))
 
     def get_data(self, path: str) -> bytes:
         return self._folders.source_path(Path(path)).read_bytes()
