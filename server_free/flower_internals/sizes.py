@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from functools import lru_cache
 from typing import Any
 
@@ -10,6 +11,8 @@ from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from .lookup import warn_missing
 
 _INT64_MAX = (1 << 63) - 1
+_ID = "0" * 64
+"""Has the length of an array's id. Flower lists that of equal arrays once, and we for each."""
 
 
 def content_bytes(content: RecordDict) -> int:
@@ -23,7 +26,10 @@ def content_bytes(content: RecordDict) -> int:
 
 def _record_bytes(record: ArrayRecord | ConfigRecord | MetricRecord) -> int:
     if isinstance(record, ArrayRecord):
-        return _deflated_bytes(record) + sum(len(array.data) for array in record.values())
+        # Flower's own deflate() would hash all arrays, only to list their ids.
+        body = len(json.dumps(dict.fromkeys(record, _ID)))
+        head = _head_bytes(ArrayRecord) + len(",".join([_ID] * len(record))) + len(str(body))
+        return head + body + sum(len(array.data) for array in record.values())
     body = sum(
         _delimited(_key_bytes(key) + _delimited(_value_bytes(value)))
         for key, value in record.items()
@@ -31,19 +37,14 @@ def _record_bytes(record: ArrayRecord | ConfigRecord | MetricRecord) -> int:
     return _head_bytes(type(record)) + len(str(body)) + body
 
 
-def _deflated_bytes(record: ArrayRecord | ConfigRecord | MetricRecord) -> int:
-    """Return the size of a record without the data of its arrays."""
+@lru_cache(maxsize=8)
+def _head_bytes(kind: type[ArrayRecord | ConfigRecord | MetricRecord]) -> int:
+    """Return the size of an empty record's header, without the digits of the body's length."""
     try:
-        return len(record.deflate())
+        return len(kind().deflate()) - len("2{}" if kind is ArrayRecord else "0")
     except (AttributeError, TypeError):
         warn_missing("the records' method deflate", "Counting the headers in a run's traffic")
-        return 1
-
-
-@lru_cache(maxsize=8)
-def _head_bytes(kind: type[ConfigRecord] | type[MetricRecord]) -> int:
-    """Return the size of a record's header, without the digits of the body's length."""
-    return _deflated_bytes(kind()) - len("0")
+        return 0
 
 
 @lru_cache(maxsize=256)
