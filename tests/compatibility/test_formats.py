@@ -51,7 +51,10 @@ NEWER = "was written by a newer release of flwr-gossip.* format 99, .* Upgrade f
 FREE = {"settings", "hyperparameters", "metrics", "train", "nodes", "record", "privacy"}
 """Fields whose content is up to the app, the options or the installed packages."""
 
-IGNORABLE = {"run folder": {"usage", "app"}}  # they are only shown
+IGNORABLE = {
+    "run folder": {"usage", "app"},  # they are only shown
+    "checkpoint": {"model.change_from"},  # without it, a mean travels whole
+}
 """Format -> new fields without which the last release still reads a format rightly."""
 
 

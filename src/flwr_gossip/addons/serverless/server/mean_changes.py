@@ -1,0 +1,67 @@
+"""Lets the ServerApp get a mean in compressed form, in a run with an update codec.
+
+The nodes compute such a mean as their round's start plus compressed averages. If the ServerApp has
+that start, a node sends it only the averages; see :mod:`.compression.changes`. Otherwise, as after
+a resume or a mean that nobody has read, the whole model travels.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from dataclasses import dataclass, field
+
+from ....server_free.arrays.models import Model
+from ....server_free.compression import Codec
+from ....server_free.compression.changes import unpack_mean
+from ....server_free.errors import ModelError, WireError
+from ....server_free.flower_internals import from_record
+from ....server_free.sections.ordered_models import INITIAL_NUMBER, ModelAtNodes
+from ....server_free.support.logs import warn_once
+from ....strategies.values.spec import RunSpec
+
+_UNUSABLE = "The compressed mean of round %d cannot be used, so the server fetches it whole: %s"
+
+
+def has_mean_changes(spec: RunSpec) -> bool:
+    """Return whether each mean of a run is its round's start plus compressed averages."""
+    settings = spec.settings
+    is_plain = not (settings.secure or settings.method.steps_after_mixing)
+    return is_plain and Codec(settings.codec).sends_updates
+
+
+@dataclass(slots=True)
+class MeanChanges:
+    """Keeps the model to which the next change is added, which takes the memory of one model."""
+
+    _latest: dict[int, Model] = field(default_factory=dict)  # by number; at most one
+    _start: dict[int, Model] = field(default_factory=dict)  # by round; at most one
+    _warned: set[str] = field(default_factory=set)
+
+    def add_model(self, spec: RunSpec, number: int, model: Model) -> None:
+        """Remember a model that the ServerApp has sent or received, since nodes may train it."""
+        self._latest = {number: model} if has_mean_changes(spec) else {}
+
+    def add_round(self, spec: RunSpec, round: int, trained: Set[int]) -> None:
+        """Remember a round's start, given the numbers of the models that were ``trained`` in it."""
+        if trained == {INITIAL_NUMBER}:
+            self.add_model(spec, INITIAL_NUMBER, from_record(spec.initial.shared))
+        is_known = bool(trained) and trained == self._latest.keys()
+        self._start = {round: self._latest[min(trained)]} if is_known else {}
+        self._latest = {}
+
+    def can_rebuild(self, mean: ModelAtNodes) -> bool:
+        """Return whether a change is enough for this mean."""
+        return bool(mean.weights) and not mean.stand_ins and mean.round in self._start
+
+    def rebuild(self, spec: RunSpec, mean: ModelAtNodes, change: memoryview | None) -> Model | None:
+        """Return the mean for a node's change. After an invalid one, it has to be sent whole."""
+        if change is None or mean.round not in self._start:
+            return None
+        try:
+            model = unpack_mean(change, self._start[mean.round], from_record(spec.initial.shared))
+            spec.initial.roles.check_values(model, "it")
+        except (WireError, ModelError) as error:
+            self._start = {}
+            warn_once(self._warned, _UNUSABLE, _UNUSABLE, mean.round, error)
+            return None
+        return model
