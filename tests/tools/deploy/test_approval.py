@@ -405,6 +405,7 @@ def test_a_data_file_that_only_the_coordinator_has_is_named_and_not_installed(no
     assert node.offer(sent_by_run({"results.json": "[]"}))
     assert node.log[0].endswith("It has files that this site does not use: results.json.")
     assert not list(node.home.rglob("results.json"))
+    assert '"unused":["results.json"]' in (node.home / "approvals.jsonl").read_text()
 
 
 @pytest.mark.parametrize("name", ["data/metrics.jsonl", "run.jsonl", "out/result.json"])
@@ -493,6 +494,7 @@ def test_each_decision_is_one_line_of_the_sites_record(node):
         "digest": digest,
         "offered": digest,
         "changes": {"lr": 0.5},
+        "unused": [],
         "reasons": [],
     }
     assert (refused["decision"], refused["digest"]) == ("refused", digest)

@@ -117,7 +117,8 @@ class Approval(msgspec.Struct, frozen=True):
             return ""
         return (
             "The approval does not cover these files and links, which Flower leaves out of a "
-            f"bundle, so the app cannot import them: {listed(self.uncovered, 20)}."
+            f"bundle, so the app cannot import them: {listed(self.uncovered, 20)}. If it needs "
+            "one, move or rename that on all machines."
         )
 
     def test_guard(self) -> None:

@@ -50,6 +50,8 @@ class Decision:
     notes: tuple[str, ...] = ()
     objections: tuple[str, ...] = ()
     advice: str = ""
+    unused: tuple[str, ...] = ()
+    """The data files that only the coordinator has."""
 
     def describe(self, folder: str) -> str:
         """Return the lines for the site's log."""
@@ -67,6 +69,7 @@ class Decision:
             "digest": digest,
             "offered": self.offered,
             "changes": {key: _shown(value) for key, value in self.changes.items()},
+            "unused": [brief(name, 200) for name in self.unused[:_MOST_NAMED]],
             "reasons": self.objections,
         }
         with file.open("ab") as record:
@@ -104,7 +107,9 @@ def judge(own: AppContent, run: ArrivingRun, allowed: Set[str], has_project_dir:
         notes.append(f"It {change}.")
         if objection := _objection(key, approved, value, allowed):
             objections.append(f"it {change}, {objection}")
-    return Decision(run.id, theirs.digest, changes, tuple(notes), tuple(objections), advice)
+    return Decision(
+        run.id, theirs.digest, changes, tuple(notes), tuple(objections), advice, (*sorted(unused),)
+    )
 
 
 def _objection(key: str, approved: object, value: object, allowed: Set[str]) -> str:
