@@ -19,7 +19,9 @@ from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.peers.client.node_peers import NodePeers
 from flwr_gossip.server_free.peers.client.published import PublishedMessages
+from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import Network
+from flwr_gossip.tools.compare.in_app.curves import curve_of
 from support.apps import Crash, CrashingApp, by_flower, over_grpc, peers
 
 NODES, ROUNDS = 4, 4
@@ -189,3 +191,31 @@ def test_a_site_reads_nothing_back_and_a_resume_has_the_same_model(codec, monkey
         assert Run().start(over_grpc(hosts), codec=codec, resume=tmp_path).digest == expected
     monkeypatch.setattr(PublishedMessages, "add", lambda *given: None)
     assert Run().deploy(codec=codec).digest == expected
+
+
+class Passes(FedAvg):
+    def aggregate_train(self, server_round, replies):
+        return super().aggregate_train(server_round, replies)
+
+
+class Reads(FedAvg):
+    def aggregate_train(self, server_round, replies):
+        arrays, metrics = super().aggregate_train(server_round, replies)
+        assert from_record(arrays)
+        return arrays, metrics
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [Passes, Reads])
+@pytest.mark.parametrize("codec", ["none", "update:int8"])
+def test_compare_has_the_time_of_a_run_that_ends_earlier(kind, codec, tmp_path):
+    network = Network.sites(upload_bytes_per_s=1e5, compute_s=1.0)
+
+    def train(rounds, **options):
+        with InProcessGrid(Run().app, NODES, network=network) as grid:
+            strategy = serverless(kind(fraction_evaluate=0.0), codec=codec, **options)
+            return strategy.start(grid, initial(), rounds)
+
+    train(4, folder=tmp_path)
+    (point,) = curve_of(read_run(tmp_path), {2: {"loss": 1.0}}, network, initial().count_bytes())
+    assert point.seconds == pytest.approx(train(2).simulated_seconds, rel=0.01)
