@@ -104,7 +104,7 @@ def check_graph(plan: Plan, chosen: ChosenOptions) -> None:
         )
     noun = "slot" if plan.has_idle_nodes else "node"
     effects = []
-    if topology._window_s:
+    if topology._gossip_window_s:
         check_contacts(plan)
     if not plan.average_every and (parts := num_parts_in_run(topology, plan.num_rounds)) > 1:
         within = f" within {counted(plan.num_rounds, 'round')}" if topology.period != 1 else ""

@@ -124,7 +124,7 @@ class Topology:
     _names: tuple[str, ...] = field(default=(), repr=False, compare=False)
     _sums: Sums = field(default="both", repr=False, compare=False)
     # The seconds of a round in a contact trace, and 0 in any other topology.
-    _window_s: float = field(default=0.0, repr=False, compare=False)
+    _gossip_window_s: float = field(default=0.0, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "num_nodes", check_num_nodes(self.spec, self.num_nodes))

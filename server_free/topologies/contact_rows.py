@@ -150,7 +150,9 @@ def _has_no_ids_last(trace: Trace) -> bool:
         return True
     # The two ends of contacts are drawn from the same devices.
     is_first_alike = np.isin(trace.times, second).mean() > np.isin(third, second).mean() + 0.25
-    return is_first_alike or len(np.unique(third)) > 4 * len(np.union1d(trace.times, second))
+    num_second, num_third = len(np.unique(second)), len(np.unique(third))
+    is_apart = third.min() > second.max() + 1 or 2 * num_third <= num_second
+    return (is_first_alike and is_apart) or num_third > 4 * len(np.union1d(trace.times, second))
 
 
 def numbered(spec: str, ids: list[DeviceId], num_nodes: int | None) -> tuple[list[int], list[str]]:

@@ -43,7 +43,7 @@ def rebuilt(topology: Topology, num_nodes: int) -> Topology | None:
 
 def is_given_sequence(topology: Topology) -> bool:
     """Return whether the user has given each round its own graph, whose links alone exist then."""
-    return bool(topology.payload and (topology.period != 1 or topology._window_s))
+    return bool(topology.payload and (topology.period != 1 or topology._gossip_window_s))
 
 
 def num_parts(topology: Topology, live: Sequence[int]) -> int:
@@ -84,7 +84,7 @@ def _num_parts(topology: Topology, live: Sequence[int], num_rounds: int) -> int:
 def is_split(topology: Topology, present: Sequence[int]) -> bool:
     """Return whether a constant graph that is not rebuilt falls apart with only these nodes."""
     may_split = topology.period == 1 and 0 < len(present) < topology.num_nodes
-    if not may_split or topology._window_s or rebuilt(topology, len(present)):
+    if not may_split or topology._gossip_window_s or rebuilt(topology, len(present)):
         return False
     parts = num_parts(topology, present)
     return parts > 1 and parts > num_parts(topology, range(topology.num_nodes))
@@ -151,7 +151,7 @@ def restricted(topology: Topology, live: Sequence[int]) -> Topology:
             smaller = balanced(topology.spec, rows)
 
     def row(node: int, phase: int) -> Weights:
-        if topology._window_s and node not in place_of:  # an offline device meets nobody
+        if topology._gossip_window_s and node not in place_of:  # an offline device meets nobody
             return {}
         if node in place_of and smaller is not topology:
             weights = smaller.weights(place_of[node], phase + 1)
@@ -179,7 +179,7 @@ def restricted(topology: Topology, live: Sequence[int]) -> Topology:
     def readers(node: int, phase: int) -> Iterable[int]:
         if node not in place_of:
             return ()
-        if topology._window_s:
+        if topology._gossip_window_s:
             return [reader for reader in topology.readers(node, phase + 1) if reader in place_of]
         found = (*topology.readers(node, phase + 1), *far_readers(phase).get(node, ()))
         if smaller is topology:

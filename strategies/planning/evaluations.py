@@ -83,7 +83,7 @@ class Evaluators:
         active = plan.active(round)
         if plan.is_known_ahead and not plan._averages(round):
             active = plan._scheduled(round)  # a resting node has the mean of its neighbours
-        if plan.topology._window_s:
+        if plan.topology._gossip_window_s:
             return {slot: slot for slot in slots if active[slot] in self.roster.live}
         held = [slot for slot in slots if active[slot] != VACANT] or slots
         wanted = {node: slots[node % len(slots)] for node in self.roster.live}

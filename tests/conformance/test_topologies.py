@@ -133,6 +133,11 @@ def contact_file(draw: st.DrawFn) -> Instance:
     return f"contacts:{name},window=5", n
 
 
+def one_contact(n: int) -> str:
+    Path("one-contact.txt").write_text(f"0 0 {n - 1}")
+    return "contacts:one-contact.txt,window=1"
+
+
 def numbered(graph: nx.Graph) -> nx.Graph:
     """Return the graph with its nodes renumbered to 0..n-1 in sorted order."""
     return nx.convert_node_labels_to_integers(graph, ordering="sorted")
@@ -454,6 +459,7 @@ def test_a_number_of_nodes_that_is_no_integer_is_refused(form: str, n: object) -
     spec = f"{name}:2,0.5" if "," in arguments else f"{name}:1" if colon else name
     if "RxC" in form:
         spec = f"{name}:2x4"
+    spec = one_contact(1) if name == "contacts" else spec
     with pytest.raises(PlanError, match=f"num_nodes is {n}|num_nodes is '{n}'"):
         from_spec(spec, num_nodes=n)  # type: ignore[arg-type]
 
@@ -473,6 +479,7 @@ def test_one_and_two_nodes_work_or_are_refused_with_a_reason(form: str, n: int) 
         "small-world": "2,0.1",
     }
     spec = f"{name}:{arguments.get(name, 1)}" if colon else form
+    spec = one_contact(n) if name == "contacts" else spec
     try:
         topology = from_spec(spec, num_nodes=n)
     except PlanError as error:
@@ -492,6 +499,7 @@ def test_one_and_two_nodes_work_or_are_refused_with_a_reason(form: str, n: int) 
 def test_sizes_below_one_are_refused(form: str, n: int) -> None:
     name, _, arguments = form.partition(":")
     spec = f"{name}:2,0.5" if "," in arguments else f"{name}:1" if arguments else name
+    spec = one_contact(1) if name == "contacts" else spec
     with pytest.raises(PlanError, match=f"{name}.*: num_nodes is {n}, allowed is a whole number"):
         from_spec(spec, num_nodes=n)
 

@@ -54,7 +54,7 @@ def test_a_file_gives_the_links_of_each_window(content, tmp_path):
         ("1 2 20 60\n", "line 1: .* add the header"),
         ("3 2 20\n1 2 40\n2 3 60\n", "line 1: the third column looks more like a time"),
         ("1 2 20\n1 3 20\n2 3 40\n", "line 1: the third column looks more like a time"),
-        ("5 7 1\n7 9 0\n9 5 1\n9 7 0\n", "like a time or a weight"),
+        ("5 7 1\n7 9 0\n9 5 1\n9 3 0\n", "like a time or a weight"),
         ("0 1 2 up\n900 1 2 down\n", "line 2: a link goes down"),
         ("t,i,j,t_end\n20,1,2,900\n", "column 't_end'"),
         ("time,end,i,j\n20,900,1,2\n", "column 'end'"),
@@ -83,6 +83,11 @@ def test_the_size_limit_is_that_of_the_unpacked_text(tmp_path, monkeypatch):
 def test_an_invalid_row_is_named(row):
     with pytest.raises(PlanError, match=r"contacts\[1\] must be a time"):
         from_contacts([(0, 1, 2), row], 60)
+
+
+def test_a_small_trace_may_count_times_and_devices_from_zero(tmp_path):
+    (tmp_path / "trace").write_text("0 0 1\n1 1 2\n2 2 3\n")
+    assert links(from_contacts(tmp_path / "trace", 1)) == [[(0, 1)], [(1, 2)], [(2, 3)]]
 
 
 def test_a_data_frame_may_have_the_time_in_any_column():
@@ -114,7 +119,7 @@ def test_a_trace_survives_copies_pickles_and_plans():
     planned = Plan.from_json(Plan(topology, AllActive(3), 4).to_json()).topology
     unpickled = pickle.loads(pickle.dumps(topology))  # noqa: S301
     for other in (copy.deepcopy(topology), unpickled, planned):
-        assert (other, links(other), other._window_s) == (topology, links(topology), 60)
+        assert (other, links(other), other._gossip_window_s) == (topology, links(topology), 60)
 
 
 @pytest.mark.parametrize(

@@ -149,7 +149,7 @@ def untrained_edges(step: Step) -> frozenset[MissingEdge]:
         for reader in range(topology.num_nodes)
         for slot in _sources(topology, topology.phase(own_round), reader)
         if step.active[slot] == VACANT
-        or (step.plan.topology._window_s and step.active[reader] == VACANT)
+        or (step.plan.topology._gossip_window_s and step.active[reader] == VACANT)
     )
 
 
@@ -238,13 +238,13 @@ class Timeline:
                     "determines the live nodes; give a plan without live lists, or leave "
                     "replan_every out."
                 )
-        self._window_s = plan.topology._window_s
-        if self._window_s and replan_every not in (None, 1):
+        self._gossip_window_s = plan.topology._gossip_window_s
+        if self._gossip_window_s and replan_every not in (None, 1):
             raise PlanError(
                 f"replan_every must be left out with contacts, got {replan_every!r}: each round "
                 "is planned when its window begins."
             )
-        if self._window_s and not plan.live:
+        if self._gossip_window_s and not plan.live:
             replan_every = 1
         network.check(plan.num_nodes)
         self.network, self.model_bytes, self.slot_bytes = network, model_bytes, slot_bytes
@@ -331,11 +331,11 @@ class Timeline:
 
     def _begin_segment(self, first: int) -> None:
         before = self._rounds[first - 1]
-        time_s = max(self._ordered_at(first, before.ended_at), (first - 1) * self._window_s)
+        time_s = max(self._ordered_at(first, before.ended_at), (first - 1) * self._gossip_window_s)
         self._clock.advance_to(self._replan(first, time_s) if self._replans else time_s)
         self._last = self._segment_end(first)
         self._averages.speeds.begin_order(first)
-        if self._window_s:
+        if self._gossip_window_s:
             self._last = first
         elif self._last >= self._plan.num_rounds:
             self._last = self._plan.num_rounds + 1  # the final exchange
@@ -442,7 +442,9 @@ class Timeline:
         for slot, job in round.jobs.items():
             if slot in averages:
                 job.pending += 1
-            elif self._window_s and slot in before.jobs and before.jobs[slot].trained is False:
+            elif (
+                self._gossip_window_s and slot in before.jobs and before.jobs[slot].trained is False
+            ):
                 self._connect(before.jobs, [slot], job, sizes)  # it has missed its contacts
             else:
                 self._connect(before.jobs, self._sources(topology, phase, slot), job, sizes)

@@ -121,7 +121,9 @@ class Reading:
         own = own or self.plan.mixer
         topology = self.plan.topology
         num_rounds = topology.period if self.plan.average_every else self.plan.num_rounds
-        is_connected = not topology._window_s and num_parts_in_run(topology, num_rounds or 1) == 1
+        is_connected = (
+            not topology._gossip_window_s and num_parts_in_run(topology, num_rounds or 1) == 1
+        )
         return is_connected and not own and self.run.config.status == "finished"
 
     @property
