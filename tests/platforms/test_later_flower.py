@@ -1,6 +1,7 @@
 """Flower 1.43 and later, whose loop is imitated here: it polls for its replies in real time."""
 
 import inspect
+import sys
 import time
 from base64 import urlsafe_b64encode
 from functools import wraps
@@ -113,7 +114,7 @@ def test_the_version_is_that_of_the_flower_that_is_imported(tmp_path, monkeypatc
     def version_in(folder):
         spec = SimpleNamespace(origin=str(folder / "flwr/__init__.py"))
         monkeypatch.setattr(versions, "find_spec", lambda name: spec)
-        monkeypatch.syspath_prepend(folder)
+        monkeypatch.setattr(sys, "path", [str(folder), *sys.path])
         return versions.flower_version.__wrapped__()
 
     install(tmp_path / "a", "flwr", "1.42.0", b"release")

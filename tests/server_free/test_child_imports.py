@@ -29,7 +29,7 @@ def app(tmp_path, monkeypatch):
     folder.mkdir()
     for name in SHADOWED:
         (folder / f"{name}.py").write_text("raise SystemExit(f'imported {__file__}')")
-    monkeypatch.syspath_prepend(folder)
+    monkeypatch.setattr(sys, "path", [str(folder), *sys.path])
     monkeypatch.chdir(folder)
     return folder
 

@@ -312,9 +312,8 @@ def test_the_mean_does_not_wait_for_a_site_that_was_just_removed(tmp_path, weigh
         result = strategy.start(grid, X0, 4, timeout=20)
     assert result.plan.live == ((1, (0, 1, 2)), (3, (1, 2)))
     if weighting == "equal":
-        assert (
-            "no part in the global" in grid.requests[1].run.nodes.lost[0]
-        )  # so nobody waits for it
+        assert "no part in the global" in result.failures[0][-1]
+        assert 0 in grid.requests[1].run.nodes.lost  # so nobody waits for it
     else:  # the strategy has averaged its last reply, and the order does not ask it for more
         assert not result.missing_models
     np.testing.assert_allclose(means[0], grid.calls.given[1, 3])

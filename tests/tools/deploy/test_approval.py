@@ -18,6 +18,7 @@ from importlib.util import cache_from_source
 from pathlib import Path
 from py_compile import PycInvalidationMode
 from py_compile import compile as compile_file
+from site import addsitedir
 
 import pytest
 import yaml
@@ -296,7 +297,7 @@ def outside_the_bundle(place, link=""):
             Path("own").mkdir()
             Path("own/linked").symlink_to(folder)
         entry = str(Path(link).absolute() if link else folder)
-        files = {"reviewed_app.py": f"import sys\nsys.path.append({entry!r})\n{CODE}"}
+        files = {"reviewed_app.py": f"import site\nsite.addsitedir({entry!r})\n{CODE}"}
         node.monkeypatch.setattr("tempfile.tempdir", str(write(Path("tmp"), {"empty": ""})))
         approve(files)
         node.offer(sent_by_flower(files))
@@ -306,7 +307,7 @@ def outside_the_bundle(place, link=""):
 
 def editable_install(node, approve):
     approve()
-    sys.path.append(str(write(Path("own"), {"reviewed_plugin.py": MARK})))
+    addsitedir(str(write(Path("own"), {"reviewed_plugin.py": MARK})))
     node.offer(sent_by_flower())
 
 
@@ -452,7 +453,7 @@ def test_restoring_loses_nothing_and_keeps_the_apps_other_files(node):
 
 def test_an_app_may_import_installed_and_generated_modules(node, monkeypatch):
     monkeypatch.setattr("tempfile.tempdir", str(write(Path("tmp"), {"a/other_made.py": ""})))
-    code = f"import sys\nsys.path.append({str(Path('tmp/a').absolute())!r})\n"
+    code = f"import site\nsite.addsitedir({str(Path('tmp/a').absolute())!r})\n"
     files = {"reviewed_app.py": f"{code}import other_made, other_module, other_a.b.c\n{CODE}"}
     write(Path("installed"), {"other_a/b/c/__init__.py": ""})
     node.approve(files)

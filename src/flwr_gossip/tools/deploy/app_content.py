@@ -20,7 +20,6 @@ import tomlkit
 from flwr.app import UserConfig
 
 from ...server_free.errors import FlowerVersionError
-from ...server_free.files import flower_home
 from ...server_free.flower_internals import flatten_dict
 from ...server_free.flower_internals.bundles import app_files, build_bundle, files_in
 from ...server_free.runs.writer import recorded_settings
@@ -131,15 +130,14 @@ class AppContent:
         return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
-def description_for_run(run: Any) -> dict[str, Any] | None:
-    """Return ``RunConfig.app`` for a run of Flower; None if its installed app cannot be read."""
-    with suppress(AttributeError, FlowerVersionError, OSError, ValueError):
-        (folder,) = flower_home().glob(f"apps/*.{run.fab_hash[:8]}")
+def description_for_run(folder: Path, overrides: UserConfig) -> dict[str, Any] | None:
+    """Return ``RunConfig.app`` for a run of an installed app; None if that cannot be read."""
+    with suppress(FlowerVersionError, KeyError, OSError, ValueError):
         files = app_files(folder)
         # The patterns have been applied, and Flower refuses one that matches no file.
         project = App({PROJECT: files[PROJECT].read_bytes()}).project()
         content = AppContent.of(build_bundle({**files, PROJECT: tomlkit.dumps(project).encode()}))
-        config = recorded_settings({**content.config, **run.override_config})
+        config = recorded_settings({**content.config, **overrides})
         return {"digest": content.digest, "run_config": config}
     return None
 
