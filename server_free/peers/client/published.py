@@ -9,7 +9,8 @@ from __future__ import annotations
 from ...arrays.models import Model, ReadOnlyModel, metadata_of, read_only
 from ..types import Kind, ModelId, RunContext
 
-_READ_AGAIN = (Kind.HALF_STEP, Kind.PRIVATE, Kind.BASE, Kind.PART, Kind.MEAN, Kind.ORDERED)
+_READ_AGAIN = (Kind.HALF_STEP, Kind.PRIVATE, Kind.BASE, Kind.PART, Kind.ORDERED)
+"""Not the sums of a mean: a peer that is short of memory frees those that it has delivered."""
 
 
 class PublishedMessages:
