@@ -27,7 +27,8 @@ def curve_of(
         # If a strategy orders each step, the time of the last round includes the upload.
         delivery_s = run.end.simulated_seconds - times[last]
         if delivery_s <= 0:
-            delivery_s = 0.0 if _reads_means(run) else _upload_s(run, last, network, model_bytes)
+            is_included = _reads_means(run, model_bytes)
+            delivery_s = 0.0 if is_included else _upload_s(run, last, network, model_bytes)
         times = {round: seconds + delivery_s for round, seconds in times.items()}
         times[last] = run.end.simulated_seconds
         # The app's own evaluate_fn has paid for these means already.
@@ -41,11 +42,11 @@ def curve_of(
     ]
 
 
-def _reads_means(run: Run) -> bool:
-    """Return whether the server got earlier means like the last, which may come compressed."""
+def _reads_means(run: Run, model_bytes: int) -> bool:
+    """Return whether the server got each mean; otherwise only the last round moves one more."""
     totals = [through or 0 for row in run.segments for _, through in row._traffic.values()]
     per_round = [after - before for before, after in pairwise(totals)]
-    return len(per_round) > 1 and per_round[-2] > per_round[-1] / 2
+    return len(per_round) > 1 and per_round[-1] - per_round[-2] < model_bytes / 2
 
 
 def _upload_s(run: Run, round: int, network: Network, model_bytes: int) -> float:
