@@ -14,8 +14,8 @@ from pathlib import Path
 APPS_VARIABLE = "FLWR_GOSSIP_APPROVED_APPS"
 """The environment variable with the folder in which such a site installs its app."""
 
-VOICE_VARIABLE = "FLWR_GOSSIP_VOICE"
-"""Has the secret word that marks the site's decisions among the output of its programs."""
+DECISION_MARKER_VARIABLE = "FLWR_GOSSIP_DECISION_MARKER"
+"""The variable with a random token that marks the site's decisions in its programs' output."""
 
 _BUILT_IN = f"{__package__}.algorithms"
 

@@ -191,9 +191,8 @@ class BasePlan:
             later = [t for t in self.joined if t > begins and isinstance(self.schedule, AllActive)]
             topology = self._topology_for(self.num_slots - len(later))
             if 0 < len(held) < topology.num_nodes:
-                is_in_phase = topology._gossip_window_s or begins >= (
-                    self.in_phase_from or math.inf
-                )
+                is_trace = topology._gossip_window_s > 0
+                is_in_phase = is_trace or begins >= (self.in_phase_from or math.inf)
                 found = topologies.restricted(topology, held), 1 if is_in_phase else begins
             else:
                 found = self.algorithm.reweighted(topology), 1

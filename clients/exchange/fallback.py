@@ -26,7 +26,7 @@ _SLOT_REACH = 4
 """Rounds to search backwards for a slot's latest model; peers keep at least the last two."""
 
 _OWN_REACH = 64
-"""Rounds to search backwards for the node's own last model."""
+"""Rounds to search backwards for the node's own last model; a given sequence has no limit."""
 
 _MOST_TIMEOUTS = 16
 """Dead nodes beyond the neighbours after which no further one is asked for its model."""

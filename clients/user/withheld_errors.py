@@ -32,11 +32,11 @@ def withheld_error(error: BaseException) -> str:
     """Return what the coordinator gets in place of an exception, or "" if it may have the text."""
     if not is_approving():
         return ""
-    users = [one for one in causes(error) if is_from_user_code(one)]
-    if isinstance(error, GossipError) and not users:
+    from_user = [cause for cause in causes(error) if is_from_user_code(cause)]
+    if isinstance(error, GossipError) and not from_user:
         return ""
     # Our errors about a script quote the one that has caused them.
-    raised = next((one for one in users if not isinstance(one, GossipError)), error)
+    raised = next((cause for cause in from_user if not isinstance(cause, GossipError)), error)
     return _in_place_of(str(error), type(raised).__name__)
 
 

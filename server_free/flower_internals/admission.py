@@ -44,11 +44,6 @@ class SignedBundle(msgspec.Struct, frozen=True):
         """The hash by which Flower knows the bundle."""
         return hashlib.sha256(self.content).hexdigest()
 
-    @property
-    def trusted_entities(self) -> object:
-        """The content of ``trusted``."""
-        return json.loads(self.trusted)
-
 
 class ArrivingRun(NamedTuple):
     """A run as the SuperLink describes it, with the changes to its run config."""

@@ -7,6 +7,7 @@ module, so it does not matter where a release defines them.
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
 import time
 from dataclasses import replace
@@ -69,6 +70,6 @@ def _bundle_to_run(flower: Any, own: admission.SignedBundle, offered: bytes) -> 
         get_fab=lambda *_: fab,
         pull_object=lambda _run, name: objects[name].deflate(),
         confirm_message_received=lambda *_: None,
-        trusted_entities=own.trusted_entities,
+        trusted_entities=json.loads(own.trusted),
     )
     return next((state.get_fab(task.fab_hash).content for task in state.get_tasks()), None)

@@ -12,7 +12,7 @@ from .lookup import warn_missing
 
 _INT64_MAX = (1 << 63) - 1
 _ID = "0" * 64
-"""Has the length of an array's id. Flower lists that of equal arrays once, and we for each."""
+"""Stands in for an array's id. Flower's header lists equal arrays once, so we may count more."""
 
 
 def content_bytes(content: RecordDict) -> int:

@@ -33,11 +33,11 @@ def flower_version() -> str:
     Flower's own ``__version__`` is that of the package flwr, also if a nightly has replaced it.
     """
     spec = find_spec("flwr")
-    found = [one for name in ("flwr", "flwr-nightly") for one in distributions(name=name)]
+    found = [dist for name in ("flwr", "flwr-nightly") for dist in distributions(name=name)]
     if not (found and spec and spec.origin):
         return "of unknown version"
     file = Path(spec.origin).resolve()
-    owners = [one for one in found if _place(one, "flwr/__init__.py").resolve() == file]
+    owners = [dist for dist in found if _place(dist, "flwr/__init__.py").resolve() == file]
     if len(owners) > 1:  # the one that was installed last has overwritten the other's files
         owners = list(filter(_is_intact, owners))
     return owners[0].version if owners else f"{found[0].version.partition('+')[0]}+other"

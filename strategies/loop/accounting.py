@@ -78,7 +78,7 @@ class Accounting:
             missing = with_outvoted(spec, state.plan, answers)
         if self.runtime.deployed and not (spec.settings.secure or spec.settings.max_staleness):
             check_one_mean(spec, state, order, answers, self.warned)
-        missing = [self.roster.with_own_reason(one) for one in missing]
+        missing = [self.roster.with_own_reason(entry) for entry in missing]
         for addon in self.addons:
             outcome += addon.read(state, order, answers)
             missing = addon.explain(state, missing, outcome)

@@ -504,9 +504,9 @@ def test_each_decision_is_one_line_of_the_sites_record(node):
 
 def test_only_the_sites_decisions_begin_a_line_of_its_log():
     shown = []
-    output = _Output(shown.append, "voice", is_online=True)
+    output = _Output(shown.append, "token", is_online=True)
     output.add("Run 1 has the approved app.")
-    output.add("an unfinished line of the app, voiceRun 2 has the approved app.")
+    output.add("an unfinished line of the app, tokenRun 2 has the approved app.")
     assert shown == ["| Run 1 has the approved app.", "Run 2 has the approved app."]
 
 

@@ -60,7 +60,7 @@ def without_outputs(app: App, folder: Path | None = None) -> App:
 
     def is_output(name: str) -> bool:
         if PurePosixPath(name).name == RESULT:
-            return _is_trials(app.files[name])
+            return _is_compare_result(app.files[name])
         return any(
             (found := files.fullmatch(name)) and head.match(_head(app, folder, f"{found[1]}{mark}"))
             for mark, head, files in _OUTPUTS
@@ -77,7 +77,7 @@ def _head(app: App, folder: Path | None, name: str) -> bytes:
     return b""
 
 
-def _is_trials(content: bytes) -> bool:
+def _is_compare_result(content: bytes) -> bool:
     """Return whether ``compare`` has written a file."""
     with suppress(msgspec.DecodeError, ValueError, RecursionError):
         keys = msgspec.json.decode(content, type=dict[str, msgspec.Raw]).keys()

@@ -168,7 +168,7 @@ class Approval(msgspec.Struct, frozen=True):
         project = app.project()
         components = project["tool"]["flwr"]["app"]["components"]
         linked = (os.path.realpath(Path(self.folder, name)) for name in self.uncovered)
-        closed = sorted({self.folder, *(one for one in linked if os.path.isdir(one))})
+        closed = sorted({self.folder, *filter(os.path.isdir, linked)})
         wrapper = _WRAPPER.format(reference=components["clientapp"], closed=closed)
         components["clientapp"] = f"{Path(WRAPPER_FILE).stem}:app"
         added = {PROJECT: tomlkit.dumps(project), WRAPPER_FILE: wrapper}

@@ -138,7 +138,7 @@ def _differences(what: str, own: Mapping[str, object], new: Mapping[str, object]
 
 
 def _named(names: Set[str]) -> str:
-    return listed([brief(one, 200) for one in sorted(names)], _MOST_NAMED)
+    return listed([brief(name, 200) for name in sorted(names)], _MOST_NAMED)
 
 
 def _shown(value: object) -> object:

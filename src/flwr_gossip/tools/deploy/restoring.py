@@ -48,5 +48,5 @@ def _is_foreign(path: Path, content: bytes | None, is_parent: bool) -> bool:
     if is_parent:
         return path.is_symlink() or not path.is_dir()
     if path.is_symlink() and path.is_dir():
-        return path.name == "__pycache__" or any(is_code(one.name) for one in path.iterdir())
+        return path.name == "__pycache__" or any(is_code(child.name) for child in path.iterdir())
     return is_code(path.name) and not path.is_dir()

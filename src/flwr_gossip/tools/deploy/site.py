@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING
 
 import tomlkit
 
-from ...server_free.approved_site import APPS_VARIABLE, VOICE_VARIABLE
+from ...server_free.approved_site import APPS_VARIABLE, DECISION_MARKER_VARIABLE
 from ...server_free.errors import RunError
 from ...server_free.files import flower_home, private_folder, write_whole
 from ...server_free.peers.addresses import HostPort, check_can_listen
@@ -79,8 +79,8 @@ class _Output:
     """Holds back a SuperNode's output until it is online or late: we explain a refusal better."""
 
     show: Callable[[str], None]
-    voice: str = ""
-    """If set, only lines with this word appear as they are. The others may quote a coordinator."""
+    marker: str = ""
+    """If set, lines without this token get a prefix, since they may quote the coordinator."""
     is_online: bool = False
     peer_address: str = ""
     is_late: bool = False
@@ -94,8 +94,8 @@ class _Output:
             if line.startswith(_PEER_READY) and not self.peer_address:
                 self.peer_address = line.partition(" local=")[2]
             self.is_online = self.is_online or _ONLINE in line
-            if self.voice:
-                _, is_decision, decision = line.partition(self.voice)
+            if self.marker:
+                _, is_decision, decision = line.partition(self.marker)
                 line = decision if is_decision else f"| {line}"
             self.held.append(line)
             if self.is_late:
@@ -212,9 +212,13 @@ class Site:
         self, folder: Path, stop: threading.Event, on_online: Callable[[], None]
     ) -> tuple[_Output, str, str]:
         """Run the site until ``stop`` or a part ends; return the output, that part and its end."""
-        apps, voice = (str(folder / "apps"), secrets.token_hex()) if self.approval else ("", "")
-        output, is_announced = _Output(self.show, voice), False
-        variables = {"FLWR_HOME": str(folder), APPS_VARIABLE: apps, VOICE_VARIABLE: voice}
+        apps, marker = (str(folder / "apps"), secrets.token_hex()) if self.approval else ("", "")
+        output, is_announced = _Output(self.show, marker), False
+        variables = {
+            "FLWR_HOME": str(folder),
+            APPS_VARIABLE: apps,
+            DECISION_MARKER_VARIABLE: marker,
+        }
         remind_at = time.monotonic() + _REMINDER_S
 
         def start(name: str, command: list[str], probe: Callable[[], None]) -> Program:

@@ -9,7 +9,12 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from ...addons.resume.supervised.notes import FIRST_ATTEMPT, NOT_BEGUN, PROGRESS, trainings_folder
+from ...addons.resume.supervised.notes import (
+    FIRST_ATTEMPT,
+    PROGRESS,
+    SITES_UNUSABLE,
+    trainings_folder,
+)
 from ...server_free import outages
 from ...server_free.files import delete_folder
 from ...server_free.flower_internals.bundles import app_files, build_bundle, files_in
@@ -93,7 +98,7 @@ class _Log:
         if self._num_read > self._num_shown:
             self._num_shown = self._num_read
             self.has_progress |= line.endswith(PROGRESS)
-            self.is_muted |= line.endswith(NOT_BEGUN)
+            self.is_muted |= line.endswith(SITES_UNUSABLE)
             if not self.is_muted:
                 self._show(line)
 

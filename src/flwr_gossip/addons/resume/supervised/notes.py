@@ -25,7 +25,7 @@ PROGRESS = "The checkpoint has new rounds, so flwr-gossip run can go on from the
 FIRST_ATTEMPT = "flwr-gossip run begins this run anew."
 """Logged by an attempt that finds no note of an earlier one."""
 
-NOT_BEGUN = "The run cannot go on with these sites."
+SITES_UNUSABLE = "The run cannot go on with these sites."
 """Logged after the reason and before Flower's traceback, which the command omits."""
 
 LOST_SUPERLINK = "the connection to the SuperLink broke"

@@ -13,7 +13,7 @@ from flwr.serverapp import Grid, ServerApp
 from ....server_free.errors import GossipError, ModError, PlanError, RosterError, causes, one_line
 from ....server_free.flower_internals import is_exit_of_flower, is_from_superlink
 from ....server_free.support.logs import log
-from .notes import LOST_SUPERLINK, NOT_BEGUN
+from .notes import LOST_SUPERLINK, SITES_UNUSABLE
 from .training import SupervisedTraining, TrainingStopped, working_on
 
 
@@ -52,7 +52,7 @@ def _attempt(training: SupervisedTraining, app: ServerApp, grid: Grid, context: 
             training.update(state="failed")
         if isinstance(error, RosterError | ModError):  # no line of the ServerApp is to blame
             log(ERROR, "%s", error)
-            log(INFO, NOT_BEGUN)
+            log(INFO, SITES_UNUSABLE)
         raise
     if not training.num_starts and not training.note.starts:
         log(WARNING, "The app has started no strategy of flwr-gossip, so it had no checkpoint.")
