@@ -14,6 +14,7 @@ import pytest
 from support.source_tree import ROOT, imported_names, package_dirs
 
 EDITS_THE_PATH = re.compile(r"sys\.path(\.(insert|append|extend)\(| \+= )|syspath_prepend\(")
+RUNS_BEFORE_EXEC = re.compile(r"\bpreexec_fn\"? *[=:]")
 
 
 def python_files(folder: str) -> list[Path]:
@@ -44,6 +45,17 @@ def is_command(file: Path) -> bool:
 @pytest.mark.parametrize("folder", ["benchmarks", "docs", "examples", "proto", "tests"])
 def test_nothing_adds_to_the_import_path(folder: str) -> None:
     assert [file for file in python_files(folder) if EDITS_THE_PATH.search(file.read_text())] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("folder", ["benchmarks", "examples", "tests"])
+def test_no_subprocess_runs_python_before_its_exec(folder: str) -> None:
+    """That needs a full fork, which restarts gRPC's threads in the child.
+
+    They abort the child if it closes their descriptors before it reaches the exec.
+    """
+    files = python_files(folder)
+    assert [file for file in files if RUNS_BEFORE_EXEC.search(file.read_text())] == []
 
 
 @pytest.mark.slow

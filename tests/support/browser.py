@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import fcntl
 import json
 import os
 import select
@@ -31,16 +30,11 @@ class Browser:
     def __init__(self, folder: Path) -> None:
         to_child, self._to = os.pipe()
         self._from, from_child = os.pipe()
-        # Chromium expects its ends on descriptors 3 and 4. These numbers may be in use here, so the
-        # ends first get higher ones.
-        ends = [fcntl.fcntl(end, fcntl.F_DUPFD, 10) for end in (to_child, from_child)]
-
-        def place() -> None:
-            os.dup2(ends[0], 3)
-            os.dup2(ends[1], 4)
-
+        # Chromium expects its ends of the pipes on descriptors 3 and 4.
+        move_pipes = ["sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null', "sh"]
         self._process = subprocess.Popen(
             [
+                *move_pipes,
                 str(CHROMIUM),
                 "--headless=new",
                 *(["--no-sandbox"] if os.geteuid() == 0 else []),  # root cannot use the sandbox
@@ -56,12 +50,11 @@ class Browser:
                 "--remote-debugging-pipe",
                 "about:blank",
             ],
-            preexec_fn=place,
-            pass_fds=(3, 4),
-            stdout=subprocess.DEVNULL,
+            stdin=to_child,
+            stdout=from_child,
             stderr=subprocess.DEVNULL,
         )
-        for end in (to_child, from_child, *ends):
+        for end in (to_child, from_child):
             os.close(end)
         self._count, self._rest = 0, b""
         self.events: list[dict[str, Any]] = []

@@ -35,6 +35,12 @@ pytestmark = pytest.mark.usefixtures("offline_convert")
 
 
 COMMAND = [sys.executable, "-m", "flwr_gossip.tools.cli"]
+# If the tests run as a background job, their children would ignore Ctrl-C.
+AS_IN_A_TERMINAL = """\
+import os, signal, sys
+signal.signal(signal.SIGINT, signal.SIG_DFL)
+os.execv(sys.argv[1], sys.argv[1:])
+"""
 NODES = 6
 DEADLINE_S = 250.0
 SLOW_SERVER = NetworkFlags("home", server_mbits=2.0)  # so that the way of the mean to it shows
@@ -151,10 +157,8 @@ def test_the_command_answers_changes_no_file_and_goes_on_after_ctrl_c(tmp_path):
     project, out = write_app(tmp_path / "pull"), tmp_path / "out"
     before = files_in(project)
     words = ["compare", ".", "--nodes", str(NODES), "--network", "home", "--out", str(out)]
-    # If the tests run as a background job, their children would ignore Ctrl-C.
-    as_in_a_terminal = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)
-    options = {"cwd": project, "stderr": subprocess.PIPE, "preexec_fn": as_in_a_terminal}
-    with subprocess.Popen([*COMMAND, *words], **options) as first:
+    command = [sys.executable, "-c", AS_IN_A_TERMINAL, *COMMAND, *words]
+    with subprocess.Popen(command, cwd=project, stderr=subprocess.PIPE) as first:
         deadline = time.monotonic() + DEADLINE_S
         while time.monotonic() < deadline and first.poll() is None and not any(out.glob("trial-*")):
             time.sleep(0.02)
