@@ -11,18 +11,17 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from itertools import islice
 
-import numpy as np
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
-
-from ...server_free.arrays.models import Model, content_digest
+from ...server_free.arrays.checksums import quick_digest
+from ...server_free.arrays.models import Model
 from ...server_free.arrays.roles import Roles
 from ...server_free.compression import Base, NoBase
 from ...server_free.errors import WireError
 from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.client.interface import Publication
 from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId, Traffic
 from ...server_free.plans import VACANT, Plan
 from ...server_free.support.logs import brief
@@ -33,7 +32,6 @@ from .omissions import sent_bytes
 _NAME = re.compile(r"([0-9]{1,9}),([0-9]{1,9}),([0-9a-f]{64})")
 """The name of a base: its slot, its node and its digest."""
 
-_MOST_AT_ONCE = 1 << 30
 _SPARE_HOLDERS = 2
 """Other nodes that are asked for a base if the sender of the update does not deliver it."""
 
@@ -98,14 +96,15 @@ class Bases:
                 n: weights[n].reshape(-1)[cut] for n, cut in slices if n in weights
             }
         readers = readers or {slot: self.plan.readers(context.node, round)}
-        bases = {}
+        bases, publications = {}, []
         for part_slot, arrays in pieces.items():
             id = ModelId(round, part_slot, context.node, Kind.BASE)
             others = set(readers[part_slot]) - {context.node}
-            self.link.publish(id, arrays, others, keep=round == context.last)
-            stored = _Stored(id, arrays, _digest(arrays))
+            publications.append(Publication(id, arrays, others))
+            stored = _Stored(id, arrays, quick_digest(arrays))
             self._own[id] = stored
             bases[part_slot] = stored.base
+        self.link.publish_all(publications, keep=round == context.last)
         return bases
 
     def named(self, name: str, round: int) -> Base:
@@ -158,26 +157,4 @@ class Bases:
         if id.node != self.link.context.node:
             self._transfers[id.node] += 1
             self.bytes_fetched += sent_bytes(arrays)
-        return _Stored(id, arrays, _digest(arrays))
-
-
-def _digest(arrays: Model) -> str:
-    """Return a digest of a base, from a checksum of each array.
-
-    It could be forged, but a node that wants to falsify the average needs only its own update.
-    """
-    checksums = {}
-    for name, array in arrays.items():
-        tag = checksum([np.ascontiguousarray(array).reshape(-1).view("u1").data])
-        checksums[repr((name, array.shape, array.dtype.name))] = np.frombuffer(tag, np.uint8)
-    return content_digest(checksums)
-
-
-def checksum(pieces: Iterable[bytes | memoryview]) -> bytes:
-    """Return 128 bits of GMAC with a public key, which is ten times as fast as SHA-256."""
-    mac = Cipher(algorithms.AES(bytes(16)), modes.GCM(bytes(12))).encryptor()
-    for piece in pieces:
-        for start in range(0, len(piece), _MOST_AT_ONCE):
-            mac.authenticate_additional_data(memoryview(piece)[start : start + _MOST_AT_ONCE])
-    mac.finalize()
-    return mac.tag
+        return _Stored(id, arrays, quick_digest(arrays))

@@ -132,7 +132,7 @@ def stream(
     """
     specs = signature(model)
     nbytes = encoded_bytes(specs)
-    pieces = _cut(model, specs, chunk_bytes or nbytes + 1)
+    pieces = _cut(model, chunk_bytes or nbytes + 1)
     return specs, nbytes, (Chunk(piece, crc32(piece)) for piece in pieces)
 
 
@@ -150,7 +150,7 @@ def encoded_bytes(tensors: tuple[TensorSpec, ...]) -> int:
             spec.name.encode()
         except UnicodeEncodeError as error:
             raise ModelError(f"tensor name {spec.name!r} is not valid Unicode text") from error
-    return _offsets(tensors)[-1]
+    return tensor_offsets(tensors)[-1]
 
 
 def decode(encoded: EncodedModel) -> ReadOnlyModel:
@@ -229,7 +229,7 @@ class Decoder:
             self._buffer = np.empty(self.nbytes, np.uint8)
             self._unfilled.append((0, self._buffer.data))
             return
-        for spec, start in zip(self.tensors, _offsets(self.tensors)[:-1], strict=True):
+        for spec, start in zip(self.tensors, tensor_offsets(self.tensors)[:-1], strict=True):
             self._unfilled.append((start, self.into[spec.name].reshape(-1).view(np.uint8).data))
 
     def _copy(self, data: memoryview) -> None:
@@ -251,7 +251,7 @@ class Decoder:
             raise WireError(f"the model ends after {self._received} of {self.nbytes} bytes")
         if isinstance(self._buffer, np.ndarray):
             self._buffer = read_only(self._buffer)
-        model, starts = ReadOnlyModel(), _offsets(self.tensors)[:-1]
+        model, starts = ReadOnlyModel(), tensor_offsets(self.tensors)[:-1]
         for spec, start in zip(self.tensors, starts, strict=True):
             dtype, count = DTYPES[spec.dtype], math.prod(spec.shape)
             try:
@@ -285,36 +285,45 @@ def check_specs(tensors: Sequence[TensorSpec], nbytes: int, max_bytes: int) -> N
             raise WireError(f"tensor {spec.name!r} has dtype {spec.dtype!r}; allowed: {[*DTYPES]}")
         if len(spec.shape) > MAX_DIMENSIONS or any(not 0 <= size < 2**63 for size in spec.shape):
             raise WireError(f"tensor {spec.name!r} has the impossible shape {spec.shape}")
-    if (stated := _offsets(tensors)[-1]) != nbytes:
+    if (stated := tensor_offsets(tensors)[-1]) != nbytes:
         raise WireError(f"the header states {nbytes} bytes, but its tensors have {stated}")
     if nbytes > max_bytes:
         raise WireError(f"the model has {nbytes} bytes, more than the {max_bytes} allowed")
 
 
-def _offsets(tensors: Sequence[TensorSpec]) -> list[int]:
+def tensor_offsets(tensors: Sequence[TensorSpec]) -> list[int]:
     """Return the offset of each tensor, followed by the size of the whole buffer."""
     offsets, end = [], 0
     for spec in tensors:
         start = -(-end // ALIGN_BYTES) * ALIGN_BYTES
         offsets.append(start)
-        end = start + math.prod(spec.shape) * DTYPES[spec.dtype].itemsize
+        end = start + tensor_bytes(spec)
     return [*offsets, end]
 
 
-def _cut(
-    model: Model, tensors: Sequence[TensorSpec], chunk_bytes: int
-) -> Iterator[bytes | memoryview]:
+def tensor_bytes(spec: TensorSpec) -> int:
+    """Return the size of a tensor in the buffer."""
+    return math.prod(spec.shape) * DTYPES[spec.dtype].itemsize
+
+
+def raw_bytes(array: NDArray[np.generic]) -> memoryview:
+    """Return an array as it is in the buffer; a contiguous little-endian one is not copied."""
+    contiguous = np.ascontiguousarray(array, array.dtype.newbyteorder("<"))
+    return contiguous.reshape(-1).view(np.uint8).data
+
+
+def _cut(model: Model, chunk_bytes: int) -> Iterator[bytes | memoryview]:
     """Yield the buffer in pieces of ``chunk_bytes``; the last may be shorter.
 
     A piece within a contiguous array is not copied.
     """
     parts: list[memoryview] = []
     end, room = 0, chunk_bytes
-    for spec, array in zip(tensors, model.values(), strict=True):
+    for array in model.values():
         gap = bytes(-end % ALIGN_BYTES)
-        raw = np.ascontiguousarray(array, DTYPES[spec.dtype]).reshape(-1).view(np.uint8)
+        raw = raw_bytes(array)
         end += len(gap) + raw.nbytes
-        for part in (memoryview(gap), raw.data):
+        for part in (memoryview(gap), raw):
             while len(part) >= room:
                 yield b"".join([*parts, part[:room]]) if parts else part[:room]
                 part, parts, room = part[room:], [], chunk_bytes

@@ -99,9 +99,14 @@ SAVED_MODEL = Format(
 )
 MODEL_FILE = Format(
     "model file",
-    5,
+    6,
     PeerError,
-    {1: stores.model_1_to_3, 3: stores.model_3_to_4, 4: stores.model_4_to_5},
+    {
+        1: stores.model_1_to_3,
+        3: stores.model_3_to_4,
+        4: stores.model_4_to_5,
+        5: stores.model_5_to_6,
+    },
 )
 STORE = Format(
     "store", 3, PeerError, {1: stores.record_1_to_2, 2: stores.record_2_to_3}, stores.record_number

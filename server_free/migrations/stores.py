@@ -64,6 +64,11 @@ def model_4_to_5(file: ModelFile) -> ModelFile:
     return file
 
 
+def model_5_to_6(file: ModelFile) -> ModelFile:
+    """Change nothing: format 6 adds excerpts, whose tensors are in another file."""
+    return file
+
+
 def with_kind(round: int, slot: int, node: int, num_slots: int) -> tuple[int, str] | None:
     """Return the slot and the kind that the slot number in a model file of format 3 stands for.
 

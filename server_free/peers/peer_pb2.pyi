@@ -461,10 +461,12 @@ class PublishHeader(_message.Message):
     def __init__(self, training: _Optional[str] = ..., id: _Optional[_Union[ModelId, _Mapping]] = ..., readers: _Optional[_Iterable[int]] = ..., header: _Optional[_Union[Header, _Mapping]] = ..., keep: bool = ..., run: _Optional[bytes] = ..., replaces: _Optional[_Iterable[_Union[ModelId, _Mapping]]] = ...) -> None: ...
 
 class Checksums(_message.Message):
-    __slots__ = ("crc32",)
+    __slots__ = ("crc32", "starts")
     CRC32_FIELD_NUMBER: _ClassVar[int]
+    STARTS_FIELD_NUMBER: _ClassVar[int]
     crc32: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, crc32: _Optional[_Iterable[int]] = ...) -> None: ...
+    starts: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, crc32: _Optional[_Iterable[int]] = ..., starts: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PublishFrame(_message.Message):
     __slots__ = ("header", "checksums")
@@ -487,14 +489,16 @@ class Publications(_message.Message):
     def __init__(self, headers: _Optional[_Iterable[_Union[PublishHeader, _Mapping]]] = ..., checksums: _Optional[_Iterable[_Union[Checksums, _Mapping]]] = ..., open_files: _Optional[_Iterable[str]] = ..., begin: _Optional[_Union[BeginRequest, _Mapping]] = ...) -> None: ...
 
 class PublishReply(_message.Message):
-    __slots__ = ("paths", "begun", "offsets")
+    __slots__ = ("paths", "begun", "offsets", "mean")
     PATHS_FIELD_NUMBER: _ClassVar[int]
     BEGUN_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    MEAN_FIELD_NUMBER: _ClassVar[int]
     paths: _containers.RepeatedScalarFieldContainer[str]
     begun: BeginReply
     offsets: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, paths: _Optional[_Iterable[str]] = ..., begun: _Optional[_Union[BeginReply, _Mapping]] = ..., offsets: _Optional[_Iterable[int]] = ...) -> None: ...
+    mean: str
+    def __init__(self, paths: _Optional[_Iterable[str]] = ..., begun: _Optional[_Union[BeginReply, _Mapping]] = ..., offsets: _Optional[_Iterable[int]] = ..., mean: _Optional[str] = ...) -> None: ...
 
 class ReportMissingRequest(_message.Message):
     __slots__ = ("training", "segment", "missing", "found", "run")

@@ -13,7 +13,7 @@ from ..errors import PeerError
 from ..membership import NO_MEMBERS, Membership
 from ..reachability import RelayAccess, Relayed
 
-WIRE_VERSION = 17
+WIRE_VERSION = 18
 """Version of the protocol between peers; peers with different versions refuse each other."""
 KEY_BYTES = 32
 MAX_TENSORS = 1 << 17

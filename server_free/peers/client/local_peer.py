@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import grpc
@@ -24,9 +25,11 @@ from ...errors import MailboxFull, PeerError, PeerUnreachable
 from .. import peer_pb2 as pb
 from .. import wire as frames
 from ..auth import fingerprint
+from ..event_loop import in_thread
 from ..lasting import LastingCalls, take_turn
 from ..peer_pb2_grpc import LocalPeerStub
 from ..shared_memory import FileWriter
+from ..stored_means import MeanMatcher
 from ..types import MAX_HOLD_S, PeerInfo, RunContext, Unregistered
 from ..wire import pack, raw_publish, raw_publish_whole
 from .interface import Publication
@@ -87,6 +90,7 @@ class LocalPeerClient:
         self._attachment: int | None = None
         self._takes_files = False
         self._files = FileWriter()
+        self._matcher = MeanMatcher()
         self.ended = asyncio.Event()  # set when the stream ends, as after a restart of the peer
 
     async def describe(self) -> PeerInfo:
@@ -160,14 +164,11 @@ class LocalPeerClient:
             offer = await call.read()
             if offer is grpc.aio.EOF or len(offer.paths) != len(batch):
                 return None
-            models = {path: one.model for path, one in zip(offer.paths, batch, strict=True)}
-            offsets = dict(zip(offer.paths, offer.offsets, strict=True))
             try:
-                owner = os.stat(self._local.removeprefix("unix:")).st_uid
-                checksums = await self._files.write(models, offsets, owner)
+                checksums = await self._fill_files(offer, [outgoing.model for outgoing in batch])
             except OSError:
                 return None
-            await call.write(pb.Publications(checksums=[pb.Checksums(crc32=c) for c in checksums]))
+            await call.write(pb.Publications(checksums=checksums))
             reply = await call.read()
         except asyncio.InvalidStateError:
             # The peer had ended the call before a write. Reading raises its actual error.
@@ -175,6 +176,30 @@ class LocalPeerClient:
         finally:
             call.cancel()
         return None if reply is grpc.aio.EOF else reply
+
+    async def _fill_files(
+        self, offer: pb.PublishReply, models: Sequence[Model]
+    ) -> list[pb.Checksums]:
+        """Write the models into the offered files, unless the offered mean has their bytes."""
+        if offer.mean:
+            excerpts = await in_thread(partial(self._as_excerpts, models, Path(offer.mean)))
+            if excerpts:
+                return excerpts
+        owner = os.stat(self._local.removeprefix("unix:")).st_uid
+        offsets = dict(zip(offer.paths, offer.offsets, strict=True))
+        by_path = dict(zip(offer.paths, models, strict=True))
+        checksums = await self._files.write(by_path, offsets, owner)
+        return [pb.Checksums(crc32=of_model) for of_model in checksums]
+
+    def _as_excerpts(self, models: Sequence[Model], mean: Path) -> list[pb.Checksums]:
+        """Describe the models as excerpts of a mean; return [] unless all of them are."""
+        starts = [self._matcher.starts(model, mean) for model in models]
+        if not all(starts):
+            return []
+        return [
+            pb.Checksums(crc32=[chunk.crc32 for chunk in stream(model)[2]], starts=positions)
+            for model, positions in zip(models, starts, strict=True)
+        ]
 
     async def set_waiting(self, waiting: bool) -> None:
         """Tell the peer that this client waits for other nodes, or no longer does."""

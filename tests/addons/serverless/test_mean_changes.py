@@ -2,6 +2,7 @@
 
 import logging
 from collections import Counter
+from contextlib import ExitStack, contextmanager
 
 import numpy as np
 import pytest
@@ -17,8 +18,13 @@ from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.compression.changes import unpack_mean
 from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.peers.client import local_peer
 from flwr_gossip.server_free.peers.client.node_peers import NodePeers
 from flwr_gossip.server_free.peers.client.published import PublishedMessages
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.server.store import Store
+from flwr_gossip.server_free.peers.stored_means import MAY_REPEAT_A_MEAN, ExcerptChunks
+from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.tools.compare.in_app.curves import curve_of
@@ -191,6 +197,42 @@ def test_a_site_reads_nothing_back_and_a_resume_has_the_same_model(codec, monkey
         assert Run().start(over_grpc(hosts), codec=codec, resume=tmp_path).digest == expected
     monkeypatch.setattr(PublishedMessages, "add", lambda *given: None)
     assert Run().deploy(codec=codec).digest == expected
+
+
+class Killed(Run):
+    """Its ServerApp dies in round 3, when the sites have stored their bases."""
+
+    def read(self, round, arrays):
+        if round == 3:
+            raise Crash
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("evaluates", [0.0, 1.0])
+def test_sites_write_each_mean_once_and_resume_from_their_disks(evaluates, monkeypatch, tmp_path):
+    @contextmanager
+    def restarted_peers():
+        with ExitStack() as stack:
+            stores = (Store(tmp_path / str(node)) for node in range(NODES))
+            yield over_grpc([stack.enter_context(PeerHost(store=store)) for store in stores])
+
+    written, write = [], Store.write
+
+    def noting(self, training, stored):
+        if stored.id.kind in MAY_REPEAT_A_MEAN and stored.id.round > 1 and stored.model.nbytes:
+            written.append((stored.id, isinstance(stored.model.chunks, ExcerptChunks)))
+        write(self, training, stored)
+
+    monkeypatch.setattr(local_peer, "MIN_FILE_BYTES", 1)
+    monkeypatch.setattr(Store, "write", noting)
+    with restarted_peers() as grid, pytest.raises(Crash):
+        Killed().start(grid, evaluates=evaluates, checkpoint=tmp_path / "checkpoint")
+    whole = Counter((id.kind, id.node, id.slot) for id, is_excerpt in written if not is_excerpt)
+    assert {kind for kind, _, _ in whole} == {Kind.ORDERED} and set(whole.values()) == {1}
+    assert Kind.BASE in {id.kind for id, _ in written}
+    with restarted_peers() as grid:
+        resumed = Run().start(grid, evaluates=evaluates, resume=tmp_path / "checkpoint")
+    assert resumed.digest == Run().deploy(evaluates=evaluates).digest
 
 
 class Passes(FedAvg):

@@ -278,7 +278,7 @@ def open_files(monkeypatch: pytest.MonkeyPatch) -> Callable[[], int]:
                 found |= {inode} & {os.fstat(number).st_ino}
         return len(found)
 
-    monkeypatch.setattr(shared_memory._Descriptor, "__setattr__", note)
+    monkeypatch.setattr(shared_memory.Descriptor, "__setattr__", note)
     return count
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from flwr.app import ArrayRecord, RecordDict
 
-from ....clients.exchange.bases import checksum
+from ....server_free.arrays.checksums import checksum
 from ....server_free.flower_internals.packed_records import split_records, with_head
 from ....server_free.messages import BUDGET_RECORD
 

@@ -1,0 +1,35 @@
+"""Fast checksums, which tell whether two nodes have the same model.
+
+Unlike :func:`.content_digest`, they can be forged. Use them only where a dishonest sender would
+gain nothing from that, because it could send a false model anyway.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import numpy as np
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+
+from .models import Model, content_digest
+
+_MOST_AT_ONCE = 1 << 30
+
+
+def quick_digest(model: Model) -> str:
+    """Return a digest of a model's names, shapes, dtypes and values."""
+    checksums = {}
+    for name, array in model.items():
+        tag = checksum([np.ascontiguousarray(array).reshape(-1).view("u1").data])
+        checksums[repr((name, array.shape, array.dtype.name))] = np.frombuffer(tag, np.uint8)
+    return content_digest(checksums)
+
+
+def checksum(pieces: Iterable[bytes | memoryview]) -> bytes:
+    """Return 128 bits of GMAC with a public key, which is ten times as fast as SHA-256."""
+    mac = Cipher(algorithms.AES(bytes(16)), modes.GCM(bytes(12))).encryptor()
+    for piece in pieces:
+        for start in range(0, len(piece), _MOST_AT_ONCE):
+            mac.authenticate_additional_data(memoryview(piece)[start : start + _MOST_AT_ONCE])
+    mac.finalize()
+    return mac.tag
