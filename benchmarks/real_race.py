@@ -7,13 +7,14 @@ benchmarks/README.md has the method. ``--data`` has the four files of Fashion-MN
 those of Debian's dataset-fashion-mnist. The race takes hours, on one core. Start the command once
 for each core, and the processes share the work; each needs about 5 GB of memory.
 
-Each finished training is a line in ``curves.jsonl`` in the folder, and each run on the clock one in
-``clocks.jsonl``. A later call runs only what is missing there. Delete the second file if the
-simulated clock has changed, and both if the app or an algorithm has.
+The folder has a line for each finished training in ``curves.jsonl``, for each measured CPU time in
+``costs.jsonl``, and for each run on the clock in ``clocks.jsonl``. A later call runs only what is
+missing there. So delete a file if its part has changed: the app or an algorithm, the speed of a
+deployment, or the simulated clock.
 
-``--real`` runs the three steps for six rounds on four real sites, and in the simulation.
-``--quick`` only checks the script: with three sites, one seed and a target that any model reaches,
-or with two rounds of the first step on the real sites.
+``--real`` runs the original, its three steps and a tuned FedAvgM on twelve real sites, and in the
+simulation. ``--quick`` only checks the script: with three sites, one seed and a target that any
+model reaches, or with the original and its first step on three real sites.
 """
 
 from __future__ import annotations
@@ -24,12 +25,13 @@ import logging
 import os
 import platform
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from math import inf
 from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
 import numpy as np
 from rich.console import Console
@@ -70,27 +72,32 @@ def teleportation(rate: float, steps: int, active: int, momentum: float) -> Reci
     """Return Teleportation with a mean and an evaluation in every third round."""
     options = f'average_every=3, momentum={momentum}, seed=config["seed"]'
     line = f"Teleportation({active}, strategy=strategy, {options})"
-    return Recipe(line, rate=rate, steps=steps, samples=True)
+    return Recipe(line, rate=rate, steps=steps, sampled=active)
 
 
 def fedavgm(rate: float, steps: int, sampled: int, momentum: float) -> Recipe:
     """Return a server that samples so many sites."""
     options = f"min_train_nodes={sampled}, fraction_evaluate=0.0, server_momentum={momentum}"
-    return Recipe(WITH_SERVER, f"FedAvgM(fraction_train=1e-9, {options})", rate, steps, True)
+    strategy = f"FedAvgM(fraction_train=1e-9, {options})"
+    return Recipe(WITH_SERVER, strategy, rate, steps, sampled, momentum)
 
 
 @dataclass(frozen=True)
 class Method:
-    """A row of the table. It uses the best of its recipes, tuned without the further fields."""
+    """A row of the table. It uses the best of its recipes, tuned without the further fields.
+
+    ``line`` replaces that of the recipe.
+    """
 
     label: str
     recipes: tuple[Recipe, ...]
     in_bf16: bool = False
     server_mbits: float = 100.0
+    line: str = ""
 
 
 ORIGINAL = Method("FedAvg, the original", (Recipe(WITH_SERVER),))
-DEFAULT, *FURTHER_STEPS = (Method(label, (recipe,)) for label, recipe in STEPS.items())
+DEFAULT, ROUNDED, THIRD_STEP = (Method(label, (recipe,)) for label, recipe in STEPS.items())
 GOSSIP = Method(
     "Gossip without bf16",
     (gossip(0.15, 4, 3), gossip(0.15, 8, 3), gossip(0.08, 8, 3), gossip(0.15, 8, 2)),
@@ -116,16 +123,25 @@ FEDAVGM = Method(
 METHODS = (
     ORIGINAL,
     DEFAULT,
-    *FURTHER_STEPS,
+    ROUNDED,
+    THIRD_STEP,
     GOSSIP,
     TELEPORTATION,
     FEDAVGM,
+    replace(FEDAVGM, label="FedAvgM, serverless with update:int8", line=ROUNDED.recipes[0].line),
     replace(FEDAVGM, label="FedAvgM with bf16", in_bf16=True),
     replace(FEDAVGM, label="FedAvgM with 1 Gbit/s", server_mbits=1000.0),
     replace(ORIGINAL, label="FedAvg with 1 Gbit/s", server_mbits=1000.0),
 )
-RATIOS = ((ORIGINAL, DEFAULT), (FEDAVGM, GOSSIP))
+WITH_MORE_SEEDS = (ORIGINAL, DEFAULT, ROUNDED, GOSSIP, FEDAVGM)
+SEEDS, MORE_SEEDS = range(1, 6), range(1, 16)
+RATIOS = ((ORIGINAL, DEFAULT), (ORIGINAL, ROUNDED), (FEDAVGM, ROUNDED), (FEDAVGM, GOSSIP))
 """The report divides the time of the first method by that of the second."""
+ON_REAL_SITES = {
+    ORIGINAL.label: ORIGINAL.recipes[0],
+    **STEPS,
+    FEDAVGM.label: FEDAVGM.recipes[2],  # the best one in the simulated race
+}
 
 
 @dataclass(frozen=True)
@@ -148,13 +164,25 @@ class Arrival:
     sent: float = inf
 
 
-def candidates(methods: Sequence[Method]) -> list[Recipe]:
+class Charges(NamedTuple):
+    """The CPU seconds for transfers and codecs, in each local update and in each round."""
+
+    site_s: float = 0.0
+    server_s: float = 0.0
+
+
+NO_CHARGES = Charges()
+
+
+def candidates(methods: Iterable[Method]) -> list[Recipe]:
     """Return the recipes of the methods that have a choice, each once."""
     choices = dict.fromkeys(method.recipes for method in methods if len(method.recipes) > 1)
     return [recipe for recipes in choices for recipe in recipes]
 
 
-def network(recipe: Recipe, links: str, server_mbits: float, sites: int, seed: int) -> Network:
+def network(
+    recipe: Recipe, links: str, server_mbits: float, sites: int, seed: int, site_cpu_s: float
+) -> Network:
     """Return the links, which are drawn as in race.py if they are unequal."""
     up = down = 100.0
     if links == "unequal":
@@ -162,7 +190,7 @@ def network(recipe: Recipe, links: str, server_mbits: float, sites: int, seed: i
     # Flower's arrays have no bfloat16, so such a server sends float32 at twice the rate.
     mbit = 250_000 if recipe.in_bf16 else 125_000
     return Network.sites(
-        compute_s=recipe.steps * STEP_S,
+        compute_s=recipe.steps * STEP_S + site_cpu_s,
         upload_bytes_per_s=up * mbit,
         download_bytes_per_s=down * mbit,
         server_bytes_per_s=server_mbits * mbit,
@@ -176,14 +204,17 @@ class Race:
         self.app = app
         self.rules = rules
         self.curves = Journal(folder / "curves.jsonl")
+        self.costs = Journal(folder / "costs.jsonl")
         self.clocks = Journal(folder / "clocks.jsonl")
 
-    def run(self, methods: Sequence[Method], seeds: Sequence[int]) -> None:
+    def run(self, seeds: Mapping[Method, Sequence[int]]) -> None:
         """Do all that is missing in the files, or wait until other processes have."""
-        tasks = [partial(self.arrival, recipe, TUNING_SEED) for recipe in candidates(methods)]
-        for seed in seeds:
+        tasks = [partial(self.arrival, recipe, TUNING_SEED) for recipe in candidates(seeds)]
+        for method in seeds:
             tasks += [
-                partial(self.result, method, seed, links) for method in methods for links in LINKS
+                partial(self.result, method, seed, links)
+                for seed in seeds[method]
+                for links in LINKS
             ]
         work_through(tasks)
 
@@ -196,28 +227,45 @@ class Race:
 
         return min(method.recipes, key=rank) if len(method.recipes) > 1 else method.recipes[0]
 
+    def recipe(self, method: Method) -> Recipe:
+        """Return the best recipe, with the method's changes."""
+        best = self.best(method)
+        return replace(best, in_bf16=method.in_bf16, line=method.line or best.line)
+
+    def charges(self, recipe: Recipe) -> Charges:
+        """Return the CPU time that a deployment of the recipe takes beside the training."""
+        recipe = replace(recipe, in_bf16=False)  # it moves half the bytes, but has to round them
+        sites = self.rules.sites
+
+        def measure() -> Charges:
+            times = fashion_sites.cpu_costs(self.app, recipe, sites)
+            return Charges(times.sites_cpu_s / (recipe.sampled or sites), times.server_cpu_s)
+
+        return Charges(*self.costs.once({**asdict(recipe), "sites": sites}, measure))
+
     def result(self, method: Method, seed: int, links: str) -> Arrival:
-        """Return the arrival of a method's best recipe."""
-        recipe = replace(self.best(method), in_bf16=method.in_bf16)
-        return self.arrival(recipe, seed, links, method.server_mbits)
+        """Return the arrival of a method, including its CPU time."""
+        recipe = self.recipe(method)
+        return self.arrival(recipe, seed, links, method.server_mbits, self.charges(recipe))
 
     def arrival(
-        self, recipe: Recipe, seed: int, links: str = "equal", server_mbits: float = 100.0
+        self,
+        recipe: Recipe,
+        seed: int,
+        links: str = "equal",
+        server_mbits: float = 100.0,
+        charges: Charges = NO_CHARGES,
     ) -> Arrival:
         """Return the first evaluation that reaches the target."""
         curve = self._curve(recipe, seed)
         rounds, accuracy = curve[-1]
         if accuracy < self.rules.target:
             return Arrival(max(accuracy for _, accuracy in curve))
-        if links == "equal" and not recipe.samples:
+        if links == "equal" and not recipe.sampled:
             seed = 0  # nothing on this clock is random
-        clock = partial(self._clock, recipe, seed, links, server_mbits)
-        if not recipe.samples and len(curve) > PROBE:
-            # Even without training, a round of twelve such models takes many CPU seconds.
-            *_, first, second, third = np.array(clock(curve[PROBE - 1][0]))
-            if np.allclose(third - second, second - first, rtol=0.01):
-                return Arrival(accuracy, rounds, *third + (len(curve) - PROBE) * (third - second))
-        return Arrival(accuracy, rounds, *clock(rounds)[-1])
+        clock = partial(self._clock, recipe, seed, links, server_mbits, charges.site_s)
+        seconds, sent = _last_reading(clock, [round for round, _ in curve], bool(recipe.sampled))
+        return Arrival(accuracy, rounds, seconds + rounds * charges.server_s, sent)
 
     def _curve(self, recipe: Recipe, seed: int) -> list[tuple[int, float]]:
         if recipe.line == CONVERTED:  # it computes the same models as the original
@@ -238,11 +286,18 @@ class Race:
         return self.curves.once({**asdict(recipe), **asdict(rules), "seed": seed}, train)
 
     def _clock(
-        self, recipe: Recipe, seed: int, links: str, server_mbits: float, rounds: int
+        self,
+        recipe: Recipe,
+        seed: int,
+        links: str,
+        server_mbits: float,
+        site_cpu_s: float,
+        rounds: int,
     ) -> list[tuple[float, float]]:
         """Return the seconds and the bytes until each evaluation after the start."""
         sites = self.rules.sites
         where = {"links": links, "server_mbits": server_mbits, "sites": sites, "seed": seed}
+        where["site_cpu_s"] = site_cpu_s
 
         def time() -> list[tuple[float, float]]:
             config = {"seed": seed, "num-server-rounds": rounds}
@@ -257,6 +312,18 @@ class Race:
         return self.clocks.once({**asdict(recipe), **where, "rounds": rounds}, time)
 
 
+def _last_reading(
+    clock: Callable[[int], list[tuple[float, float]]], evaluated: Sequence[int], is_random: bool
+) -> tuple[float, float]:
+    """Return the seconds and the bytes until the last of the ``evaluated`` rounds."""
+    if not is_random and len(evaluated) > PROBE:
+        # Even without training, a round of twelve such models takes many CPU seconds.
+        *_, first, second, third = np.array(clock(evaluated[PROBE - 1]))
+        if np.allclose(third - second, second - first, rtol=0.01):
+            return tuple(third + (len(evaluated) - PROBE) * (third - second))
+    return clock(evaluated[-1])[-1]
+
+
 def spread(values: Sequence[float], digits: int = 0) -> str:
     """Return the median and the range. A run that has missed the target counts as the largest."""
     middle, low, high = (
@@ -266,21 +333,25 @@ def spread(values: Sequence[float], digits: int = 0) -> str:
     return f"{middle} ({low} to {high})"
 
 
-def report(race: Race, methods: Sequence[Method], seeds: Sequence[int]) -> None:
-    """Print the tuning, and a table and the ratios for each kind of links."""
+def report(race: Race, seeds: Mapping[Method, Sequence[int]]) -> None:
+    """Print the tuning, the charges, and a table and the ratios for each kind of links."""
+    methods = list(seeds)
     chosen = [race.best(method) for method in methods]
     for recipe in candidates(methods):
         arrival = race.arrival(recipe, TUNING_SEED)
         word = "Chosen" if recipe in chosen else "Tried"
         print(f"{word}: {recipe}: {arrival.seconds:.0f} s, {arrival.best_accuracy:.1%}")
+    for method in methods:
+        site_s, server_s = race.charges(race.recipe(method))
+        print(f"CPU s of {method.label}: {site_s:.2f} at a site, {server_s:.2f} at the server")
     for links in LINKS:
         title = f"{race.rules.sites} sites, {links} links, to {race.rules.target:.0%}"
-        columns = ("method", "rounds", "simulated seconds", "s per round", "GB", "missed")
+        columns = ("method", "rounds", "simulated seconds", "s per round", "GB", "missed", "seeds")
         table = Table(*columns, title=title)
-        table.caption = f"medians and ranges of the seeds {list(seeds)}"
+        table.caption = "medians and ranges"
         seconds = {}
         for method in methods:
-            runs = [race.result(method, seed, links) for seed in seeds]
+            runs = [race.result(method, seed, links) for seed in seeds[method]]
             seconds[method.label] = [run.seconds for run in runs]
             table.add_row(
                 method.label,
@@ -289,8 +360,9 @@ def report(race: Race, methods: Sequence[Method], seeds: Sequence[int]) -> None:
                 spread([run.seconds / run.rounds if run.rounds < inf else inf for run in runs], 1),
                 spread([run.sent / 1e9 for run in runs], 1),
                 str(seconds[method.label].count(inf)),
+                str(len(runs)),
             )
-        Console(width=130).print(table)
+        Console(width=150).print(table)
         for slow, fast in RATIOS:
             theirs, ours = median(seconds[slow.label]), median(seconds[fast.label])
             if inf in (theirs, ours):
@@ -300,6 +372,15 @@ def report(race: Race, methods: Sequence[Method], seeds: Sequence[int]) -> None:
             print(f"{slow.label} over {fast.label}: {figure}")
     records = race.curves.records() + race.clocks.records()
     print(f"The runs in the folder took {sum(one['cpu_s'] for one in records):,.0f} CPU seconds.")
+
+
+def race_on_real_sites(app: ConvertedApp, is_quick: bool, logs: Path | None) -> None:
+    """Print the real rounds of each method, and how they compare with the original's."""
+    recipes = dict(list(ON_REAL_SITES.items())[:2]) if is_quick else ON_REAL_SITES
+    times = fashion_sites.compare(app, recipes, 3 if is_quick else Rules().sites, logs)
+    original_s = times.pop(ORIGINAL.label).wall_s
+    for label, real in times.items():
+        print(f"A real round of the original over {label}: {original_s / real.wall_s:.2f}")
 
 
 def keep_freed_memory() -> None:
@@ -316,14 +397,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--data", type=Path, default=DATA, help="the folder of Fashion-MNIST")
     parser.add_argument("--folder", type=Path, default=Path("runs/real-race"), help="for results")
-    parser.add_argument("--seeds", nargs="+", type=int, default=range(1, 6))
+    parser.add_argument("--seeds", nargs="+", type=int, help="for all methods, instead of 5 or 15")
     parser.add_argument("--real", action="store_true", help="compare real sites with the clock")
     parser.add_argument("--logs", type=Path, help="keep the logs of the real sites here")
     parser.add_argument("--quick", action="store_true")
     options = parser.parse_args()
     if not options.data.is_dir():
         parser.error(f"--data {options.data} is no folder; install dataset-fashion-mnist")
-    if TUNING_SEED in options.seeds:
+    if TUNING_SEED in (options.seeds or ()):
         parser.error(f"--seeds has {TUNING_SEED}, on which the methods are tuned")
     os.environ["OMP_NUM_THREADS"] = "1"  # torch's sums depend on the number of threads
     logging.getLogger("flwr").setLevel(logging.ERROR)
@@ -332,22 +413,26 @@ def main() -> None:
     with private_folder() as folder:
         app = ConvertedApp(folder, options.data)
         if options.real:
-            steps = {DEFAULT.label: STEPS[DEFAULT.label]} if options.quick else STEPS
-            config = {"num-server-rounds": 2 if options.quick else 6, "test-images": 250}
-            fashion_sites.compare(app, steps, config, options.logs)
+            race_on_real_sites(app, options.quick, options.logs)
             return
-        rules, methods, seeds = Rules(), METHODS, options.seeds
+        rules = Rules()
+        seeds = {
+            method: options.seeds or (MORE_SEEDS if method in WITH_MORE_SEEDS else SEEDS)
+            for method in METHODS
+        }
         if options.quick:
             rules = Rules(sites=3, target=0.0, most_rounds=3, test_images=100)
-            seeds = seeds[:1]
-            methods = [replace(one, recipes=(replace(one.recipes[0], steps=1),)) for one in methods]
+            seeds = {
+                replace(method, recipes=(replace(method.recipes[0], steps=1),)): seeds[method][:1]
+                for method in METHODS
+            }
         changes = app.update.values()
         share = sum(trained_part(one).size for one in changes) / sum(one.size for one in changes)
         size = sum(one.nbytes for one in changes)
         print(f"The model has {size / 1e6:.1f} MB, of which {1 - share:.0%} meet only padding.")
         race = Race(app, rules, options.folder)
-        race.run(methods, seeds)
-        report(race, methods, seeds)
+        race.run(seeds)
+        report(race, seeds)
 
 
 if __name__ == "__main__":

@@ -18,9 +18,10 @@ from typing import Any
 from unittest.mock import patch
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord
 from flwr.clientapp import ClientApp
 
+from common import recorded_client
 from common.real_sites import call
 from flwr_gossip import gossip_mod
 from flwr_gossip.server_free.runs import Run, read_run
@@ -35,6 +36,23 @@ FEDAVG = "FedAvg(fraction_evaluate=0.0)"
 WITH_SERVER = "strategy"
 CONVERTED = "serverless(strategy)"
 
+LOG_EVALUATIONS = """
+
+def logged(evaluate):
+    def call(images, labels, server_round, arrays):
+        import time
+
+        metrics = evaluate(images, labels, server_round, arrays)
+        with open({log!r}, "a") as log:
+            print(server_round, time.time(), metrics["accuracy"], file=log)
+        return metrics
+
+    return call
+
+
+evaluate = logged(evaluate)
+"""
+
 Config = Mapping[str, Any]
 Arrays = dict[str, np.ndarray]
 
@@ -44,14 +62,16 @@ class Recipe:
     """A way to train the app.
 
     ``strategy`` is the code that makes Flower's strategy, and ``line`` the code on which ``start``
-    is called. With ``in_bf16``, a server and its sites send each other two bytes for a weight.
+    is called. ``sampled`` and ``server_momentum`` repeat what that code says; 0 stands for all
+    sites. With ``in_bf16``, a server and its sites send each other two bytes for a weight.
     """
 
     line: str
     strategy: str = FEDAVG
     rate: float = 0.15
     steps: int = 4
-    samples: bool = False
+    sampled: int = 0
+    server_momentum: float = 0.0
     in_bf16: bool = False
 
     def __str__(self) -> str:
@@ -98,11 +118,33 @@ class ConvertedApp:
         self.folder = shutil.copytree(EXAMPLE, folder / "app")
         author = Operator(folder / "author", variables={"UV_OFFLINE": "1"})
         call(author, "convert", str(self.folder), "--apply")
+        with (self.folder / "pyproject.toml").open("a") as project:
+            project.write('recorded-update = ""\n')  # the last table is the run config
+        self._update_file = folder / "update.npz"
         self._code = (self.folder / SERVER_FILE).read_text()
         self._app = load_flower_app(self.folder)
         self._task = import_module("fashion.task")
         # With these paths, a site needs no internet.
-        self.files = {"data-dir": str(data.resolve()), "weights": self._task.download_weights()}
+        self._files = {"data-dir": str(data.resolve()), "weights": self._task.download_weights()}
+
+    def config(self, recipe: Recipe, overrides: Config) -> Config:
+        """Return the whole run config."""
+        files = {**self._files, "recorded-update": str(self._update_file)}
+        return {**self._app.config, **files, **recipe.config, **overrides}
+
+    def export(self, recipe: Recipe, folder: Path, log: Path, trains: bool) -> Path:
+        """Copy the app to ``folder`` for a deployment, whose evaluations are appended to ``log``.
+
+        Unless it ``trains``, each site adds a recorded update.
+        """
+        self.write(recipe)
+        shutil.copytree(self.folder, folder)
+        with (folder / SERVER_FILE).open("a") as code:
+            code.write(LOG_EVALUATIONS.format(log=str(log)))
+        if not trains:
+            self._record_update()
+            shutil.copy(recorded_client.__file__, folder / "fashion" / "client_app.py")
+        return folder
 
     def write(self, recipe: Recipe) -> Path:
         """Edit the ServerApp as a user would, and return its file."""
@@ -145,7 +187,7 @@ class ConvertedApp:
         server.evaluate = watch
         app = self._whole(server, recipe, config)
         task, whole = self._task, self._task.ResNet18
-        initial = cropped(task.model_with(task.pretrained(self.files["weights"]))).state_dict()
+        initial = cropped(task.model_with(task.pretrained(self._files["weights"]))).state_dict()
         smaller = {"ResNet18": lambda: cropped(whole()), "pretrained": lambda _: initial}
         with suppress(Reached), TemporaryDirectory() as folder, patch.multiple(task, **smaller):
             _serve(app, sites, None, folder, runs="")
@@ -157,8 +199,9 @@ class ConvertedApp:
         """Run on the simulated clock. Unless it ``trains``, each site adds a recorded update."""
         app = self._whole(self._server(recipe), recipe, config)
         if not trains:
+            self._record_update()
             client = ClientApp(mods=[] if recipe.line == WITH_SERVER else [gossip_mod])
-            client.train()(self._add_update)
+            client.train()(recorded_client.train)
             app = FlowerApp(app.server, client, app.config | {"test-images": 1})
         with TemporaryDirectory() as folder:
             _serve(app, sites, network, folder, runs=f"{folder}/runs")
@@ -167,30 +210,23 @@ class ConvertedApp:
     @cached_property
     def update(self) -> Arrays:
         """The change of each array in a real local update."""
-        images, labels = import_module("fashion.data").load("train", self.files["data-dir"])
+        images, labels = import_module("fashion.data").load("train", self._files["data-dir"])
         config = self._app.config
         batches = list(
             zip(images.split(config["batch-size"]), labels.split(config["batch-size"]), strict=True)
         )
         steps, rate = config["local-steps"], config["learning-rate"]
-        model = self._task.model_with(self._task.pretrained(self.files["weights"]))
+        model = self._task.model_with(self._task.pretrained(self._files["weights"]))
         self._task.train(model, batches[:steps], rate)  # untypical, as the last layer is still zero
         before = {name: tensor.clone() for name, tensor in model.state_dict().items()}
         self._task.train(model, batches[steps : 2 * steps], rate)
         return {name: (new - before[name]).numpy() for name, new in model.state_dict().items()}
 
-    @cached_property
-    def _filled_update(self) -> Arrays:
-        return {name: filled(change) for name, change in self.update.items()}
-
-    def _add_update(self, message: Message, context: Context) -> Message:
-        arrays = {
-            name: Array(np.asarray(array.numpy() + self._filled_update[name]))
-            for name, array in message.content["arrays"].items()
-        }
-        metrics = MetricRecord({"loss": 1.0, "num-examples": 5000})
-        content = RecordDict({"arrays": ArrayRecord(arrays), "metrics": metrics})
-        return Message(content, reply_to=message)
+    def _record_update(self) -> None:
+        if not self._update_file.exists():
+            np.savez(
+                self._update_file, **{name: filled(change) for name, change in self.update.items()}
+            )
 
     def _server(self, recipe: Recipe) -> Any:
         spec = spec_from_file_location("fashion.server_app", self.write(recipe))
@@ -199,11 +235,7 @@ class ConvertedApp:
         return module
 
     def _whole(self, server: Any, recipe: Recipe, config: Config) -> FlowerApp:
-        app = replace(
-            self._app,
-            server=server.app,
-            config={**self._app.config, **self.files, **recipe.config, **config},
-        )
+        app = replace(self._app, server=server.app, config=self.config(recipe, config))
         if recipe.line != WITH_SERVER:
             return app
         client = ClientApp(mods=[bf16_mod] if recipe.in_bf16 else [])

@@ -1,19 +1,22 @@
 """Test the bookkeeping of ``benchmarks/real_race.py``, with an app that does not train."""
 
+from collections import Counter
 from copy import deepcopy
 from math import inf
 from runpy import run_path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 import real_race
-from common import journal
+from common import fashion_sites, journal, round_meter
 from common.fashion_app import CONVERTED, EXAMPLE, STEPS, cropped, filled, to_bf16
 from common.journal import Busy, Journal, work_through
+from common.round_meter import RoundMeter, RoundTimes
 from flwr_gossip.server_free.runs.rows import SegmentRow, ServerEvaluationRow
-from real_race import FEDAVGM, GOSSIP, METHODS, TUNING_SEED, Race, Rules
+from real_race import FEDAVGM, GOSSIP, METHODS, ORIGINAL, STEP_S, TUNING_SEED, Race, Rules
 
 pytestmark = pytest.mark.slow
 
@@ -37,6 +40,7 @@ class FakeApp:
 
     def simulate(self, recipe, sites, config, network, trains):
         self.timed.append((recipe, config["num-server-rounds"]))
+        self.network = network
         rounds = range(config["num-server-rounds"] + 1)
         factor = 12.5e6 / network.server_bytes_per_s
         return SimpleNamespace(
@@ -46,6 +50,34 @@ class FakeApp:
             ],
             segments=[SegmentRow(r, r, 0.0, sites, bytes_through_server=r * 1000) for r in rounds],
         )
+
+
+@pytest.fixture(autouse=True)
+def cpu_costs(monkeypatch):
+    """Stands in for the deployments that measure the CPU time of a round."""
+    measure = Mock(return_value=RoundTimes(1.0, 0.0, 0.0, 0.5))
+    monkeypatch.setattr(fashion_sites, "cpu_costs", measure)
+    return measure
+
+
+@pytest.mark.parametrize(("method", "steps", "trainers"), [(ORIGINAL, 4, 12), (FEDAVGM, 16, 3)])
+def test_sites_and_servers_are_charged_their_cpu_time(tmp_path, cpu_costs, method, steps, trainers):
+    cpu_costs.return_value = RoundTimes(1.0, sites_cpu_s=6.0, server_cpu_s=0.5, accuracy=0.5)
+    app = FakeApp()
+    arrival = Race(app, Rules(), tmp_path).result(method, 1, "unequal")
+    assert arrival.seconds == arrival.rounds * 1.5
+    assert app.network.compute_s == steps * STEP_S + 6.0 / trainers
+
+
+def test_the_meter_leaves_out_the_start_and_the_last_reading(tmp_path, monkeypatch):
+    log = tmp_path / "log"
+    meter = RoundMeter(tmp_path, log)
+    for round, at, cpu_s in [(0, 0, 0), (3, 50, 100), (6, 56, 130), (9, 62, 0)]:
+        clocks = Counter(sites=cpu_s, server=cpu_s / 10)
+        monkeypatch.setattr(round_meter, "_cpu_seconds", Mock(return_value=clocks))
+        log.write_text(f"{log.read_text() if round else ''}{round} {at} 0.75\n")
+        meter.poll()
+    assert meter.times() == RoundTimes(2.0, 10.0, 1.0, 0.75)
 
 
 @pytest.mark.parametrize(
@@ -61,9 +93,9 @@ def test_only_a_steady_clock_is_extrapolated(tmp_path, seconds, timed):
 def test_the_race_tunes_shares_curves_and_resumes(tmp_path, capsys):
     app = FakeApp()
     race = Race(app, Rules(), tmp_path)
-    race.run(METHODS, [1])
+    race.run(dict.fromkeys(METHODS, (1,)))
     seeds = [seed for _, seed in app.trained]
-    assert seeds == [TUNING_SEED] * 12 + [1] * 7
+    assert seeds == [TUNING_SEED] * 12 + [1] * 8
     assert CONVERTED not in [recipe.line for recipe, _ in app.trained]
     assert CONVERTED in [recipe.line for recipe, _ in app.timed]
     assert race.best(FEDAVGM).steps == 16
@@ -72,7 +104,7 @@ def test_the_race_tunes_shares_curves_and_resumes(tmp_path, capsys):
     assert [(one.seconds, one.sent) for one in servers] == [(3, 3000), (1.5, 1500), (3 * 0.1, 3000)]
 
     again = FakeApp()
-    real_race.report(Race(again, Rules(), tmp_path), METHODS, [1])
+    real_race.report(Race(again, Rules(), tmp_path), dict.fromkeys(METHODS, (1,)))
     assert again.trained == again.timed == []
     assert "over Gossip without bf16: 0.50\n" in capsys.readouterr().out
 

@@ -1,0 +1,77 @@
+"""Measures the wall time and the CPU time of real rounds, between evaluations at the server."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from harness.local_processes import processes_of, read
+
+POLL_S = 0.05
+
+
+@dataclass(frozen=True)
+class RoundTimes:
+    """The seconds of a round, the CPU seconds of all sites together, and those of the server."""
+
+    wall_s: float
+    sites_cpu_s: float
+    server_cpu_s: float
+    accuracy: float
+
+
+class RoundMeter:
+    """Watches the programs whose home is in ``folder``; call :meth:`poll` every ``POLL_S``.
+
+    The server appends the round, the time and the accuracy of each evaluation to ``log``.
+    """
+
+    def __init__(self, folder: Path, log: Path) -> None:
+        self._folder = folder
+        self._log = log
+        self._cpu_s: dict[int, Counter[str]] = {}  # by round, since the programs have started
+
+    def poll(self) -> None:
+        """Read the CPU clocks if the server has evaluated another round."""
+        evaluations = self._evaluations()
+        if evaluations and (round := evaluations[-1][0]) not in self._cpu_s:
+            self._cpu_s[round] = _cpu_seconds(self._folder)
+
+    def times(self) -> RoundTimes:
+        """Return the means from the first evaluated round on, which leaves out the start."""
+        (first, began, _), *_, (last, ended, accuracy) = self._evaluations()
+        # At the last evaluation, programs may have ended before their clocks were read.
+        rounds = sorted(self._cpu_s.keys() - {last})
+        spent = self._cpu_s[rounds[-1]] - self._cpu_s[rounds[0]]
+        num_rounds = rounds[-1] - rounds[0]
+        wall_s = (ended - began) / (last - first)
+        return RoundTimes(
+            wall_s, spent["sites"] / num_rounds, spent["server"] / num_rounds, accuracy
+        )
+
+    def _evaluations(self) -> list[tuple[int, float, float]]:
+        *lines, _ = read(self._log).split("\n")  # the last one may be incomplete
+        rows = (line.split() for line in lines)
+        return [(int(round), float(at), float(value)) for round, at, value in rows if round != "0"]
+
+
+def _cpu_seconds(folder: Path) -> Counter[str]:
+    """Return the CPU time of the server's and the sites' programs.
+
+    Flower's own long-lived programs are left out. They only poll, beside the work of a round.
+    """
+    seconds: Counter[str] = Counter()
+    for pid in processes_of(folder, "HOME"):
+        with suppress(OSError):  # it has ended
+            name = Path(f"/proc/{pid}/comm").read_text().strip()
+            is_script = Path(f"/proc/{pid}/cmdline").read_bytes().endswith(b"\0server\0")
+            if not name.startswith("flower-"):
+                user, system = (
+                    Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+                )
+                role = "server" if is_script or name == "flwr-serverapp" else "sites"
+                seconds[role] += (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+    return seconds
