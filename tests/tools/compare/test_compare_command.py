@@ -180,7 +180,8 @@ def test_the_command_answers_changes_no_file_and_goes_on_after_ctrl_c(tmp_path):
     assert not any(out.glob("unfinished-*"))
     runs = [str(file.parent) for file in out.glob("trial-*/*/config.json")]
     words = ["report", *runs, "--target", "loss=0.15", "--out", str(tmp_path / "report.html")]
-    assert CliRunner().invoke(app, words).stdout.startswith(answer["headline"].rstrip("."))
+    is_faster = CliRunner().invoke(app, words).stdout.startswith("Faster without a server")
+    assert is_faster == (answer["verdict"] == "drop-server")
 
 
 @pytest.mark.slow  # needs Ray
@@ -223,6 +224,7 @@ def test_a_trial_has_the_losses_and_the_times_of_flowers_own_run(trials_of, tmp_
         ("serverless", Entrant(mixing=Mixing(codec="update:int8", keeps_evaluations=True))),
         ("Gossip", Entrant(mixing=Mixing(topology="base-graph:1", momentum=0.5))),
         ("Gossip", Entrant(mixing=AVERAGED)),
+        ("FedAvgM", Entrant(server_momentum=0.3)),
         ("Teleportation.for_devices", Entrant(mixing=Mixing(for_devices=True), active=3)),
     ],
 )
@@ -358,6 +360,42 @@ def test_a_device_that_trains_alone_does_not_arrive(trials_of, tmp_path):
         result = run(CONVERTED, goal=Goal("loss", 0.15, is_loss=True))
 
     assert result.error == "a device trained alone."
+
+
+@pytest.mark.slow
+def test_a_strategy_may_choose_one_trainer_for_each_round(trials_of, tmp_path):
+    code = [
+        "plain = strategy.configure_train",
+        "strategy.configure_train = lambda round, *given: [",
+        "    sorted(plain(round, *given), key=lambda m: m.metadata.dst_node_id)[round % 6]]",
+    ]
+    with trials_of(write_app(tmp_path / "pull", code), tmp_path) as run:
+        result = run(CONVERTED, goal=Goal("loss", 0.3, is_loss=True))
+
+    assert result.error == ""
+    assert set(result.local_updates) == {1}
+
+
+@pytest.mark.slow
+def test_an_evaluation_may_ask_the_grid_after_the_run_has_ended(trials_of, tmp_path):
+    code = [
+        "global evaluate",
+        "plain = evaluate",
+        "evaluate = lambda *given: list(grid.get_node_ids()) and plain(*given)",
+    ]
+    with trials_of(write_app(tmp_path / "pull", code, rounds=20), tmp_path) as run:
+        result = run(OWN, budget_s=1e-9)
+
+    assert (result.error, result.was_cut) == ("", True)
+
+
+def test_a_users_limit_on_threads_is_not_overridden(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "environ", {"OMP_NUM_THREADS": "1"})
+    with patch("subprocess.Popen") as start:
+        LocalRunner(tmp_path, [], width=1)._start()
+    assert [name for name in start.call_args.kwargs["env"] if "THREADS" in name] == [
+        "OMP_NUM_THREADS"
+    ]
 
 
 @pytest.mark.slow

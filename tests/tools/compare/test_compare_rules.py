@@ -22,10 +22,11 @@ from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import serverless
 from flwr_gossip.strategies.bridge.traits import Setting
+from flwr_gossip.tools.compare.advice import KEEP, SWITCH
 from flwr_gossip.tools.compare.answer import answer_of
 from flwr_gossip.tools.compare.entrants import first_entrants
 from flwr_gossip.tools.compare.in_app.entrants import Project
-from flwr_gossip.tools.compare.output import ProgressLine, advice_lines, print_answer
+from flwr_gossip.tools.compare.output import ProgressLine, print_answer
 from flwr_gossip.tools.compare.predictor import Predictor
 from flwr_gossip.tools.compare.tournament import Tournament
 from flwr_gossip.tools.compare.trials import Trials
@@ -86,13 +87,22 @@ class MadeUp:
             return "its process has died."
         result = TrialResult(error=seconds, cause="too few nodes" if seconds == "too few" else "")
         if not isinstance(seconds, str):
-            curve = [Point(t, t * seconds, {"accuracy": t * self.gain}) for t in range(11)]
+            curve = [
+                Point(t, t * seconds, {"accuracy": t * self.gain_of(trial)}) for t in range(11)
+            ]
             curve = [one for one in curve if one.seconds <= (trial.max_seconds or math.inf)]
             result = TrialResult(strategy=self.strategy, work=WORK, judge="a test", curve=curve)
-            result = msgspec.structs.replace(result, through_server=1000 * (len(curve) - 1))
+            result = msgspec.structs.replace(
+                result,
+                through_server=1000 * (len(curve) - 1),
+                local_updates=[trial.entrant.active or NODES] * (len(curve) - 1),
+            )
             self.write_run(folder / "run", trial, curve)
         (folder / RESULT).write_bytes(msgspec.json.encode(result))
         return ""
+
+    def gain_of(self, trial):
+        return self.gain(trial) if callable(self.gain) else self.gain
 
     def write_run(self, folder, trial, curve):
         folder.mkdir()
@@ -127,12 +137,12 @@ def play(folder, runner, target=None, network=HOME):
 
 
 def answer(*args, **kwargs):
-    return answer_of(play(*args, **kwargs), was_scripts=False)
+    return answer_of(play(*args, **kwargs))
 
 
 def sides(with_server, without):
-    """Return the seconds of a round by side and draw."""
-    return lambda trial: (with_server if trial.entrant.has_server else without)[trial.seed]
+    """Return the seconds of a round by side and draw; the fresh draws repeat the first two."""
+    return lambda trial: (with_server if trial.entrant.has_server else without)[trial.seed % 3]
 
 
 @pytest.mark.slow
@@ -163,6 +173,13 @@ class WithFolders(MadeUp):
         write_on_network(folder, name, curve[1].seconds, values, seed=trial.seed)
 
 
+HEADLINES = {
+    "keep-server": "Faster with a server",
+    "drop-server": "Faster without a server",
+    "no-clear-difference": "No clear difference",
+}
+
+
 def by_chance(seed):
     """Return the seconds of a round, which differ by side, entrant and draw."""
 
@@ -179,7 +196,7 @@ def test_a_report_of_the_same_runs_gives_the_same_answer(tmp_path):
     for seed in range(12):
         (tmp_path / str(seed)).mkdir()
         standings = play(tmp_path / str(seed), WithFolders(by_chance(seed)))
-        found = answer_of(standings, was_scripts=False)
+        found = answer_of(standings)
         readings = [
             replace(reading, name=standings.name(entrant))
             for entrant, runs in standings.results.items()
@@ -188,9 +205,8 @@ def test_a_report_of_the_same_runs_gives_the_same_answer(tmp_path):
 
         race = race_of(readings, repr(found.target.value))
 
-        assert f"{race.headline}." == found.headline
+        assert race.headline == HEADLINES[found.verdict]
         assert race.finalists[0].name == found.rows[0].name
-        assert found.reason.startswith(race.facts)
         verdicts.add(found.verdict)
     assert verdicts == {"keep-server", "drop-server", "no-clear-difference"}
 
@@ -222,7 +238,7 @@ def test_the_server_is_as_fast_as_its_best_settings(tmp_path):
 
 @pytest.mark.parametrize(
     ("without", "verdict", "has_server"),
-    [(50, "keep-server", True), (32, "no-clear-difference", False)],
+    [(70, "keep-server", True), (32, "no-clear-difference", False)],
 )
 def test_a_deadline_counts_for_the_server_but_is_not_advised(
     tmp_path, without, verdict, has_server
@@ -243,8 +259,7 @@ def test_a_deadline_counts_for_the_server_but_is_not_advised(
     assert (winner.has_server, winner.settings.deadline_s) == (has_server, None)
     assert winner.settings != OWN
     assert found.code
-    assert "timeout=" not in "".join(advice_lines(found))
-    assert f"the fastest {'server' if has_server else 'row'} without one" in found.cautions[0]
+    assert "timeout=" not in "".join(found.code)
 
 
 @pytest.mark.parametrize(
@@ -270,30 +285,111 @@ def test_momentum_counts_only_if_the_server_can_have_it(tmp_path, facts, verdict
     left_out = [row for row in ran if has_momentum(row.settings) and facts]
     assert found.verdict == verdict
     assert [row for row in ran if not row.counts] == left_out
-    assert any("do not count" in one for one in found.warnings) == bool(left_out) == bool(facts)
+    assert any("do not count" in one for one in found.assumptions) == bool(left_out) == bool(facts)
 
 
-def test_a_winner_that_skips_evaluations_says_so_first_and_has_an_alternative(tmp_path):
-    def round_s(trial):
-        mixing = trial.entrant.mixing or PLAIN
-        return 0.2 if mixing.average_every else 0.7 if mixing.codec == "update:int8" else 1.0
-
-    runner = MadeUp(round_s)
+def test_a_switch_states_its_code_its_gain_and_its_price(tmp_path):
+    runner = MadeUp(lambda trial: 0.2 if (trial.entrant.mixing or PLAIN).average_every else 1.0)
     runner.strategy = msgspec.structs.replace(FEDAVG, num_rounds=30)
 
-    caution, _, *code, alternative, _, line = advice_lines(answer(tmp_path, runner))
+    found = answer(tmp_path, runner)
 
-    assert "skips evaluations" in caution
-    assert 'strategy=strategy, average_every=3, momentum=0.6, codec="bf16"' in "".join(code)
-    assert "keeps all evaluations" in alternative
-    assert line == '    strategy = serverless(strategy, codec="update:int8")'
+    assert (found.headline, found.code[0]) == (SWITCH, "from flwr_gossip.strategies import Gossip")
+    assert 'strategy=strategy, average_every=3, momentum=0.6, codec="bf16"' in "".join(found.code)
+    assert "needs 1.8 s, and your line 9 s. That is 5.0 times as fast." in found.reason
+    assert "fewer rounds" not in found.reason
+    assert found.cautions == [
+        "It takes 72 local updates against 72, and about 9 kB of traffic against 9 kB. Your "
+        "evaluations run only every 3 rounds."
+    ]
 
 
-def test_a_winner_that_keeps_all_evaluations_needs_no_alternative(tmp_path):
-    found = answer(tmp_path, MadeUp(lambda trial: 0.5 if trial.entrant == CONVERTED else 1.0))
+def test_a_gain_by_fewer_rounds_is_called_that(tmp_path):
+    runner = MadeUp(lambda _: 1.0, gain=lambda trial: 0.2 if trial.entrant == CONVERTED else 0.1)
 
-    assert advice_lines(found)[-1] == "    strategy = serverless(strategy)"
-    assert not found.cautions
+    found = answer(tmp_path, runner)
+
+    assert "The gain comes from fewer rounds (5 against 9)" in found.reason
+    assert "40 local updates against 72" in found.cautions[0]
+    assert found.code[-1] == "strategy = serverless(strategy)"
+
+
+@pytest.mark.parametrize(
+    ("times", "headline", "reason"),
+    [
+        ((0.5, 0.5, 0.5, 0.8, 0.8), SWITCH, "1.2 times as fast"),
+        ((0.5, 0.5, 0.5, 0.5, 0.9), KEEP, "not clearly with two fresh ones"),
+        ((0.5, 0.5, 0.5, "no memory", 0.5), KEEP, "not clearly with two fresh ones"),
+        ((0.5, 0.5, 1.0), KEEP, "No other line is ahead with every seed"),
+        ((0.9, 0.9, 0.9), KEEP, "No other line is ahead with every seed"),
+    ],
+)
+def test_a_switch_needs_a_clear_lead_with_fresh_seeds_too(tmp_path, times, headline, reason):
+    runner = MadeUp(lambda trial: times[trial.seed] if trial.entrant == CONVERTED else 1.0)
+
+    found = answer(tmp_path, runner)
+
+    assert found.headline == headline and reason in found.reason
+    assert (found.winner == "FedAvg") == (not found.code) == (headline == KEEP)
+
+
+def test_a_comparison_that_ends_during_the_fresh_seeds_advises_nothing(tmp_path):
+    times = (0.5, 0.5, 0.5, 0.5, None)
+    found = answer(tmp_path, MadeUp(lambda t: times[t.seed] if t.entrant == CONVERTED else 1.0))
+
+    assert (found.verdict, found.headline, found.winner, found.code) == ("incomplete", KEEP, "", [])
+
+
+@pytest.mark.parametrize(
+    ("converted_s", "winner"),
+    [(0.5, "serverless(FedAvg)"), (1.1, "serverless(FedAvg)"), (1.5, "FedAvg")],
+)
+def test_the_baseline_of_a_converted_project_is_its_line(tmp_path, converted_s, winner):
+    runner = MadeUp(lambda trial: {OWN: 1.0, CONVERTED: converted_s}.get(trial.entrant, 1.9))
+    runner.strategy = msgspec.structs.replace(FEDAVG, written="serverless")
+
+    found = answer(tmp_path, runner)
+
+    assert found.winner == winner
+    assert (found.headline == SWITCH) == bool(found.code) == (winner == "FedAvg")
+    assert ("remove the `serverless(...)`" in found.where) == (winner == "FedAvg")
+
+
+def test_a_line_that_fails_is_kept_with_its_error(tmp_path):
+    runner = MadeUp(lambda trial: "it is a search" if trial.entrant == CONVERTED else 1.0)
+    runner.strategy = msgspec.structs.replace(FEDAVG, written="Teleportation")
+
+    found = answer(tmp_path, runner)
+
+    assert (found.headline, found.winner) == (KEEP, "Teleportation (yours)")
+    assert "failed" in found.reason and "it is a search" in found.warnings[0]
+
+
+@pytest.mark.slow
+def test_the_advice_to_keep_names_the_link_that_would_change_it(tmp_path, monkeypatch):
+    monkeypatch.setitem(globals(), "WORK", msgspec.structs.replace(WORK, model_bytes=10**6))
+    network = replace(SITES, compute_s=1.0, server_bytes_per_s=125e6)
+
+    found = answer(tmp_path, MadeUp(lambda _: 1.2), network=network)
+
+    # Eight models of 8 Mbit pass the server's link each way, and have to add 15 % of 1.2 s.
+    assert found.headline == KEEP
+    assert 150 < int(re.search(r"below about (\d+) Mbit/s", found.turning)[1]) < 600
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
+def test_the_answer_has_at_most_fifteen_lines(tmp_path, capsys, seed):
+    runner = MadeUp(lambda t: 1.9 if t.entrant in (OWN, CONVERTED) else by_chance(seed)(t) / 2)
+    minimums = {f"min_{kind}_nodes": NODES for kind in ("train", "evaluate", "available")}
+    runner.strategy = msgspec.structs.replace(
+        FEDAVG, written="Teleportation", is_stand_in=True, minimums=minimums
+    )
+
+    print_answer(answer(tmp_path, runner))
+
+    *_, last_block = capsys.readouterr().out.split("\n\n")
+    assert last_block.startswith(SWITCH) and len(last_block.splitlines()) <= 15
 
 
 def test_the_steps_run_however_far_the_server_is_ahead(tmp_path):
@@ -313,8 +409,7 @@ def test_a_lucky_draw_of_a_dropped_entrant_does_not_turn_the_answer(tmp_path):
     found = answer(tmp_path, MadeUp(sides((0.6, 2.0, 2.0), (0.5, 1.0, 1.0))))
 
     assert found.verdict == "drop-server"
-    times = re.search(r"would need about ([\d.]+) s, against ([\d.]+) s", found.turning)
-    assert float(times[1]) > float(times[2])
+    assert found.turning_mbits is None  # no link is fast enough for the server
 
 
 @pytest.mark.slow
@@ -345,7 +440,7 @@ def test_losers_run_on_one_draw_and_the_leader_of_each_side_on_all(tmp_path):
 
     finished = [row.name for row in found.rows if row.status == "finished"]
     assert finished == ["serverless(FedAvg)", "FedAvg"]
-    assert len(runner.trials) == sum(row.status != "skipped" for row in found.rows) + 4
+    assert len(runner.trials) == sum(row.status != "skipped" for row in found.rows) + 8
     assert found.target.value == pytest.approx(0.95, abs=0.051)
 
 
@@ -388,6 +483,19 @@ def test_a_target_that_cannot_decide_is_refused_after_one_trial(tmp_path, gain, 
         answer(tmp_path, runner, target)
 
     assert len(runner.trials) == 1
+
+
+def test_initial_models_that_differ_too_much_are_named_as_the_cause(tmp_path):
+    class Spread(MadeUp):
+        def run(self, trial, folder):
+            super().run(trial, folder)
+            result = msgspec.json.decode((folder / RESULT).read_bytes())
+            for point in result["curve"]:
+                point["metrics"]["accuracy"] += 0.2 * trial.seed
+            (folder / RESULT).write_bytes(msgspec.json.encode(result))
+
+    with pytest.raises(RunError, match=r"initial models .* more rounds"):
+        answer(tmp_path, Spread(lambda _: 1.0, gain=0.01))
 
 
 def entrants(network=HOME, work=WORK, **facts):
@@ -561,20 +669,15 @@ def test_the_code_keeps_the_options_that_protect_the_project():
     assert "evaluate_every=5, secure=True" in "".join(code_of(entrant, strategy, NODES, 5))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("without", "is_given_up"), [(1.05, False), (1.5, True)])
-def test_protection_is_given_up_only_for_a_clear_gain_and_with_a_word(
-    tmp_path, without, is_given_up
-):
-    runner = MadeUp(sides([1.0] * 3, [without] * 3))
-    runner.strategy = msgspec.structs.replace(
-        FEDAVG, kept={"secure": True}, kept_code=["secure=True"]
-    )
+@pytest.mark.parametrize("kept", [{"secure": True}, {"robust": 1}, {"max_epsilon": 2.0}])
+def test_a_protection_is_never_given_up(tmp_path, kept):
+    runner = MadeUp(sides([1.0] * 3, [1.8] * 3))
+    runner.strategy = msgspec.structs.replace(FEDAVG, written="serverless", kept=kept)
 
     found = answer(tmp_path, runner)
 
-    assert found.winner.startswith("FedAvg") == is_given_up
-    assert any("gives up secure=True" in one for one in found.cautions) == is_given_up
+    assert (found.verdict, found.headline, found.code) == ("keep-server", KEEP, [])
+    assert f"it would drop your option {next(iter(kept))}" in found.reason
 
 
 def test_a_serverless_entrant_gets_no_seed_that_its_printed_line_lacks():

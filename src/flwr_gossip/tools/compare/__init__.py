@@ -1,12 +1,13 @@
-"""``flwr-gossip compare``: tells whether an app is faster without a server, and with what.
+"""``flwr-gossip compare``: tells whether another strategy would train an app faster.
 
 - :mod:`.command` has the flags, and :mod:`.steps` calls the rest in this order:
 - :mod:`.project` copies the project, so that none of its files change;
 - :mod:`.predictor` predicts times by theory and the clock, and :mod:`.entrants` chooses by them;
 - :mod:`.wrappers` asks the strategies whether they accept an entrant;
-- :mod:`.tournament` decides which trials run;
+- :mod:`.tournament` decides which trials run, and :mod:`.standings` ranks their results;
 - :mod:`.trials` keeps their results, and has :mod:`.runners` and :mod:`.worker` run them;
-- :mod:`.answer` asks the report's judge and :mod:`.turning`, and :mod:`.output` prints it;
+- :mod:`.advice` decides whether to switch, and :mod:`.turning` at which link that would change;
+- :mod:`.answer` collects the result, and :mod:`.output` prints it;
 - :mod:`.wording` has the names of the entrants, and their code.
 
 The code of a single trial is in :mod:`.in_app`, and both sides share :mod:`.values` and

@@ -95,7 +95,7 @@ class ProgressLine:
 
 
 def print_answer(answer: Answer) -> None:
-    """Print the table, the conclusion, the code to paste and the assumptions."""
+    """Print the assumptions and warnings, the table, and last the answer."""
     console = Console(highlight=False)
     console.width = min(console.width, _WIDTH) if console.is_terminal else _WIDTH
 
@@ -103,37 +103,28 @@ def print_answer(answer: Answer) -> None:
         lines = textwrap.wrap(printable(text), console.width, break_on_hyphens=False)
         console.print(Text("\n".join(lines), style), soft_wrap=True)
 
+    say(" ".join(answer.assumptions), "dim")
+    for warning in answer.warnings:
+        say(warning, "yellow")
+    if answer.report:
+        console.print(Text(printable(f"report: {answer.report}")), soft_wrap=True)
+    console.print()
     say(f"Simulated time to {target_text(answer.target.metric, answer.target.value)}", "bold")
     console.print(_table(answer))
     console.print()
     say(answer.headline, "bold")
-    say(f"{answer.reason} {answer.turning}")
-    for line in advice_lines(answer):
-        if line.startswith(" "):
-            console.print(Text(printable(line), "cyan"), soft_wrap=True)
-        else:
-            console.print()
-            say(line, "yellow" if line in answer.cautions else "")
-    console.print()
-    for warning in answer.warnings:
-        say(warning, "yellow")
-    say(" ".join(answer.assumptions), "dim")
-    if answer.report:
-        console.print(Text(printable(f"report: {answer.report}")), soft_wrap=True)
+    say(explanation(answer))
+    for line in answer.code:
+        console.print(Text(printable(f"    {line}"), "cyan"), soft_wrap=True)
 
 
-def advice_lines(answer: Answer) -> list[str]:
-    """Return what to do in the project; code is indented by four spaces."""
-    if not answer.winner:
-        return []
-    rounds = f"about {counted(answer.num_rounds or 0, 'round')}"
-    text = f"{answer.winner} needs no other settings."
+def explanation(answer: Answer) -> str:
+    """Return the paragraph between the headline and the code."""
+    sentences = [answer.reason, answer.turning, *answer.cautions]
     if answer.code:
-        text = f"{answer.winner} needs {rounds}. Paste this {answer.where}:"
-    lines = [*answer.cautions, text, *(f"    {line}" for line in answer.code)]
-    if answer.alternative:
-        lines += [answer.alternative, *(f"    {line}" for line in answer.alternative_code)]
-    return lines
+        rounds = counted(answer.num_rounds or 0, "round")
+        sentences.append(f"Give it about {rounds}. Paste this {answer.where}:")
+    return " ".join(filter(None, sentences))
 
 
 def _table(answer: Answer) -> Table:

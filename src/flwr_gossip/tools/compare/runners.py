@@ -90,7 +90,9 @@ class LocalRunner:
                     pipe.close()
 
     def _start(self) -> subprocess.Popen[bytes] | None:
-        threads = dict.fromkeys(_THREADS, str(max(1, num_cores() // self.width)))
+        # Libraries prefer different ones of these, so adding any would override a user's limit.
+        names = () if os.environ.keys() & _THREADS else _THREADS
+        threads = dict.fromkeys(names, str(max(1, num_cores() // self.width)))
         # The trials have another working directory.
         entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
         path = os.pathsep.join(os.path.abspath(one) for one in entries if one)
@@ -128,16 +130,18 @@ class RayRunner:
         self._ray: Any = ray
         self._task = self._ray.remote(num_cpus=1, max_retries=0)(_files_of_trial)
         self._libraries = list(libraries)
-        self._tasks: list[Any] = []
+        self._tasks: set[Any] = set()
 
     def run(self, trial: Trial, folder: Path) -> str:
         """See :class:`Runner`."""
         task = self._task.remote(msgspec.json.encode(trial), self._libraries)
-        self._tasks.append(task)
+        self._tasks.add(task)
         try:
             failure, files = self._ray.get(task)
         except self._ray.exceptions.RayError as error:
             return f"Ray could not run it: {str(error).strip().splitlines()[-1]}"
+        finally:
+            self._tasks.discard(task)  # Ray may abort this process if an ended task is cancelled
         for name, content in files.items():
             file = (folder / name).resolve()
             if not file.is_relative_to(folder.resolve()):
@@ -148,8 +152,7 @@ class RayRunner:
 
     def close(self) -> None:
         """See :class:`Runner`."""
-        tasks, self._tasks = self._tasks, []
-        for task in tasks:
+        for task in self._tasks.copy():
             self._ray.cancel(task)
 
 

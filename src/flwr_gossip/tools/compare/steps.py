@@ -31,10 +31,11 @@ from ..deploy.programs import locked
 from ..report import Reading, read_all, write_report
 from ..report.reading import SERVED, plain
 from .answer import Answer, answer_of
-from .output import ProgressLine, advice_lines, print_answer
+from .output import ProgressLine, explanation, print_answer
 from .project import AppFlags, ProjectCopy, copy_project
 from .runners import LocalRunner, RayRunner, Runner, num_cores
-from .tournament import Standings, Tournament
+from .standings import Standings
+from .tournament import Tournament
 from .trials import Trials
 from .values import Goal
 
@@ -117,9 +118,9 @@ def answer_to(request: CompareFlags) -> Answer:
             trials = Trials(folder, digest, runner, progress, began + (budget_s or inf))
             limits = request.target, request.network.max_seconds, budget_s
             standings = Tournament(
-                trials, copy.setup, network, *limits, progress.begin_stage
+                trials, copy.setup, network, *limits, progress.begin_stage, copy.was_scripts
             ).play()
-        answer = answer_of(standings, copy.was_scripts)
+        answer = answer_of(standings)
         answer = msgspec.structs.replace(
             answer,
             assumptions=[request.network.assumptions(), *answer.assumptions],
@@ -170,12 +171,8 @@ def _write_report(standings: Standings, answer: Answer) -> None:
     readings = [
         _for_report(one, name, goal) for one, (_, name) in zip(readings, named, strict=True)
     ]
-    lines = [answer.headline, answer.reason, answer.turning]
-    for line in advice_lines(answer):
-        if line.startswith(" ") and lines[-1].startswith(" "):  # one block of code
-            lines[-1] += f"\n{line[4:]}"
-        else:
-            lines.append(line)
+    code = "\n".join(answer.code)
+    lines = [answer.headline, explanation(answer), code and f"    {code}"]
     lines += [*answer.warnings, *answer.assumptions[1:]]
     target = repr(goal.value)
     write_report(readings, Path(answer.report), target, answer=[one for one in lines if one])

@@ -1,51 +1,59 @@
 """Computes the server's bandwidth, and the cost of a message, at which an answer turns.
 
 The trials have run with one bandwidth, and the entrants were chosen for it. For another one, the
-clock plays a round of the best server again, also with other numbers of active nodes, whose rounds
-follow from the theory. The side without a server pays more or less for the bytes that pass it.
+clock plays a server's round again; the best server may also change its number of active nodes,
+whose rounds follow from the theory. An entrant without a server pays for its bytes on that link.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import inf, sqrt
 from statistics import median
 
 from ...server_free.support.logs import BYTES_PER_MBIT, time_text
+from ..report.judge import MARGIN
 from .entrants import resampled
-from .tournament import Standings
+from .standings import Standings
 from .values import Entrant
 
 _SLOWEST_MBITS, _FASTEST_MBITS = 1.0, 100_000.0
 _MESSAGES_WITHOUT_SERVER = 2  # to meet the nodes, and for the first lease
 _REAL_MESSAGE_S = 16.0  # the upper end of the usual times; see docs/benchmarks.md
-_CHECK = "This is a computed estimate, which you can check with --server-mbits."
 
 
-def turning_point(standings: Standings) -> tuple[float | None, str]:
-    """Return the Mbit/s at which both sides take equally long, if there are any, and a sentence."""
+def turning_mbits(standings: Standings) -> float | None:
+    """Return the Mbit/s at which both sides take equally long, if there are any."""
     sides = {one.has_server: one for one in standings.leaders()}
     if len(sides) < 2 or inf in (standings.score(one) for one in sides.values()):
-        return None, ""
-
-    def seconds(mbits: float) -> tuple[float, float]:
-        rate = mbits * BYTES_PER_MBIT
-        with_server_s = _with_server_s(standings, sides[True], rate)
-        return with_server_s, _without_s(standings, sides[False], rate)
+        return None
+    server, rival = sides[True], sides[False]
+    others = resampled(standings.forecast, server)
 
     def server_wins(mbits: float) -> bool:
-        with_server_s, without_s = seconds(mbits)
-        return with_server_s <= without_s
+        server_s = standings.score(server) + _added_s(standings, server, mbits, others)
+        return server_s <= standings.score(rival) + _added_s(standings, rival, mbits)
 
-    if not server_wins(_FASTEST_MBITS):  # it may still come close
-        theirs, ours = map(time_text, seconds(_FASTEST_MBITS))
-        text = f"With a very fast link, the server would need about {theirs}, against {ours}."
-        return None, f"{text} {_CHECK}"
-    if server_wins(_SLOWEST_MBITS):
-        return None, f"The server stays ahead even with {_SLOWEST_MBITS:g} Mbit/s. {_CHECK}"
-    mbits = float(f"{_bisect(server_wins, _SLOWEST_MBITS, _FASTEST_MBITS):.2g}")
-    text = f"The server is ahead with more than about {mbits:,g} Mbit/s, and behind with less."
-    return mbits, f"{text} {_CHECK}"
+    return _threshold(server_wins, _FASTEST_MBITS)
+
+
+def switching_mbits(standings: Standings) -> float | None:
+    """Return the slower link below which an advisable entrant would clearly beat the baseline."""
+    baseline = standings.baseline
+    # Only the first draw has all entrants.
+    arrived = [one for one in standings.results if standings.score(one, 1) < inf]
+    rivals = [one for one in arrived if one != baseline and not standings.objection(one)]
+    if baseline not in arrived:
+        return None
+
+    def seconds(entrant: Entrant, mbits: float) -> float:
+        return standings.score(entrant, 1) + _added_s(standings, entrant, mbits)
+
+    def is_kept(mbits: float) -> bool:
+        return all(seconds(baseline, mbits) <= MARGIN * seconds(one, mbits) for one in rivals)
+
+    now = standings.forecast.server_bytes_per_s / BYTES_PER_MBIT
+    return _threshold(is_kept, min(now, _FASTEST_MBITS))
 
 
 def message_warning(standings: Standings) -> str:
@@ -69,35 +77,35 @@ def _rounds(standings: Standings, entrant: Entrant) -> float:
     return median(point.round for point in arrivals if point)
 
 
-def _without_s(standings: Standings, leader: Entrant, bytes_per_s: float) -> float:
-    through = median(one.result.through_server for one in standings.results[leader])
-    change_s = through * (1 / bytes_per_s - 1 / standings.forecast.server_bytes_per_s)
-    return standings.score(leader) + change_s
-
-
-def _with_server_s(standings: Standings, leader: Entrant, bytes_per_s: float) -> float:
-    forecast = standings.forecast
-    rounds = _rounds(standings, leader)
-    scale = rounds / forecast.rounds(leader)
-    others = resampled(forecast, leader) if forecast.rounds(leader) < inf else []
-    needed = {one: scale * forecast.rounds(one) for one in others} | {leader: rounds}
+def _added_s(
+    standings: Standings, entrant: Entrant, mbits: float, others: Sequence[Entrant] = ()
+) -> float:
+    """Return the time that another server link adds. A server may become one of ``others``."""
+    forecast, bytes_per_s = standings.forecast, mbits * BYTES_PER_MBIT
+    if not entrant.has_server:
+        through = median(run.result.through_server for run in standings.results[entrant])
+        return through * (1 / bytes_per_s - 1 / forecast.server_bytes_per_s)
+    rounds = _rounds(standings, entrant)
+    needed = {entrant: rounds}
+    if others and forecast.rounds(entrant) < inf:
+        needed |= {one: rounds * forecast.rounds(one) / forecast.rounds(entrant) for one in others}
 
     def predicted(rate: float) -> dict[Entrant, float]:
         return {one: count * forecast.server_round_s(one, rate) for one, count in needed.items()}
 
     now, then = predicted(forecast.server_bytes_per_s), predicted(bytes_per_s)
     # If another size is predicted to win at the trials' bandwidth too, the prediction is too
-    # hopeful by that much, since the leader has won there.
-    unconfirmed_s = now[leader] - min(now.values())
-    best_s = min(then[leader], min(then.values()) + unconfirmed_s)
-    return standings.score(leader) + best_s - now[leader]
+    # hopeful by that much, since the entrant has won there.
+    unconfirmed_s = now[entrant] - min(now.values())
+    return min(then[entrant], min(then.values()) + unconfirmed_s) - now[entrant]
 
 
-def _bisect(is_above: Callable[[float], bool], low: float, high: float) -> float:
+def _threshold(holds: Callable[[float], bool], high: float) -> float | None:
+    """Return the Mbit/s from which a condition holds, if it changes below ``high``."""
+    low = _SLOWEST_MBITS
+    if holds(low) or not holds(high):
+        return None
     while high > 1.1 * low:
         middle = sqrt(low * high)
-        if is_above(middle):
-            high = middle
-        else:
-            low = middle
-    return sqrt(low * high)
+        low, high = (low, middle) if holds(middle) else (middle, high)
+    return float(f"{sqrt(low * high):.2g}")

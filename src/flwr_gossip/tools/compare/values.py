@@ -156,6 +156,8 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
         The same as arguments in Python.
     stand_in_code : list of str
         The arguments that FedAvg takes over from Gossip or Teleportation.
+    given_arguments : list of str
+        The names of the arguments of a plain FedAvg that are not at their defaults.
     is_stand_in : bool
         True if the project has no strategy with a server, and FedAvg takes that part.
     has_central_dp : bool
@@ -178,6 +180,7 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
     kept: dict[str, Any]
     kept_code: list[str]
     stand_in_code: list[str] = []
+    given_arguments: list[str] = []
     is_stand_in: bool = False
     has_central_dp: bool = False
     converted: Mixing | None = PLAIN
@@ -225,6 +228,8 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
         The simulated time of the whole run.
     through_server, between_clients : int
         Its traffic in bytes.
+    local_updates : list of int
+        The number of trainings in each round.
     doubts : str
         The run's own verdict on its final model; "" if all is well.
     client_error : str
@@ -244,6 +249,7 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float = 0.0
     through_server: int = 0
     between_clients: int = 0
+    local_updates: list[int] = []
     doubts: str = ""
     client_error: str = ""
     was_cut: bool = False

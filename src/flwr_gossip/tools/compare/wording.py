@@ -25,7 +25,7 @@ def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
     else:
         name, arguments = call_of(strategy, entrant, num_nodes)
         details = {
-            f"{count} active": name != "Gossip",
+            f"{count} active": name != "Gossip" and strategy.can_sample,
             mixing.topology: count == num_nodes and "topology" in arguments,
             "average_every": "average_every" in arguments,
             "momentum": "momentum" in arguments,
@@ -44,24 +44,21 @@ def code_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int, rounds: i
     They set no deadline, since one that fits the simulated devices may let no real one reply.
     """
     if entrant.is_converted:
-        if strategy.written:
-            return []
         entrant = Entrant(mixing=PLAIN)
     lines = []
-    if strategy.is_stand_in:
+    if strategy.is_stand_in or entrant.server_momentum:
         fraction, package = ("fit", "server") if strategy.is_old else ("train", "serverapp")
-        arguments = [f"fraction_{fraction}={fraction_for(strategy.num_active, num_nodes)}"]
-        arguments += strategy.stand_in_code
+        arguments = [f"{name}=strategy.{name}" for name in strategy.given_arguments]
+        if strategy.is_stand_in:
+            share = fraction_for(strategy.num_active, num_nodes)
+            arguments = [f"fraction_{fraction}={share}", *strategy.stand_in_code]
         if entrant.server_momentum:
             arguments.append(f"server_momentum={entrant.server_momentum}")
         name = "FedAvgM" if entrant.server_momentum else "FedAvg"
-        lines.append(f"from flwr.{package}.strategy import {name}")
-        lines.append(f"strategy = {name}({', '.join(arguments)})")
-    elif entrant.server_momentum:
-        call = f"FedAvgM(..., server_momentum={entrant.server_momentum})"
-        lines.append(f"strategy = {call}  # with the arguments of your FedAvg")
-    changed = sampling(strategy, entrant, num_nodes)
-    lines += [f"strategy.{name} = {value!r}" for name, value in changed.items()]
+        lines += [f"from flwr.{package}.strategy import {name}", *_assignment(name, arguments)]
+    if changed := sampling(strategy, entrant, num_nodes):
+        names = ", ".join(f"strategy.{name}" for name in changed)
+        lines.append(f"{names} = {', '.join(map(repr, changed.values()))}")
     if entrant.mixing:
         name, options = call_of(strategy, entrant, num_nodes)
         if entrant.mixing.evaluates_at_end:
@@ -70,8 +67,12 @@ def code_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int, rounds: i
             options["average_every"] = "auto"
         arguments = [f"{key}={value!r}".replace("'", '"') for key, value in options.items()]
         own = "strategy" if name == "serverless" else "strategy=strategy"
-        text = ", ".join([own, *arguments, *strategy.kept_code])
-        call = f"strategy = {name}({text})"
         lines.insert(0, f"from flwr_gossip.strategies import {name.partition('.')[0]}")
-        lines += [call] if len(call) <= _WIDTH else [f"strategy = {name}(", f"    {text}", ")"]
-    return lines
+        lines += _assignment(name, [own, *arguments, *strategy.kept_code])
+    return lines or [f"# Your {strategy.name} needs no wrapper, and no other settings."]
+
+
+def _assignment(name: str, arguments: list[str]) -> list[str]:
+    text = ", ".join(arguments)
+    call = f"strategy = {name}({text})"
+    return [call] if len(call) <= _WIDTH else [f"strategy = {name}(", f"    {text}", ")"]

@@ -121,7 +121,9 @@ def how_isolated(reading: Reading, round: int) -> str:
     if reading.has_server or not round:
         return ""
     turns = _turns(reading, round)
-    lone_rounds = sum(len(nodes) < 2 for nodes in turns) if run.config.num_slots > 1 else 0
+    # With one slot, and under serverless, each trainer goes on from the model of the one before.
+    passes_on = run.config.num_slots < 2 or run.config.strategy.get("name") == "Serverless"
+    lone_rounds = 0 if passes_on else sum(len(nodes) < 2 for nodes in turns)
     is_one = len(set[int]().union(*turns)) == 1 or len(reading.verdict.few_trainers) == 1
     if is_one or 2 * lone_rounds > round:
         return "a device trained alone"

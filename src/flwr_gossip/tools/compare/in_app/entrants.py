@@ -6,6 +6,7 @@ from dataclasses import replace
 from inspect import signature
 from typing import Any
 
+import numpy as np
 from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 from ....addons.serverless.function import serverless
@@ -80,7 +81,11 @@ class Project:
                 f"the project's option {name} has no counterpart, so its runs cannot be compared. "
                 f"Leave {name} out for the comparison, or race your own runs with simulate."
             )
-        self._kept = {name: self._options[name] for name in _KEPT if name in self._options}
+        self._kept = {
+            name: value.item() if isinstance(value, np.generic) else value
+            for name, value in self._options.items()
+            if name in _KEPT
+        }
         self.facts = self._facts(kind, start.num_rounds, _mixing_of(written, start.num_rounds))
 
     def strategy_for(self, entrant: Entrant, num_rounds: int) -> Any:
@@ -88,7 +93,8 @@ class Project:
         for name, value in sampling(self.facts, entrant, self._num_nodes).items():
             setattr(unwrapped(self.plain), name, value)
         if entrant.server_momentum:
-            return _with_momentum(self.plain, entrant.server_momentum)
+            arguments = _given_arguments(self.plain)
+            return _fedavgm_for(self.plain)(**arguments, server_momentum=entrant.server_momentum)
         if entrant.mixing:
             name, arguments = call_of(self.facts, entrant, self._num_nodes)
             arguments |= self._kept
@@ -117,13 +123,15 @@ class Project:
         num_active, can_sample, optimizer = self._num_nodes, False, None
         try:
             traits = Traits.of(strategy, Setting())
-            num_active = min(self._num_nodes, traits.num_trained(self._num_nodes))
+            if not traits.selects:  # otherwise Flower's fraction and minimum may not apply
+                num_active = min(self._num_nodes, traits.num_trained(self._num_nodes))
             # Central differential privacy has its noise set for a number of nodes.
             can_sample = not traits.selects and not is_central_dp(self.plain)
             optimizer = server_optimizer(traits)
         except PlanError:  # it needs a server, which the trial of serverless reports
             converted = None
         kept = {k: v for k, v in self._kept.items() if isinstance(v, str | int | float)}
+        can_add_momentum = _is_plain_fedavg(self.plain)
         return StrategyFacts(
             name=type(strategy).__name__,
             written=kind,
@@ -132,7 +140,7 @@ class Project:
             num_active=int(num_active),
             minimums={name: one for name, one in minimums.items() if type(one) is int},
             can_sample=can_sample,
-            can_add_momentum=_is_plain_fedavg(self.plain),
+            can_add_momentum=can_add_momentum,
             has_optimizer=optimizer is not None,
             is_adaptive=isinstance(optimizer, FedAdagrad),
             kept=kept | ({"secure": True} if is_central_dp(self.plain) else {}),
@@ -141,6 +149,7 @@ class Project:
                 for name in _SHARED_ARGUMENTS
                 if name in self._options
             ],
+            given_arguments=list(_given_arguments(strategy)) if can_add_momentum else [],
             is_stand_in=self._is_stand_in,
             has_central_dp=is_central_dp(self.plain),
             kept_code=[f"{name}={value!r}" for name, value in self._kept.items()],
@@ -193,7 +202,16 @@ def _is_plain_fedavg(strategy: Any) -> bool:
     return not Traits.of(strategy, Setting()).overridden
 
 
-def _with_momentum(strategy: Any, momentum: float) -> Any:
-    kind = FedAvgM if type(strategy) is FedAvg else old.FedAvgM
-    names = [name for name in signature(kind).parameters if hasattr(strategy, name)]
-    return kind(**{name: getattr(strategy, name) for name in names}, server_momentum=momentum)
+def _fedavgm_for(strategy: Any) -> Any:
+    return FedAvgM if type(strategy) is FedAvg else old.FedAvgM
+
+
+def _given_arguments(strategy: Any) -> dict[str, Any]:
+    """Return the arguments of a FedAvg that FedAvgM takes too, unless they have their defaults."""
+    defaults = vars(type(strategy)())
+    names = defaults.keys() & signature(_fedavgm_for(strategy)).parameters
+    return {
+        name: value
+        for name, value in vars(strategy).items()
+        if name in names and value != defaults[name]
+    }

@@ -7,6 +7,7 @@ start half an update behind that model, so such a run seems up to half a round s
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from threading import Lock
@@ -114,6 +115,7 @@ class Probe:
         self._updates = _Updates()
         self._calls: dict[int, tuple[float, float]] = {}  # node id -> examples and seconds
         self._sizes = (0, 0)
+        self.local_updates: Counter[int] = Counter()  # by round
         self._unclear: list[str] = []
         self.begin("arrays", "num-examples", is_weighted=True, measures_updates=False)
 
@@ -191,6 +193,7 @@ class Probe:
         if round != self._round:
             self._end_round()
         self._round, self._is_open = round, True
+        self.local_updates[round] += 1
         found = call.metrics.get(self._examples_key, call.metrics.get("num_examples"))
         examples = float(found) if isinstance(found, int | float) and found >= 0 else 1.0
         self._sum.add(before, examples if self._is_weighted else 1.0)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from threading import get_ident
@@ -64,6 +64,8 @@ class _WatchedGrid(InProcessGrid):
     on_pause: Callable[[], None] = staticmethod(lambda: None)
     after_call: Callable[[], None] = staticmethod(lambda: None)
 
+    is_judging = False
+
     def call(self, message: Message) -> Message:
         reply = super().call(message)
         self.after_call()  # only now, since a network may take the call's time from this machine
@@ -75,8 +77,19 @@ class _WatchedGrid(InProcessGrid):
         return ids
 
     def get_node_ids(self) -> Iterable[int]:
+        if self.is_judging:  # an evaluate_fn asks, which must neither take time nor end the run
+            return list(self._node_ids)
         self.on_pause()
         return super().get_node_ids()
+
+    @contextmanager
+    def judging(self) -> Iterator[None]:
+        """Mark a block in which the comparison, and not the strategy, calls the app."""
+        self.is_judging = True
+        try:
+            yield
+        finally:
+            self.is_judging = False
 
     def evaluate_aside(self, app: ClientApp, node: int, content: RecordDict) -> Message:
         """Return a node's evaluation, of which the run knows nothing."""
@@ -166,17 +179,19 @@ class _JudgedRun:
         self._grid.after_call = self._probe.add_calls
         start.run(strategy, trial.num_rounds, trial.entrant.deadline_s)
         self._probe.end_round()
-        self._evaluate_new()
-        if self._error:
-            raise self._error
-        run = read_run(self._run_folder())
-        self._evaluate_final(run)
+        with self._grid.judging():
+            self._evaluate_new()
+            if self._error:
+                raise self._error
+            run = read_run(self._run_folder())
+            self._evaluate_final(run)
         work = self._probe.work()
         curve = curve_of(run, self._metrics, network, work.model_bytes if work else 0)
         replace_evaluations(run, curve)
         if trial.goal and (arrival := TrialResult(curve=curve).arrival(trial.goal)):
             _check_together(run, arrival.round)
         last = run.segments[-1] if run.segments else None
+        updates = self._probe.local_updates
         return TrialResult(
             strategy=project.facts,
             work=work,
@@ -185,6 +200,7 @@ class _JudgedRun:
             seconds=(run.end.simulated_seconds or 0.0) if run.end else 0.0,
             through_server=last.bytes_through_server if last else 0,
             between_clients=last.bytes_between_clients if last else 0,
+            local_updates=[updates[round] for round in range(1, max(updates, default=0) + 1)],
             doubts=_doubts(run),
             client_error=self._grid.client_error(),
             was_cut=self._was_cut,
@@ -195,7 +211,8 @@ class _JudgedRun:
             return
         try:
             self._probe.end_round()
-            self._evaluate_new()
+            with self._grid.judging():
+                self._evaluate_new()
         except Exception as error:  # the strategy might swallow it
             self._error = self._error or error
         budget_s = self._trial.budget_s

@@ -1,0 +1,153 @@
+"""Answers the user's question: should I change the line that is in my project?
+
+The answer is "Switch" only if the challenger has clearly beaten that line in the draws that chose
+it, and again in each fresh draw. In every other case it is "Keep your strategy", with the reason.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from math import isfinite
+from statistics import median
+from typing import NamedTuple
+
+from ...server_free.support.logs import counted, size_text, time_text
+from ..report.judge import MARGIN, faster
+from .standings import Standings
+from .trials import FinishedTrial
+from .turning import switching_mbits
+from .values import Entrant, Goal, StrategyFacts
+from .wording import code_of
+
+SWITCH, KEEP = "Switch.", "Keep your strategy."
+
+
+@dataclass(frozen=True)
+class Advice:
+    """One of the two answers; :class:`.Answer` describes the fields."""
+
+    headline: str
+    reason: str
+    winner: Entrant | None = None
+    num_rounds: int | None = None
+    turning: str = ""
+    price: list[str] = field(default_factory=list)
+    where: str = ""
+    code: list[str] = field(default_factory=list)
+
+
+class _Cost(NamedTuple):
+    """What an entrant needs to reach the target, or what it has spent in vain."""
+
+    seconds: float
+    rounds: float
+    local_updates: float
+    traffic: float
+
+
+def advice_of(standings: Standings) -> Advice:
+    """Return the answer."""
+    baseline, goal = standings.baseline, standings.goal
+    if not standings.is_complete:
+        is_lost = any(run.result.cause == "lost" for run in standings.runs)
+        cause = "A run has died" if is_lost else "The budget has run out"
+        return Advice(KEEP, f"{cause}, so nothing is decided. Run the same command again to go on.")
+    if standings.fresh:
+        runs, baseline_runs = standings.fresh.values()
+        pairs = zip(runs, baseline_runs, strict=True)
+        if all(faster([a.finish(goal).seconds], [b.finish(goal).not_before]) for a, b in pairs):
+            return _switch(standings, runs, baseline_runs)
+    turning = ""
+    if mbits := switching_mbits(standings):
+        turning = (
+            f"With a server link below about {mbits:,g} Mbit/s, another line would be faster. That "
+            "is computed; check it with --server-mbits."
+        )
+    rounds = _most_rounds(standings.results[baseline], goal)
+    return Advice(KEEP, _reason_to_keep(standings), baseline, rounds, turning)
+
+
+def _reason_to_keep(standings: Standings) -> str:
+    baseline = standings.baseline
+    if standings.cannot_run(baseline):
+        return "It has failed here, as the note above the table says, so no gain can be measured."
+    if standings.fresh:
+        name = standings.name(next(iter(standings.fresh)))
+        return f"{name} was ahead with three seeds, but not clearly with two fresh ones."
+    rivals = sorted(
+        standings.results.keys() - {baseline}, key=lambda one: (standings.score(one), repr(one))
+    )
+    rivals = [entrant for entrant in rivals if not standings.cannot_run(entrant)]
+    if all(entrant.has_server for entrant in [baseline, *rivals]):
+        return "No run without a server has succeeded; the notes above the table say why."
+    for entrant in filter(standings.beats_baseline, rivals):
+        if objection := standings.objection(entrant):
+            return f"{standings.name(entrant)} is faster, but {objection}."
+    return "No other line is ahead with every seed, and by over 15 % in the median."
+
+
+def _switch(
+    standings: Standings, runs: Sequence[FinishedTrial], baseline_runs: Sequence[FinishedTrial]
+) -> Advice:
+    goal, strategy, winner = standings.goal, standings.forecast.strategy, runs[0].trial.entrant
+    new, old = _cost(runs, goal), _cost(baseline_runs, goal)
+    has_arrived = all(isfinite(run.finish(goal).seconds) for run in baseline_runs)
+    reason = (
+        f"With two fresh seeds, {standings.name(winner)} needs {time_text(new.seconds)}, and your "
+        f"line {'' if has_arrived else 'over '}{time_text(old.seconds)}."
+    )
+    if new.seconds and old.rounds:
+        reason += f" That is {old.seconds / new.seconds:.1f} times as fast."
+        if old.seconds / old.rounds <= MARGIN * new.seconds / new.rounds:
+            rounds = f"{new.rounds:g} against {old.rounds:g}"
+            reason += f" The gain comes from fewer rounds ({rounds}), not from faster ones."
+    price = (
+        f"It takes {new.local_updates:,.0f} local updates against {old.local_updates:,.0f}, and "
+        f"about {size_text(new.traffic)} of traffic against {size_text(old.traffic)}. Your "
+        f"evaluations run {_evaluations(standings, winner)}."
+    )
+    num_rounds = _most_rounds([*standings.results[winner], *runs], goal) or 1
+    code = code_of(winner, strategy, standings.forecast.num_nodes, num_rounds)
+    return Advice(SWITCH, reason, winner, num_rounds, "", [price], _where(winner, strategy), code)
+
+
+def _cost(runs: Sequence[FinishedTrial], goal: Goal) -> _Cost:
+    """Return the medians of some runs."""
+    costs = []
+    for run in runs:
+        result, finish = run.result, run.finish(goal)
+        num_trained = len(result.local_updates)  # a run goes on for a round after its arrival
+        arrival = result.arrival(goal)
+        rounds = arrival.round if arrival else num_trained
+        traffic = (result.through_server + result.between_clients) * rounds / max(1, num_trained)
+        seconds = finish.seconds if arrival else finish.not_before
+        costs.append((seconds, rounds, sum(result.local_updates[:rounds]), traffic))
+    return _Cost(*map(median, zip(*costs, strict=True)))
+
+
+def _most_rounds(runs: Sequence[FinishedTrial], goal: Goal) -> int | None:
+    arrivals = (run.result.arrival(goal) for run in runs)
+    return max((point.round for point in arrivals if point), default=None)
+
+
+def _evaluations(standings: Standings, entrant: Entrant) -> str:
+    mixing = standings.mixing(entrant)
+    if mixing.evaluates_at_end:
+        return "only after the last round"
+    if mixing.average_every > 1:
+        return f"only every {counted(mixing.average_every, 'round')}"
+    return "in every round"
+
+
+def _where(winner: Entrant, strategy: StrategyFacts) -> str:
+    place = "after the line that creates your strategy"
+    if not strategy.written:
+        return place if winner.has_server else f"{place}, and run `flwr-gossip convert --apply`"
+    call = f"`{strategy.written}(...)`"
+    place = (
+        f"in place of your {call}"
+        if strategy.is_stand_in
+        else f"{place}, and remove the {call} around it"
+    )
+    return place if winner.has_server else f"{place}. Copy options such as `relay` to the new call"

@@ -1,0 +1,121 @@
+"""The results of a comparison so far, and the rules that rank its entrants."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from ..report.judge import Contestant, Finish, faster, finalists
+from .predictor import Predictor
+from .trials import FinishedTrial
+from .values import CONVERTED, OWN, PLAIN, Entrant, Goal, Mixing, Setup
+from .wording import name_of
+
+NUM_DRAWS = 3
+"""The draws on which the winner is chosen."""
+
+_PROTECTING = ("secure", "robust", "max_epsilon")
+
+
+@dataclass
+class Standings:
+    """The results so far, as entrant -> its trials in the order of the draws.
+
+    ``fresh`` has those of the challenger and the baseline on further draws, if the challenger was
+    clearly ahead. They play no part in choosing it.
+    """
+
+    goal: Goal
+    forecast: Predictor
+    horizon_s: float
+    results: dict[Entrant, list[FinishedTrial]] = field(default_factory=dict)
+    fresh: dict[Entrant, list[FinishedTrial]] = field(default_factory=dict)
+    skipped: list[Entrant] = field(default_factory=list)
+    is_complete: bool = False
+
+    @property
+    def setup(self) -> Setup:
+        """The setup of the project's own runs, which may have a lower minimum of nodes."""
+        return self.results[OWN][0].trial.setup
+
+    @property
+    def runs(self) -> list[FinishedTrial]:
+        """The trials of all entrants."""
+        return [run for runs in (*self.results.values(), *self.fresh.values()) for run in runs]
+
+    @property
+    def baseline(self) -> Entrant:
+        """The line that is in the project now."""
+        return CONVERTED if self.forecast.strategy.written else OWN
+
+    def best_s(self) -> float:
+        """Return the best time in the first draw among the entrants that could be advised."""
+        times = (
+            self.score(entrant, 1) for entrant in self.ranked(1) if not self.objection(entrant)
+        )
+        return min(times, default=self.horizon_s)
+
+    def objection(self, entrant: Entrant) -> str:
+        """Return a clause on why an entrant is never advised, or "" if it may be."""
+        strategy = self.forecast.strategy
+        if entrant.deadline_s:
+            return "its deadline fits the simulated devices, and may let no real one reply"
+        protections = [name for name in _PROTECTING if strategy.kept.get(name)]
+        if entrant.has_server and strategy.written and protections:
+            return f"it would drop your option {protections[0]}"
+        return "" if self.counts(entrant) else "its gain may come from momentum alone"
+
+    def challenger(self, num_draws: int = NUM_DRAWS) -> Entrant | None:
+        """Return the fastest entrant that could be advised in place of the baseline."""
+        others = (entrant for entrant in self.ranked(num_draws) if entrant != self.baseline)
+        return next((entrant for entrant in others if not self.objection(entrant)), None)
+
+    def beats_baseline(self, entrant: Entrant) -> bool:
+        """Return whether an entrant is clearly faster than the baseline in their shared draws."""
+        if self.cannot_run(self.baseline):
+            return False
+        times = self.contestant(entrant).times
+        baseline = self.contestant(self.baseline, len(times)).draws.values()
+        return faster(times, [finish.not_before for finish in baseline])
+
+    def name(self, entrant: Entrant) -> str:
+        """Return the name of an entrant."""
+        return name_of(entrant, self.forecast.strategy, self.forecast.num_nodes)
+
+    def contestant(self, entrant: Entrant, num_draws: int = NUM_DRAWS) -> Contestant[Finish]:
+        """Return an entrant in its first draws, as the judge sees it."""
+        runs = self.results[entrant][:num_draws]
+        draws: dict[object, Finish] = {one.trial.seed: one.finish(self.goal) for one in runs}
+        return Contestant(self.name(entrant), entrant.has_server, draws)
+
+    def mixing(self, entrant: Entrant) -> Mixing:
+        """Return the momentum and the evaluations of any entrant."""
+        found = self.forecast.strategy.converted if entrant.is_converted else entrant.mixing
+        return found or PLAIN
+
+    def counts(self, entrant: Entrant) -> bool:
+        """Return False for an entrant with momentum that the server cannot get."""
+        return self.forecast.strategy.can_add_momentum or not self.mixing(entrant).momentum
+
+    def ranked(self, num_draws: int) -> list[Entrant]:
+        """Return the entrants that count and have so many draws, the fastest in these first."""
+        able = [one for one, own in self.results.items() if len(own) >= num_draws]
+        able = [one for one in able if self.counts(one) and not self.cannot_run(one)]
+        return sorted(able, key=lambda one: self.contestant(one, num_draws).rank)
+
+    def score(self, entrant: Entrant, num_draws: int = NUM_DRAWS) -> float:
+        """Return the median time of the first draws."""
+        return self.contestant(entrant, num_draws).seconds
+
+    def leaders(self, num_draws: int = NUM_DRAWS) -> list[Entrant]:
+        """Return the fastest entrant of each side that has one, the faster of them first."""
+        entrants = {self.contestant(one, num_draws): one for one in self.ranked(num_draws)}
+        return [entrants[one] for one in finalists(entrants)]
+
+    def cannot_run(self, entrant: Entrant) -> bool:
+        """Return True if an entrant fails in its first draw. A later failure counts as slow."""
+        return self.failure(entrant) is self.results[entrant][0]
+
+    def failure(self, entrant: Entrant) -> FinishedTrial | None:
+        """Return the first trial of an entrant that has ended with an error."""
+        failed = (one for one in self.results[entrant] if one.result.error)
+        return next((one for one in failed if one.result.cause != "too slow"), None)
