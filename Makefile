@@ -37,6 +37,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # make test-flower installs another release of Flower into a folder of .venv, which overrides the
 # one in .venv.
 FLOWER := .venv/flower-$(VERSION)
+FLOWER_PACKAGE := $(if $(findstring dev,$(VERSION)),flwr-nightly,flwr)
 
 .PHONY: help demo deploy-demo test test-all test-flower bench reproduce docs lint format types release \
     install clean distclean
@@ -46,7 +47,7 @@ help:
 	@echo "make deploy-demo  train on a real SuperLink and 4 SuperNodes; installs PyTorch"
 	@echo "make test         run the quick tests, in two to seven minutes"
 	@echo "make test-all     run all tests, in 30 to 75 minutes; installs PyTorch and Ray"
-	@echo "make test-flower  test with another release of Flower (VERSION=1.38.0)"
+	@echo "make test-flower  test with another release or a nightly of Flower (VERSION=1.38.0)"
 	@echo "make lint         check the code with ruff and mypy"
 	@echo "make format       format the code and fix simple problems"
 	@echo "make bench        run the benchmarks (ARGS=--quick: small ones)"
@@ -90,7 +91,7 @@ $(FLOWER)/.installed: $(STAMP)
 	    [p.joinpath("below.pth").write_text(f"import site; site.addsitedir({site!r})") \
 	    for p in pathlib.Path("$(FLOWER)").glob("lib/python*/site-packages")]'
 	@said=$$($(PIP) --python $(FLOWER)/bin/python install --disable-pip-version-check \
-	    --no-build-isolation "flwr[simulation]==$(VERSION)" -e . 2>&1) || { \
+	    --no-build-isolation "$(FLOWER_PACKAGE)[simulation]==$(VERSION)" -e . 2>&1) || { \
 	    echo "$$said" | tail -n 1 >&2; rm -rf $(FLOWER); exit 1; }
 	@touch $@
 

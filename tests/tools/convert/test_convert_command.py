@@ -151,7 +151,11 @@ def test_names_from_the_top_of_the_package_count_as_converted(
     make_app(tmp_path, f"{line.format(name)}\n{server}", f"{line.format('gossip_mod')}\n{client}")
     planned = plan_conversion(tmp_path)
     assert not planned.obstacles
-    assert {path.name for path in planned.changes} == {"pyproject.toml", "setup.py"}
+    assert {path.name for path in planned.changes} == {
+        "pyproject.toml",
+        "setup.py",
+        ".gitattributes",
+    }
 
 
 @pytest.mark.slow

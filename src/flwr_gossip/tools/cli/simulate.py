@@ -99,12 +99,15 @@ def simulate_app(
         )
     from ...server_free.simulation.app_folder import app_table, make_importable, run_flower_app
     from ...server_free.simulation.baselines.server_log import short_log
+    from .flower_warnings import flower_warnings
 
     if quiet:
         logging.getLogger("flwr").setLevel(logging.WARNING)
     app_table(app_dir)  # raises an error if this is no app
     if source := missing_source(app_dir / "pyproject.toml"):
         print(f"{source}\n", flush=True)
+    for warning in flower_warnings(app_dir / "pyproject.toml"):
+        print(f"{warning}\n", flush=True)
     progress = False if quiet else None
     options = network_flags.grid_options()
     if node_config:

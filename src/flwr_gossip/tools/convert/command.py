@@ -1,6 +1,7 @@
 """The steps of ``flwr-gossip convert``, and what it prints. ``convert/`` plans the changes.
 
-Apart from the diff, the bundled files and the warnings, the output has at most fifteen lines.
+Apart from the diff, the bundled files, the warnings and the command for an installation from Git,
+the output has at most fifteen lines.
 """
 
 from __future__ import annotations
@@ -17,9 +18,10 @@ from ...server_free.errors import FlowerVersionError
 from ...server_free.flower_internals.bundles import app_files
 from ...server_free.support.logs import printable, size_text
 from ...server_free.support.shells import for_shell, shell_line
+from ..cli.flower_warnings import flower_warnings
 from ..cli.strategy_flag import choice_line
 from .conversion import Conversion
-from .packaging import resolution
+from .packaging import clone, resolution
 from .packaging.bundle import Bundle, build_bundle, plan_gitignore
 from .packaging.dependency import COPY, conflicts
 from .packaging.project_table import some_of
@@ -28,7 +30,8 @@ from .scripts.script_project import has_scripts
 
 _PROJECT = "pyproject.toml"
 _BY_HAND = "To check them yourself: uv sync --dry-run --no-install-project"
-_HAS_COPY = "Commit vendored-flwr-gossip/, a copy of this package ({}), for the sites."
+_HAS_COPY = "Commit vendored-flwr-gossip/: our package as one generated, encoded file ({})"
+_NO_COPY = "A conversion needs no copy after: pip install --force-reinstall --no-deps {}"
 _NOTE_LINES = 4  # the other lines that count are eleven at most
 _SECURE = (
     "Secure aggregation needs three or more nodes in each round, and on real machines peers with "
@@ -76,7 +79,8 @@ def convert_app(
     for path, (old, new) in {} if check else conversion.changes.items():
         if path != copy:
             _print_diff(conversion.name(path), old, new)
-    _print_advice("Warning", conversion.warnings)
+    warnings = flower_warnings("" if conversion.is_loose else conversion.text(_PROJECT))
+    _print_advice("Warning", conversion.warnings | {text: ["Flower"] for text in warnings})
     if bundle:
         if summary := bundle.summary():
             print(printable(summary, "\n"), end="\n\n")
@@ -91,6 +95,8 @@ def convert_app(
         print(line)
     if copy in conversion.changes:
         print(_HAS_COPY.format(size_text(len(conversion.text(copy)))))
+        if url := clone.remote_url():
+            print(printable(_NO_COPY.format(for_shell(f"flwr-gossip @ git+{url}"))))
     code = 1 if bundle and not bundle.is_built else 0
     if conversion.changes and (check or not apply):
         print(f"Nothing was changed yet. To apply the changes: {again} --apply")
@@ -172,7 +178,7 @@ def _print_commands(conversion: Conversion) -> None:
     arguments = printable(f"{name} --nodes {nodes}{flags}")
     print(printable(conversion.count_source))
     print(f"To run the app: flwr-gossip simulate {arguments}")
-    print(f"To compare speeds: flwr-gossip compare {arguments} --network sites")
+    print(f"To compare: flwr-gossip compare {arguments} --network sites --server-mbits 100")
     if flags:
         return  # Flower's simulation has no such option
     command = f"flwr run {name} --stream --federation-config num-supernodes={nodes}"

@@ -17,6 +17,7 @@ from typing import Any
 
 from ...server_free.files import read_text
 from .packaging.dependency import table_in
+from .scripts.launches import snippets
 from .scripts.script_arguments import COUNT
 from .source.configured_code import ConfiguredCode
 from .source.modules import argument_of
@@ -103,10 +104,12 @@ def federation_counts(folder: Path) -> list[Count]:
 
 
 def documented_counts(folder: Path) -> list[Count]:
-    """Return the size of a simulation in an app's documents and shell scripts, if they agree."""
+    """Return the size of a simulation in an app's documented commands, if they agree."""
     counts = {}
     for file in sorted(one for kind in ("*.md", "*.sh") for one in folder.glob(kind)):
         text = file.read_text("utf-8", "replace") if file.is_file() else ""
+        if file.suffix == ".md":
+            text = "\n".join(code for _, code in snippets(text))
         for number in re.findall(r"num[-_]supernodes *[ =] *([1-9]\d{0,5})\b", text):
             counts[number] = Count(int(number), f"num-supernodes in {file.name}")
     return list(counts.values()) if len(counts) == 1 else []

@@ -22,7 +22,12 @@ _BATCH = re.compile(r".*\.(bat|cmd)")
 _COMPOSE = re.compile(r"(docker-)?compose.*\.ya?ml")
 _DOCUMENT = re.compile(r".*\.(md|rst|ps1)|(.*(read|usage|run|command|how|instruct).*\.txt|readme)")
 _PYTHON = re.compile(rf"(.*[/\\])?(python[\d.]*|py)(\.exe)?|{UNKNOWN}")
-_COMMAND_LINE = re.compile(r"(\w+=\S* +)*(python[\d.]*|py|poetry|uv|pipenv|nohup|cd|export|for) ")
+_COMMAND_LINE = re.compile(
+    r"(?s)(?:[^`]*?[:|]\**\s+)??"  # a label, such as "Terminal 2:"
+    r"(?:`+(?P<marked>[^`]+)`+\W*"
+    r"|(?P<bare>(\w+=\S* +)*(python[\d.]*|py|poetry|uv|pipenv|nohup|cd|export|for) .*(?<!\w[.!?])))"
+)
+"""A line of a document that is a command, and not a sentence that mentions one."""
 _PLACEHOLDER = re.compile(r"<[\w{][^<>\n]*>|(?<![$\w])\[[^\[\] ][^\[\]\n]*\]|(?<= )(\.\.\.|…)")
 _MAX_BYTES = 500_000
 
@@ -194,7 +199,7 @@ def _calls(file: Path, root: Path, text: str) -> tuple[list[Invocation], bool]:
     if name == "makefile":  # its targets are alternatives
         return shell.run(_from_makefile(text)), False
     calls = []
-    for line, code in _snippets(text):
+    for line, code in snippets(text):
         shell.directory = file.parent if re.match(r"\s*cd [^.]", code) else shell.directory
         calls += [replace(one, line=line + one.line - 1) for one in shell.run(code)]
     return calls, False
@@ -207,8 +212,8 @@ def _read(file: Path) -> str:
     return ""
 
 
-def _snippets(text: str) -> Iterator[tuple[int, str]]:
-    """Yield the pieces of a document that may be commands, each with its first line."""
+def snippets(text: str) -> Iterator[tuple[int, str]]:
+    """Yield the pieces of a document that are code and no prose, each with its first line."""
     fenced = r"^[ \t>]*(```|~~~)[^`\n]*\n(?P<block>(?s:.*?))^[ \t>]*\1"
     for found in re.finditer(rf"(?m){fenced}|^(?P<line>(.*\\\n)*.+)", text):
         line = text.count("\n", 0, found.start("line" if found["line"] else "block")) + 1
@@ -216,12 +221,12 @@ def _snippets(text: str) -> Iterator[tuple[int, str]]:
         code = re.sub(r"\\[ \t]+\n", " \\\\\n", code)  # meant to continue the line
         code = re.sub(r"(?m)^[ \t]*(\(\w+\) *)?([$>%!*-]|\d+\.) +", "", code)
         code = re.sub(r"(?m)\$env:(\w+) *= *|^ *set (\w+)=", r"export \1\2=", code)
-        pieces = [code]
-        if found["line"] and not _COMMAND_LINE.match(code.lstrip()):
-            pieces = re.findall(r"`+([^`]+)`", code) or re.findall(r"\bpython3? .*", code)
-        for piece in pieces:
-            windows = re.sub(r"(?<=[\w.])\\(?=\w|\.\.)", "/", piece)
-            yield line, _PLACEHOLDER.sub(UNKNOWN, windows)
+        if found["line"]:
+            if not (command := _COMMAND_LINE.fullmatch(code.strip())):
+                continue
+            code = command["marked"] or command["bare"]
+        windows = re.sub(r"(?<=[\w.])\\(?=\w|\.\.)", "/", code)
+        yield line, _PLACEHOLDER.sub(UNKNOWN, windows)
 
 
 def _from_makefile(text: str) -> str:

@@ -1,0 +1,20 @@
+"""Tells whether a SuperLink's database was migrated by a later Flower than the installed one."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing, suppress
+from pathlib import Path
+
+import flwr
+
+
+def is_from_later_flower(database: Path) -> bool:
+    """Return True if the database has a revision for which this Flower has no migration."""
+    migrations = [*Path(flwr.__file__).parent.glob("supercore/state/alembic/versions/*.py")]
+    read_only = f"{database.absolute().as_uri()}?mode=ro"
+    with suppress(sqlite3.Error), closing(sqlite3.connect(read_only, uri=True)) as connection:
+        known = "".join(file.read_text("utf-8") for file in migrations)
+        rows = connection.execute("SELECT version_num FROM alembic_version")
+        return bool(known) and any(str(revision) not in known for (revision,) in rows)
+    return False

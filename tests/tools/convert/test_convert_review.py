@@ -1,0 +1,76 @@
+"""``convert`` takes nothing from prose, and keeps its copy of the package out of the way."""
+
+import json
+import subprocess
+from types import SimpleNamespace
+
+import pytest
+
+from flwr_gossip.tools.convert.conversion import Conversion
+from flwr_gossip.tools.convert.node_count import documented_counts
+from flwr_gossip.tools.convert.packaging import clone
+from flwr_gossip.tools.convert.packaging.clone import remote_url
+from flwr_gossip.tools.convert.scripts.launches import snippets
+
+COMMAND = "python client.py --site 1"
+
+
+@pytest.mark.parametrize(
+    ("text", "is_command"),
+    [
+        (COMMAND, True),
+        (f"    $ {COMMAND}", True),
+        (f"- `{COMMAND}`", True),
+        (f"**Terminal 2:** `{COMMAND}`", True),
+        (f"Terminal 2: {COMMAND}", True),
+        (f"| client | `{COMMAND}` |", True),
+        (f"Then run {COMMAND} at every site", False),
+        (f"A site starts with `{COMMAND}`.", False),
+        (f"`{COMMAND}` starts a site", False),
+        (f"{COMMAND} starts a site.", False),
+    ],
+)
+def test_a_sentence_is_no_command(text, is_command):
+    assert [code for _, code in snippets(text)] == [COMMAND] * is_command
+
+
+def test_a_sentence_gives_no_number_of_nodes(tmp_path):
+    readme = tmp_path / "README.md"
+    readme.write_text("The paper has num-supernodes = 100.\n")
+    assert documented_counts(tmp_path) == []
+    readme.write_text("```sh\nflwr run . --federation-config num-supernodes=5\n```\n")
+    assert [count.number for count in documented_counts(tmp_path)] == [5]
+
+
+@pytest.mark.parametrize(
+    ("remote", "url"),
+    [
+        ("https://me:secret@example.org/a/b.git", "https://example.org/a/b.git"),
+        ("https://se/cr@et@example.org/b?token=secret", "https://example.org/b"),
+        ("git@example.org:a/b.git", "ssh://git@example.org/a/b.git"),
+        ("ssh://me:secret@example.org:22/b", "ssh://example.org:22/b"),
+        ("/srv/b.git", ""),
+        ("file:///srv/b.git", ""),
+        (None, ""),
+    ],
+)
+def test_the_remote_of_the_clone_has_no_credentials(tmp_path, monkeypatch, remote, url):
+    subprocess.run(["git", "init", "-q", tmp_path], check=True)
+    if remote:
+        subprocess.run(["git", "-C", tmp_path, "remote", "add", "origin", remote], check=True)
+    installed = SimpleNamespace(read_text=lambda _: json.dumps({"url": tmp_path.as_uri()}))
+    monkeypatch.setattr(clone, "distribution", lambda _: installed)
+    assert remote_url() == url
+
+
+@pytest.mark.slow
+def test_git_leaves_the_copy_out_of_diffs(tmp_path):
+    subprocess.run(["git", "init", "-q", tmp_path], check=True)
+    (tmp_path / ".gitattributes").write_text("*.png binary")
+    for _ in range(2):
+        conversion = Conversion(tmp_path)
+        conversion.write_project('[project]\nname = "app"\nversion = "1.0"\n')
+        conversion.apply()
+    command = ["git", "check-attr", "diff", "vendored-flwr-gossip/setup.py", "a.png"]
+    assert subprocess.check_output(command, cwd=tmp_path, text=True).count("diff: unset") == 2
+    assert len((tmp_path / ".gitattributes").read_text().splitlines()) == 2
