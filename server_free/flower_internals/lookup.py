@@ -119,7 +119,7 @@ def missing(what: str, feature: str) -> FlowerVersionError:
     return FlowerVersionError(
         f"{feature} needs {what}, which Flower {flower_version()} has removed or changed. Upgrade "
         f"flwr-gossip (this is {plugin_version()}). Simulations can also run in a separate "
-        f'environment with a tested Flower: pip install "flwr{TESTED_FLOWER}"'
+        f"environment with a tested release, flwr{TESTED_FLOWER}."
     )
 
 

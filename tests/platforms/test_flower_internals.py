@@ -9,7 +9,6 @@ from functools import partial
 from importlib import import_module
 from types import ModuleType, SimpleNamespace
 
-import flwr
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
@@ -25,6 +24,7 @@ from flwr_gossip.server_free.errors import FlowerVersionError, GossipError
 from flwr_gossip.server_free.flower_internals import lookup, mods, record_contents, sizes
 from flwr_gossip.server_free.flower_internals.scripts import start_functions
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
+from flwr_gossip.server_free.support.versions import flower_version
 from flwr_gossip.strategies import Gossip, serverless
 from support.apps import initial, play, quadratic_app, to_vector
 from support.flower_projects import Project, assert_close
@@ -74,8 +74,8 @@ def hide(monkeypatch):
 
 def assert_explains(text, feature, name):
     assert re.search(
-        f"{feature}.* needs .*{re.escape(name)}.*, which Flower {re.escape(flwr.__version__)} has "
-        'removed or changed. Upgrade flwr-gossip .* pip install "flwr>=',
+        f"{feature}.* needs .*{re.escape(name)}.*, which Flower {re.escape(flower_version())} has "
+        "removed or changed. Upgrade flwr-gossip .* a tested release, flwr>=",
         str(text),
     ), text
 

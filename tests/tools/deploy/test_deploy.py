@@ -47,6 +47,7 @@ ROOT = Path(__file__).parents[3]
 def home(tmp_path, monkeypatch):
     monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("flwr_gossip.tools.deploy.commands.untested_flower", lambda: "")
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         monkeypatch.delenv(name)
     return tmp_path / "home"

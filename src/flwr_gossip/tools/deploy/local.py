@@ -14,7 +14,6 @@ from ...server_free.errors import RunError
 from ...server_free.files import TemporaryFolder, delete_folder
 from ...server_free.peers.addresses import HostPort
 from ...server_free.support.logs import counted
-from ...server_free.support.versions import TESTED_FLOWER
 from ..cli.flags import DEFAULT_MAX_MEMORY
 from .coordinator import Coordinator
 from .invitations import read_invitation
@@ -57,8 +56,7 @@ def local_deployment(
                 if left_s < 0:
                     raise RunError(
                         f"{names[ready.index(event)]} has not reported that it is online. If its "
-                        "output above shows no fault, try fewer sites, or a tested Flower: "
-                        f"pip install 'flwr{TESTED_FLOWER}'"
+                        "output above shows no fault, try fewer sites."
                     )
 
     def show(name: str, text: str) -> None:
