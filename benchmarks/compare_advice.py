@@ -96,6 +96,8 @@ def keeps_despite_noise(folder: Path, number: int) -> bool:
     user = write_app(folder, NOISY_LOSS, 10, [])
     answer = answer_of(user, number, "--nodes=4", "--network=sites")
     print(f"Noise {number}: {answer['headline']} {answer['reason']}")
+    if any(row["error"] for row in answer["rows"]):
+        raise RuntimeError(f"Some runs have failed, which favours Keep: {answer['warnings']}")
     return not answer["code"]
 
 

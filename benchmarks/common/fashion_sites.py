@@ -151,6 +151,9 @@ def _run_scripts(
             operator = Operator(folder / role, machine, variables, [sys.executable, "-m"])
             program = operator.start("common.fashion_scripts", str(job_file), role)
             programs.append(stack.enter_context(program))
-            wait_for(programs[0], "[INIT]")
+            if role == "server":
+                wait_for(program, "[INIT]")
+                if machine:  # like the coordinator of the other side
+                    prioritize(operator)
         if programs[0].process.wait(CALL_S):
             raise LocalError(f"start_server failed:\n{tail(programs[0].log)}")

@@ -11,6 +11,7 @@ from pathlib import Path
 from harness.local_processes import processes_of, read
 
 POLL_S = 0.05
+_BRIEF_S = 0.5  # a process with less CPU time does no work of a round
 
 
 @dataclass(frozen=True)
@@ -32,7 +33,7 @@ class RoundMeter:
     def __init__(self, folder: Path, log: Path) -> None:
         self._folder = folder
         self._log = log
-        self._cpu_s: dict[int, Counter[str]] = {}  # by round, since the programs have started
+        self._cpu_s: dict[int, Counter[tuple[str, int]]] = {}  # by round
 
     def poll(self) -> None:
         """Read the CPU clocks if the server has evaluated another round."""
@@ -45,7 +46,12 @@ class RoundMeter:
         (first, began, _), *_, (last, ended, accuracy) = self._evaluations()
         # At the last evaluation, programs may have ended before their clocks were read.
         rounds = sorted(self._cpu_s.keys() - {last})
-        spent = self._cpu_s[rounds[-1]] - self._cpu_s[rounds[0]]
+        before, after = self._cpu_s[rounds[0]], self._cpu_s[rounds[-1]]
+        if lost := [key for key in before.keys() - after.keys() if before[key] > _BRIEF_S]:
+            raise RuntimeError(f"Processes have ended during the measured rounds: {lost}")
+        spent: Counter[str] = Counter()
+        for (role, _), seconds in (after - before).items():
+            spent[role] += seconds
         num_rounds = rounds[-1] - rounds[0]
         wall_s = (ended - began) / (last - first)
         return RoundTimes(
@@ -58,12 +64,12 @@ class RoundMeter:
         return [(int(round), float(at), float(value)) for round, at, value in rows if round != "0"]
 
 
-def _cpu_seconds(folder: Path) -> Counter[str]:
-    """Return the CPU time of the server's and the sites' programs.
+def _cpu_seconds(folder: Path) -> Counter[tuple[str, int]]:
+    """Return the CPU time of each program so far, by its role and its process id.
 
-    Flower's own long-lived programs are left out. They only poll, beside the work of a round.
+    Flower's own long-lived programs are left out. After the start, no model passes through them.
     """
-    seconds: Counter[str] = Counter()
+    seconds: Counter[tuple[str, int]] = Counter()
     for pid in processes_of(folder, "HOME"):
         with suppress(OSError):  # it has ended
             name = Path(f"/proc/{pid}/comm").read_text().strip()
@@ -73,5 +79,5 @@ def _cpu_seconds(folder: Path) -> Counter[str]:
                     Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
                 )
                 role = "server" if is_script or name == "flwr-serverapp" else "sites"
-                seconds[role] += (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+                seconds[role, pid] = (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
     return seconds

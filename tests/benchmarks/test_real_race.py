@@ -73,7 +73,7 @@ def test_the_meter_leaves_out_the_start_and_the_last_reading(tmp_path, monkeypat
     log = tmp_path / "log"
     meter = RoundMeter(tmp_path, log)
     for round, at, cpu_s in [(0, 0, 0), (3, 50, 100), (6, 56, 130), (9, 62, 0)]:
-        clocks = Counter(sites=cpu_s, server=cpu_s / 10)
+        clocks = Counter({("sites", 1): cpu_s, ("server", 2): cpu_s / 10})
         monkeypatch.setattr(round_meter, "_cpu_seconds", Mock(return_value=clocks))
         log.write_text(f"{log.read_text() if round else ''}{round} {at} 0.75\n")
         meter.poll()
