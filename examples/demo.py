@@ -5,7 +5,7 @@ process with a gRPC server on 127.0.0.1, from which the others fetch its models.
 calls the same clients directly, and its messages are counted. All methods have the same data,
 initial model, learning rate and number of local updates. Gossip and Teleportation have the options
 that ``flwr-gossip convert`` writes, except for ``evaluate_every=1``: all methods, FedAvg too,
-evaluate at most ten times. A converted project evaluates in every round, and sends more. The
+evaluate at most ten times. After convert, a run evaluates in every round, and sends more. The
 fetches in the table are counted by the peers.
 
 The runs and their report go to a new folder in runs/. ``make deploy-demo`` trains on a real

@@ -49,7 +49,7 @@ def cpu_costs(app: ConvertedApp, recipe: Recipe, num_sites: int) -> RoundTimes:
         else:
             options = f"--local={num_sites}", f"--run-config={pairs(config)}"
             call(Operator(folder / "hub"), "run", str(copy), *options)
-    return meter.times()
+        return meter.times()
 
 
 def compare(

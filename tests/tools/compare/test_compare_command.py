@@ -136,7 +136,7 @@ def trials_on(make_runner, project, scratch, server=None, network=SLOW_SERVER):
     flags = AppFlags(NODES, [], [], server, [])
     copy = copy_project(project, scratch / "copy", flags, network, scratch)
     with closing(make_runner(copy.folder, copy.libraries)) as runner:
-        trials = Trials(scratch, copy.digest, runner, ProgressLine(NODES, 1, None))
+        trials = Trials(scratch, copy.digest, runner, ProgressLine(1, None))
 
         def run(entrant, **limits):
             [finished] = trials.run([Trial(setup=copy.setup, entrant=entrant, seed=0, **limits)])
@@ -452,6 +452,19 @@ def test_a_wrong_flag_is_refused_before_anything_runs(tmp_path, flags, text):
     assert result.exit_code == 2
     assert text in result.stderr
     assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_the_baseline_of_scripts_is_the_line_that_their_author_wrote(tmp_path, is_wrapped):
+    project = shutil.copytree(Path(__file__).parent / "apps" / "clinics", tmp_path / "clinics")
+    if is_wrapped:
+        code = (project / "server.py").read_text().replace("=strategy,", "=serverless(strategy),")
+        (project / "server.py").write_text(f"from flwr_gossip import serverless\n{code}")
+    (tmp_path / "copy").mkdir()
+    flags = AppFlags(NODES, [], [], None, [])
+    copy = copy_project(project, tmp_path / "copy", flags, SLOW_SERVER, tmp_path)
+    assert copy.has_added_wrapper != is_wrapped
 
 
 def test_without_the_right_to_link_large_files_are_copied(tmp_path, monkeypatch):

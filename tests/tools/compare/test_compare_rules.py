@@ -130,7 +130,7 @@ def _shared_predictors():
 
 
 def play(folder, runner, target=None, network=HOME):
-    progress = ProgressLine(NODES, runner.width, None)
+    progress = ProgressLine(runner.width, None)
     setup = Setup(nodes=NODES, run_config=[], node_config=[], network={})
     trials = Trials(folder, "digest", runner, progress)
     return Tournament(trials, setup, network, target, None, None, progress.begin_stage).play()
@@ -300,7 +300,7 @@ def test_a_switch_states_its_code_its_gain_and_its_price(tmp_path):
     assert "fewer rounds" not in found.reason
     assert found.cautions == [
         "It takes 72 local updates against 72, and about 9 kB of traffic against 9 kB. Your "
-        "evaluations run only every 3 rounds."
+        "evaluations run only every 3 rounds, not in every round."
     ]
 
 
@@ -320,8 +320,8 @@ def test_a_gain_by_fewer_rounds_is_called_that(tmp_path):
         ((0.5, 0.5, 0.5, 0.8, 0.8), SWITCH, "1.2 times as fast"),
         ((0.5, 0.5, 0.5, 0.5, 0.9), KEEP, "not clearly with two fresh ones"),
         ((0.5, 0.5, 0.5, "no memory", 0.5), KEEP, "not clearly with two fresh ones"),
-        ((0.5, 0.5, 1.0), KEEP, "No other line is ahead with every seed"),
-        ((0.9, 0.9, 0.9), KEEP, "No other line is ahead with every seed"),
+        ((0.5, 0.5, 1.0), KEEP, "No other line has beaten it with every seed"),
+        ((0.9, 0.9, 0.9), KEEP, "No other line has beaten it with every seed"),
     ],
 )
 def test_a_switch_needs_a_clear_lead_with_fresh_seeds_too(tmp_path, times, headline, reason):
@@ -355,6 +355,28 @@ def test_the_baseline_of_a_converted_project_is_its_line(tmp_path, converted_s, 
     assert ("remove the `serverless(...)`" in found.where) == (winner == "FedAvg")
 
 
+@pytest.mark.parametrize("seed", [1, 4])
+def test_a_baseline_that_crashes_is_not_taken_for_a_slow_one(tmp_path, seed):
+    def round_s(trial):
+        return 0.5 if trial.entrant != CONVERTED else "no memory" if trial.seed == seed else 0.9
+
+    runner = MadeUp(round_s)
+    runner.strategy = msgspec.structs.replace(FEDAVG, written="serverless")
+
+    found = answer(tmp_path, runner)
+
+    assert found.headline == KEEP and "no memory" in found.warnings[0]
+
+
+def test_the_runner_up_is_advised_if_the_fastest_stumbles(tmp_path):
+    def round_s(trial):
+        if trial.entrant.mixing == Mixing(codec="update:int8", keeps_evaluations=True):
+            return 1.1 if trial.seed == 2 else 0.4
+        return 0.5 if trial.entrant == CONVERTED else 1.0
+
+    assert answer(tmp_path, MadeUp(round_s)).winner == "serverless(FedAvg)"
+
+
 def test_a_line_that_fails_is_kept_with_its_error(tmp_path):
     runner = MadeUp(lambda trial: "it is a search" if trial.entrant == CONVERTED else 1.0)
     runner.strategy = msgspec.structs.replace(FEDAVG, written="Teleportation")
@@ -383,7 +405,11 @@ def test_the_answer_has_at_most_fifteen_lines(tmp_path, capsys, seed):
     runner = MadeUp(lambda t: 1.9 if t.entrant in (OWN, CONVERTED) else by_chance(seed)(t) / 2)
     minimums = {f"min_{kind}_nodes": NODES for kind in ("train", "evaluate", "available")}
     runner.strategy = msgspec.structs.replace(
-        FEDAVG, written="Teleportation", is_stand_in=True, minimums=minimums
+        FEDAVG,
+        written="Teleportation",
+        is_stand_in=True,
+        minimums=minimums,
+        stand_in_code=["fraction_evaluate=0.5", "weighted_by_key='images'"],
     )
 
     print_answer(answer(tmp_path, runner))
@@ -417,10 +443,7 @@ def test_a_lucky_draw_of_a_dropped_entrant_does_not_turn_the_answer(tmp_path):
 def test_a_server_that_wins_by_free_messages_gets_a_warning(tmp_path, without, is_warned):
     found = answer(tmp_path, MadeUp(sides([1.0] * 3, [without] * 3)))
 
-    # A lead of 0.4 s in each round, all but two of which need a message only with a server.
-    rounds = found.rows[0].rounds[0]
-    text = f"From about {0.4 * rounds / (rounds - 2):.2g} s for each"
-    assert any(text in one for one in found.warnings) == is_warned
+    assert any("--message-seconds" in text for text in found.warnings) == is_warned
 
 
 @pytest.mark.slow

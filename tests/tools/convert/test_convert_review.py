@@ -28,6 +28,9 @@ COMMAND = "python client.py --site 1"
         (f"A site starts with `{COMMAND}`.", False),
         (f"`{COMMAND}` starts a site", False),
         (f"{COMMAND} starts a site.", False),
+        (f"{COMMAND} connects (see above).", False),
+        (f"Note: {COMMAND} starts one site, so open two terminals", False),
+        (f"for a study run {COMMAND}", False),
     ],
 )
 def test_a_sentence_is_no_command(text, is_command):

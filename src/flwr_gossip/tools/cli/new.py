@@ -53,7 +53,7 @@ def new_app(
     NAME is the app's folder, which must not exist yet. The app learns from synthetic data, so it
     downloads nothing. With serverless=false in its run config, it uses Flower's FedAvg.
     """
-    from ..convert.packaging.dependency import with_dependency
+    from ..convert.packaging.dependency import ATTRIBUTES, with_dependency
 
     if not _NAME.fullmatch(name):
         raise ValueError(
@@ -69,6 +69,7 @@ def new_app(
         project=package.replace("_", "-"), package=package, framework=framework
     )
     texts = with_dependency(project) | {
+        ".gitattributes": f"{ATTRIBUTES}\n",
         ".gitignore": "__pycache__/\nruns/\nreport.html\n*.invite\n",
         f"{package}/__init__.py": "",
         f"{package}/client_app.py": _template("client_app.py"),

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from math import isfinite
 from statistics import median
 from typing import NamedTuple
 
-from ...server_free.support.logs import counted, size_text, time_text
+from msgspec import structs
+
+from ...server_free.support.logs import size_text, time_text
 from ..report.judge import MARGIN, faster
 from .standings import Standings
 from .trials import FinishedTrial
@@ -53,7 +54,7 @@ def advice_of(standings: Standings) -> Advice:
         is_lost = any(run.result.cause == "lost" for run in standings.runs)
         cause = "A run has died" if is_lost else "The budget has run out"
         return Advice(KEEP, f"{cause}, so nothing is decided. Run the same command again to go on.")
-    if standings.fresh:
+    if standings.fresh and not standings.failure(baseline):
         runs, baseline_runs = standings.fresh.values()
         pairs = zip(runs, baseline_runs, strict=True)
         if all(faster([a.finish(goal).seconds], [b.finish(goal).not_before]) for a, b in pairs):
@@ -64,13 +65,13 @@ def advice_of(standings: Standings) -> Advice:
             f"With a server link below about {mbits:,g} Mbit/s, another line would be faster. That "
             "is computed; check it with --server-mbits."
         )
-    rounds = _most_rounds(standings.results[baseline], goal)
+    rounds = max(standings.rounds(baseline), default=None)
     return Advice(KEEP, _reason_to_keep(standings), baseline, rounds, turning)
 
 
 def _reason_to_keep(standings: Standings) -> str:
     baseline = standings.baseline
-    if standings.cannot_run(baseline):
+    if standings.failure(baseline):
         return "It has failed here, as the note above the table says, so no gain can be measured."
     if standings.fresh:
         name = standings.name(next(iter(standings.fresh)))
@@ -83,8 +84,8 @@ def _reason_to_keep(standings: Standings) -> str:
         return "No run without a server has succeeded; the notes above the table say why."
     for entrant in filter(standings.beats_baseline, rivals):
         if objection := standings.objection(entrant):
-            return f"{standings.name(entrant)} is faster, but {objection}."
-    return "No other line is ahead with every seed, and by over 15 % in the median."
+            return f"{standings.name(entrant)} seems faster, but {objection}."
+    return "No other line has beaten it with every seed, and by over 15 % in the median."
 
 
 def _switch(
@@ -92,13 +93,13 @@ def _switch(
 ) -> Advice:
     goal, strategy, winner = standings.goal, standings.forecast.strategy, runs[0].trial.entrant
     new, old = _cost(runs, goal), _cost(baseline_runs, goal)
-    has_arrived = all(isfinite(run.finish(goal).seconds) for run in baseline_runs)
+    over = "" if all(run.result.arrival(goal) for run in baseline_runs) else "over "
     reason = (
         f"With two fresh seeds, {standings.name(winner)} needs {time_text(new.seconds)}, and your "
-        f"line {'' if has_arrived else 'over '}{time_text(old.seconds)}."
+        f"line {over}{time_text(old.seconds)}."
     )
     if new.seconds and old.rounds:
-        reason += f" That is {old.seconds / new.seconds:.1f} times as fast."
+        reason += f" That is {over}{old.seconds / new.seconds:.1f} times as fast."
         if old.seconds / old.rounds <= MARGIN * new.seconds / new.rounds:
             rounds = f"{new.rounds:g} against {old.rounds:g}"
             reason += f" The gain comes from fewer rounds ({rounds}), not from faster ones."
@@ -107,8 +108,10 @@ def _switch(
         f"about {size_text(new.traffic)} of traffic against {size_text(old.traffic)}. Your "
         f"evaluations run {_evaluations(standings, winner)}."
     )
-    num_rounds = _most_rounds([*standings.results[winner], *runs], goal) or 1
-    code = code_of(winner, strategy, standings.forecast.num_nodes, num_rounds)
+    num_rounds = max(standings.rounds(winner))
+    # The trials have had lower minimums if the project's own are never reached.
+    as_tried = structs.replace(winner, least=winner.least or standings.setup.least)
+    code = code_of(as_tried, strategy, standings.forecast.num_nodes, num_rounds)
     return Advice(SWITCH, reason, winner, num_rounds, "", [price], _where(winner, strategy), code)
 
 
@@ -126,21 +129,17 @@ def _cost(runs: Sequence[FinishedTrial], goal: Goal) -> _Cost:
     return _Cost(*map(median, zip(*costs, strict=True)))
 
 
-def _most_rounds(runs: Sequence[FinishedTrial], goal: Goal) -> int | None:
-    arrivals = (run.result.arrival(goal) for run in runs)
-    return max((point.round for point in arrivals if point), default=None)
-
-
 def _evaluations(standings: Standings, entrant: Entrant) -> str:
+    """Return when the app's own evaluations run with an entrant."""
     mixing = standings.mixing(entrant)
-    if mixing.evaluates_at_end:
-        return "only after the last round"
-    if mixing.average_every > 1:
-        return f"only every {counted(mixing.average_every, 'round')}"
-    return "in every round"
+    if mixing.keeps_evaluations or mixing.average_every == 1:
+        return "in every round"
+    when = f"every {mixing.average_every} rounds" if mixing.average_every else "at the end"
+    return f"only {when}, not in every round"
 
 
 def _where(winner: Entrant, strategy: StrategyFacts) -> str:
+    """Return where the code goes, and what else to do, as the end of a sentence."""
     place = "after the line that creates your strategy"
     if not strategy.written:
         return place if winner.has_server else f"{place}, and run `flwr-gossip convert --apply`"
@@ -150,4 +149,4 @@ def _where(winner: Entrant, strategy: StrategyFacts) -> str:
         if strategy.is_stand_in
         else f"{place}, and remove the {call} around it"
     )
-    return place if winner.has_server else f"{place}. Copy options such as `relay` to the new call"
+    return place if winner.has_server else f"{place}. Keep options such as `relay`"

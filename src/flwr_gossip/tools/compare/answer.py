@@ -14,7 +14,7 @@ from .advice import advice_of
 from .entrants import PEER_TIMEOUT_S
 from .standings import NUM_DRAWS, Standings
 from .trials import FinishedTrial
-from .turning import message_warning, turning_mbits
+from .turning import turning_mbits
 from .values import OWN, Entrant, Goal, TrialResult
 
 Verdict = Literal["drop-server", "keep-server", "no-clear-difference", "incomplete"]
@@ -71,15 +71,15 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     winner : str
         The name of the advised row, which needs ``num_rounds``; "" if the comparison is incomplete.
     code : list of str
-        The lines that make the project's ``strategy`` the winner; none if it is that already.
+        The lines that make the project's ``strategy`` the winner; none with "Keep".
     where : str
         The place for these lines, as the end of a sentence.
     cautions : list of str
         The price of these lines.
     turning_mbits : float, optional
-        The computed bandwidth of the server above which its side wins, if there is one.
+        The computed bandwidth of the server above which its side wins the verdict, if any.
     turning : str
-        A sentence on the slower link at which the project should switch, if there is one.
+        With "Keep", a sentence on the slower link that would change this advice, if any.
     alternative, alternative_code : str, list of str
         Always empty. Programs for earlier releases read them.
     """
@@ -217,8 +217,11 @@ def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
         )
     if winner is None:
         return found
-    if text := message_warning(standings):
-        found.append(text)
+    if winner.has_server and not standings.forecast.message_s:
+        found.append(
+            "Flower's messages count as free here, which favours a server: real ones take seconds, "
+            "and it needs one in each round. Give their cost with --message-seconds."
+        )
     doubts = (one.result.doubts for one in standings.results[winner])
     if text := next(filter(None, doubts), ""):
         found.append(f"In a run of the winner: {text}")

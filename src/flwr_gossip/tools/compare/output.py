@@ -17,8 +17,6 @@ from ..report.judge import range_text
 from ..report.targets import target_text
 from .answer import Answer, EntrantRow
 from .trials import FinishedTrial
-from .values import Goal, StrategyFacts
-from .wording import name_of
 
 _LINE_EVERY_S = 10.0
 _WIDTH = 100
@@ -27,15 +25,13 @@ _WIDTH = 100
 class ProgressLine:
     """One line with the trials and the time left. Only a terminal gets it more than every 10 s."""
 
-    def __init__(self, num_nodes: int, width: int, budget_s: float | None) -> None:
+    def __init__(self, width: int, budget_s: float | None) -> None:
         self._console = Console(stderr=True, highlight=False)
-        self._num_nodes = num_nodes
         self._width = width
         self._budget_s = budget_s
         self._began = self._printed = self._last_end = time.monotonic()
         self._finished: list[FinishedTrial] = []
         self._num_later = 0
-        self._goal: Goal | None = None
         self._status = self._console.status("") if self._console.is_terminal else None
 
     def __enter__(self) -> ProgressLine:
@@ -53,10 +49,9 @@ class ProgressLine:
             text = f"Reused {counted(count, 'run')} from {folder}; delete it to start anew."
             print(printable(text), file=sys.stderr)
 
-    def begin_stage(self, num_later: int, goal: Goal | None) -> None:
-        """Take note of the trials after this stage, and of the target."""
+    def begin_stage(self, num_later: int) -> None:
+        """Take note of the trials after this stage."""
         self._num_later = num_later
-        self._goal = goal
 
     def add(self, finished: FinishedTrial) -> None:
         """Take note of a result."""
@@ -70,7 +65,6 @@ class ProgressLine:
         text = f"{len(self._finished)} of about {total} runs in {time_text(now - self._began)}"
         if self._finished:
             text += f", about {time_text(self._left_s(num_open, now))} left"
-        text += self._leader()
         if self._status:
             self._status.update(Text(printable(text)[: self._console.width - 3]))
         elif now - self._printed > _LINE_EVERY_S:
@@ -83,15 +77,6 @@ class ProgressLine:
         turns = (num_open + self._num_later) / min(self._width, 4) * 1.2
         left_s = max(1.0, turns * trial_s - min(trial_s, now - self._last_end))
         return round(min(left_s, self._began + (self._budget_s or 1e18) - now))
-
-    def _leader(self) -> str:
-        strategy: StrategyFacts | None = self._finished[0].result.strategy if self._goal else None
-        if not (self._goal and strategy):
-            return "; first the app's own strategy"
-        goal, seed = self._goal, min(one.trial.seed for one in self._finished)
-        first_draw = [one for one in self._finished if one.trial.seed == seed]
-        best = min(first_draw, key=lambda one: one.finish(goal).seconds)
-        return f"; ahead: {name_of(best.trial.entrant, strategy, self._num_nodes)}"
 
 
 def print_answer(answer: Answer) -> None:

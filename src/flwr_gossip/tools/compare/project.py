@@ -19,6 +19,7 @@ from ...server_free.runs.reader import CONFIG, METRICS
 from ...server_free.simulation.app_folder import app_table
 from ...server_free.support.logs import listed, size_text
 from ..cli.network_flags import PRESETS, NetworkFlags
+from ..convert.obstacles import uses
 from ..convert.packaging.dependency import VENDORED
 from ..convert.planning import plan_conversion
 from ..convert.scripts.script_project import has_scripts
@@ -48,8 +49,8 @@ class ProjectCopy:
         Changes when a file of the project or an input does.
     libraries : list of str
         Modules that the trials will probably import. This guess only saves time.
-    was_scripts : bool
-        True if only the copy is converted.
+    has_added_wrapper : bool
+        True if only the copy has ``serverless`` around the strategy, as scripts get it.
     notes : list of str
         What the user should know about the copy.
     """
@@ -58,7 +59,7 @@ class ProjectCopy:
     setup: Setup
     digest: str
     libraries: list[str]
-    was_scripts: bool
+    has_added_wrapper: bool
     notes: list[str]
 
 
@@ -85,9 +86,9 @@ def copy_project(
     root = scratch / (source.name or "app")
     files = sorted(_files(source, results.resolve()))
     notes = _copy(source, files, root) + _link_siblings(source, scratch)
-    folder = root
+    folder, has_added_wrapper = root, False
     if not _is_app(root) or flags.server or flags.clients:
-        folder, note = _made_app(root, project, flags)
+        folder, has_added_wrapper, note = _made_app(root, project, flags)
         notes += note
     notes += _commands(folder, flags)
     inputs = _Inputs(folder)
@@ -102,8 +103,7 @@ def copy_project(
     others = [(str(file), *_stamp(source / file)) for file in files if not _is_code(source / file)]
     described = repr((code, others, inputs.contents, flags.server, flags.clients))
     digest = hashlib.sha256(described.encode()).hexdigest()
-    was_scripts = not _is_app(source / folder.relative_to(root))
-    return ProjectCopy(folder, setup, digest, sorted(libraries), was_scripts, notes)
+    return ProjectCopy(folder, setup, digest, sorted(libraries), has_added_wrapper, notes)
 
 
 class _Inputs:
@@ -212,15 +212,18 @@ def _link(link: Path, target: Path) -> bool:
     return os.path.lexists(link)
 
 
-def _made_app(root: Path, project: Path, flags: AppFlags) -> tuple[Path, list[str]]:
-    """Return the folder of the only app below ``root``, or convert its scripts; and notes."""
+def _made_app(root: Path, project: Path, flags: AppFlags) -> tuple[Path, bool, list[str]]:
+    """Find the only app below ``root``, or convert its scripts.
+
+    Returns the app's folder, whether its strategy was wrapped here, and notes.
+    """
     try:
         conversion = plan_conversion(root, flags.server, flags.clients)
     except PlanError as error:
         raise PlanError(str(error).replace(str(root), str(project))) from None
     folder = conversion.folder
     if _is_app(folder) and not (flags.server or flags.clients):
-        return folder, []
+        return folder, False, []
     if conversion.obstacles:
         reasons = (f"{', '.join(at)}: {text}" for text, at in conversion.obstacles.items())
         text = "\n".join(reasons).replace(str(root), str(project))
@@ -231,13 +234,18 @@ def _made_app(root: Path, project: Path, flags: AppFlags) -> tuple[Path, list[st
             "in [tool.flwr.app.components]."
         )
     conversion.apply()
+    is_added = not (conversion.code and uses(conversion.code, r"flwr_gossip\.strategies\..*"))
     if conversion.num_nodes in (None, flags.nodes) or flags.server or flags.clients:
-        return folder, []
-    return folder, [
-        f"The project seems to be written for {conversion.num_nodes} nodes. If the scripts divide "
-        f"their data by that number, give their commands for {flags.nodes} with --server and "
-        "--client."
-    ]
+        return folder, is_added, []
+    return (
+        folder,
+        is_added,
+        [
+            f"The project seems to be written for {conversion.num_nodes} nodes. If the scripts "
+            f"divide their data by that number, give their commands for {flags.nodes} with "
+            "--server and --client."
+        ],
+    )
 
 
 def _commands(folder: Path, flags: AppFlags) -> list[str]:

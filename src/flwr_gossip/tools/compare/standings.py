@@ -49,10 +49,7 @@ class Standings:
 
     def best_s(self) -> float:
         """Return the best time in the first draw among the entrants that could be advised."""
-        times = (
-            self.score(entrant, 1) for entrant in self.ranked(1) if not self.objection(entrant)
-        )
-        return min(times, default=self.horizon_s)
+        return min((self.score(one, 1) for one in self.advisable(1)), default=self.horizon_s)
 
     def objection(self, entrant: Entrant) -> str:
         """Return a clause on why an entrant is never advised, or "" if it may be."""
@@ -64,14 +61,13 @@ class Standings:
             return f"it would drop your option {protections[0]}"
         return "" if self.counts(entrant) else "its gain may come from momentum alone"
 
-    def challenger(self, num_draws: int = NUM_DRAWS) -> Entrant | None:
-        """Return the fastest entrant that could be advised in place of the baseline."""
-        others = (entrant for entrant in self.ranked(num_draws) if entrant != self.baseline)
-        return next((entrant for entrant in others if not self.objection(entrant)), None)
+    def advisable(self, num_draws: int) -> list[Entrant]:
+        """Return the entrants with so many draws that could be advised, the fastest first."""
+        return [entrant for entrant in self.ranked(num_draws) if not self.objection(entrant)]
 
     def beats_baseline(self, entrant: Entrant) -> bool:
         """Return whether an entrant is clearly faster than the baseline in their shared draws."""
-        if self.cannot_run(self.baseline):
+        if self.failure(self.baseline):  # a run that has crashed would pass for a slow one
             return False
         times = self.contestant(entrant).times
         baseline = self.contestant(self.baseline, len(times)).draws.values()
@@ -111,11 +107,17 @@ class Standings:
         entrants = {self.contestant(one, num_draws): one for one in self.ranked(num_draws)}
         return [entrants[one] for one in finalists(entrants)]
 
+    def rounds(self, entrant: Entrant) -> list[int]:
+        """Return the rounds to the target in those runs of an entrant that reach it."""
+        runs = [*self.results[entrant], *self.fresh.get(entrant, ())]
+        return [point.round for run in runs if (point := run.result.arrival(self.goal))]
+
     def cannot_run(self, entrant: Entrant) -> bool:
         """Return True if an entrant fails in its first draw. A later failure counts as slow."""
         return self.failure(entrant) is self.results[entrant][0]
 
     def failure(self, entrant: Entrant) -> FinishedTrial | None:
         """Return the first trial of an entrant that has ended with an error."""
-        failed = (one for one in self.results[entrant] if one.result.error)
+        runs = [*self.results[entrant], *self.fresh.get(entrant, ())]
+        failed = (run for run in runs if run.result.error)
         return next((one for one in failed if one.result.cause != "too slow"), None)

@@ -113,12 +113,12 @@ def answer_to(request: CompareFlags) -> Answer:
             print(printable(note), file=sys.stderr, flush=True)
         stack.enter_context(_locked(folder))
         runner = stack.enter_context(closing(_runner(request, copy)))
-        with ProgressLine(request.app.nodes, runner.width, budget_s) as progress:
+        with ProgressLine(runner.width, budget_s) as progress:
             digest = f"{copy.digest} {plugin_version()} {flower_version()}"
             trials = Trials(folder, digest, runner, progress, began + (budget_s or inf))
             limits = request.target, request.network.max_seconds, budget_s
             standings = Tournament(
-                trials, copy.setup, network, *limits, progress.begin_stage, copy.was_scripts
+                trials, copy.setup, network, *limits, progress.begin_stage, copy.has_added_wrapper
             ).play()
         answer = answer_of(standings)
         answer = msgspec.structs.replace(

@@ -2,15 +2,15 @@
 
 1. The project's own strategy runs its rounds on the first draw, and if its evaluation gives a
    target, on the other two. The others get twice the simulated time that it has needed.
-2. The conversion and the favourite of each side run on the first draw.
+2. The favourite of each side, and the entrants without a server that keep all evaluations, run on
+   the first draw.
 3. So do the other entrants, and then a variation of each side's leader, unless the forecast leaves
    them no hope; the steps of :mod:`.entrants` always run. They are ended once they are well behind
    the fastest that could be advised. A leader with a deadline also runs without it.
-4. The leader of each side, the baseline and its challenger run on the second draw, and then on the
-   third. So do those that chance may have put behind the fastest, judging by the spread of the
-   project's own runs.
-5. If the challenger has clearly beaten the baseline, both run on two fresh draws. The best of many
-   entrants has often been lucky, so its lead in the first three proves little.
+4. The leader of each side runs on the second draw, and then on the third. So do the baseline and
+   the two fastest entrants that are ahead of it and could be advised.
+5. The challenger is the fastest of these that has clearly beaten the baseline. If there is one,
+   both run on two fresh draws, since the best of many entrants has often just been lucky.
 
 If the server cannot get momentum, entrants that have it run once, and neither lead nor set a limit.
 
@@ -45,11 +45,8 @@ _NUM_FRESH_DRAWS = 2
 _MORE_TIME = 2.0
 _MORE_ROUNDS = 8
 _BEHIND = 1.3
-_EQUALLY_GOOD = 1.1
-_MOST_CLOSE = (3, 2)
-"""The number of the fastest entrants that may go on after the first and the second draw."""
 
-_STAGES = (3, 3, 3, 1, 3, 2, 4)
+_STAGES = (3, 4, 2, 1, 3, 3, 4)
 """The usual number of trials in each stage, to estimate the remaining time."""
 
 
@@ -57,7 +54,7 @@ _STAGES = (3, 3, 3, 1, 3, 2, 4)
 class Tournament:
     """A comparison. ``on_stage`` is told how many trials will probably follow each stage.
 
-    With ``was_scripts``, only the copy of the project is converted.
+    With ``has_added_wrapper``, the project itself has no ``serverless``, but only its copy.
     """
 
     trials: Trials
@@ -66,8 +63,8 @@ class Tournament:
     target: str | None
     max_seconds: float | None
     budget_s: float | None
-    on_stage: Callable[[int, Goal | None], None]
-    was_scripts: bool = False
+    on_stage: Callable[[int], None]
+    has_added_wrapper: bool = False
 
     def play(self) -> Standings:
         """Return the final standings; raise ``RunError`` if the project's own strategy fails."""
@@ -75,7 +72,9 @@ class Tournament:
         others = [one for one in first_entrants(standings.forecast) if one != OWN]
         # The first stage sets the limits of the second, so it has each side's favourite.
         favourites = {one.has_server: one for one in reversed(others) if one != CONVERTED}
-        first = [CONVERTED, *favourites.values()]
+        # However far behind these are, their times tell which slower link would favour them.
+        complete = (one for one in others if one.mixing and one.mixing.keeps_evaluations)
+        first = dict.fromkeys([CONVERTED, *favourites.values(), *complete])
         stages: list[Callable[[], list[Trial]]] = [
             lambda: [self._trial(standings, one, 0) for one in first],
             lambda: self._challenges(standings, [one for one in others if one not in first]),
@@ -85,7 +84,7 @@ class Tournament:
             lambda: self._confirmations(standings),
         ]
         for number, choose in enumerate(stages, start=1):
-            self.on_stage(sum(_STAGES[number + 1 :]), standings.goal)
+            self.on_stage(sum(_STAGES[number + 1 :]))
             trials = choose()
             finished = self.trials.run(trials)
             results = standings.fresh if number == len(stages) else standings.results
@@ -98,7 +97,7 @@ class Tournament:
         return standings
 
     def _own_runs(self) -> Standings:
-        self.on_stage(sum(_STAGES[1:]), None)
+        self.on_stage(sum(_STAGES[1:]))
         runs = self._run_own(self.setup)
         if self.network.availability and any(one.result.cause == "too few nodes" for one in runs):
             least = max(SMALLEST_GROUP, self.setup.nodes // 2)
@@ -117,7 +116,9 @@ class Tournament:
             raise RunError(f"no node has trained; see {runs[0].log}")
         rounds = median(point.round for point in arrivals)
         strategy = (
-            structs.replace(result.strategy, written="") if self.was_scripts else result.strategy
+            structs.replace(result.strategy, written="")
+            if self.has_added_wrapper
+            else result.strategy
         )
         forecast = Predictor(self.network, self.setup.nodes, strategy, result.work, rounds)
         horizon_s = self.max_seconds or _MORE_TIME * max(point.seconds for point in arrivals)
@@ -162,14 +163,14 @@ class Tournament:
         return [
             self._trial(standings, one, 0, limit_s)
             for one in entrants
-            if (not standings.mixing(one).evaluates_at_end and not one.has_server)
+            if standings.mixing(one).average_every
             or standings.forecast.hopeful_seconds(one) < limit_s
         ]
 
     def _confirmations(self, standings: Standings) -> list[Trial]:
-        """Return the trials on fresh draws, if the challenger has earned them."""
-        challenger = standings.challenger()
-        if not (challenger and standings.beats_baseline(challenger)):
+        """Return the trials on fresh draws, if there is a challenger."""
+        challenger = next(filter(standings.beats_baseline, standings.advisable(NUM_DRAWS)), None)
+        if challenger is None:
             return []
         return [
             self._trial(standings, entrant, NUM_DRAWS + draw)
@@ -195,19 +196,14 @@ class Tournament:
 
 def _survivors(standings: Standings, num_draws: int) -> list[Entrant]:
     """Return the entrants that run on the next draw; the project's own has done so."""
-    own = standings.contestant(OWN).times
-    chance = min(_BEHIND, max(own) / min(own) / _EQUALLY_GOOD)
-    ranked = standings.ranked(num_draws)[: _MOST_CLOSE[num_draws - 1]]
-    limit_s = chance * standings.score(ranked[0], num_draws)
-    close = [one for one in ranked if standings.score(one, num_draws) < limit_s]
-    survivors = [*close, *standings.leaders(num_draws)]
-    if not standings.cannot_run(standings.baseline):
-        survivors.append(standings.baseline)
-        challenger = standings.challenger(num_draws)
-        if challenger and standings.score(challenger, num_draws) < standings.score(
-            standings.baseline, num_draws
-        ):
-            survivors.append(challenger)
+    survivors, baseline = standings.leaders(num_draws), standings.baseline
+    if not standings.cannot_run(baseline):
+        limit_s = standings.score(baseline, num_draws)
+        fastest = standings.advisable(num_draws)[:2]
+        survivors += [
+            baseline,
+            *(one for one in fastest if standings.score(one, num_draws) < limit_s),
+        ]
     return [entrant for entrant in dict.fromkeys(survivors) if entrant != OWN]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ...server_free.plans import auto_period
 from .values import PLAIN, Entrant, StrategyFacts, call_of, fraction_for, sampling
 
-_WIDTH = 76
+_WIDTH = 92
 
 
 def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
@@ -73,6 +73,11 @@ def code_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int, rounds: i
 
 
 def _assignment(name: str, arguments: list[str]) -> list[str]:
-    text = ", ".join(arguments)
-    call = f"strategy = {name}({text})"
-    return [call] if len(call) <= _WIDTH else [f"strategy = {name}(", f"    {text}", ")"]
+    """Return the lines of a call, which break only between its arguments."""
+    lines = [f"strategy = {name}({arguments[0]}"]
+    for argument in arguments[1:]:
+        if len(lines[-1]) + len(argument) > _WIDTH:
+            lines[-1:] = [f"{lines[-1]},", f"    {argument}"]
+        else:
+            lines[-1] += f", {argument}"
+    return [*lines[:-1], f"{lines[-1]})"]

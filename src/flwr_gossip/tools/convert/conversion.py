@@ -12,13 +12,19 @@ from pathlib import Path
 from ...server_free.errors import PlanError
 from ...server_free.files import read_text, write_whole
 from .old_flower import missing_fields, moved, renamed_keywords
-from .packaging.dependency import COPY, conflicts, local_source, raised_limits, with_dependency
+from .packaging.dependency import (
+    ATTRIBUTES,
+    COPY,
+    conflicts,
+    local_source,
+    raised_limits,
+    with_dependency,
+)
 from .packaging.project_table import with_project_table
 from .source.configured_code import ConfiguredCode
 from .source.modules import Node, name_in
 from .source.project_code import Code
 
-_GENERATED = f"{COPY} -diff linguist-generated"
 _MOVED = "This name is updated for the installed Flower, or removed if it is gone and unused."
 _COMPLETED = "This result gets the fields that Flower has required since 1.0."
 _RENAMED = (
@@ -112,8 +118,8 @@ class Conversion:
         if COPY in files:
             attributes = self.folder / ".gitattributes"
             lines = read_text(attributes).splitlines() if attributes.exists() else []
-            if _GENERATED not in lines:
-                self.write(attributes, "\n".join([*lines, _GENERATED, ""]))
+            if ATTRIBUTES not in lines:
+                self.write(attributes, "\n".join([*lines, ATTRIBUTES, ""]))
         notes += raised_limits(text, files[file.name])
         for advice in notes:
             self.notes[advice].append(file.name)

@@ -44,6 +44,9 @@ VENDORED = "vendored-flwr-gossip"
 
 COPY = f"{VENDORED}/setup.py"
 
+ATTRIBUTES = f"{COPY} -diff linguist-generated"
+"""The line of .gitattributes that keeps the copy out of diffs."""
+
 _COPY_URL = f"{{root:uri}}/{VENDORED}"
 
 # One Python file, because Flower leaves wheels and inner pyproject.toml files out of an app, and

@@ -25,7 +25,9 @@ _PYTHON = re.compile(rf"(.*[/\\])?(python[\d.]*|py)(\.exe)?|{UNKNOWN}")
 _COMMAND_LINE = re.compile(
     r"(?s)(?:[^`]*?[:|]\**\s+)??"  # a label, such as "Terminal 2:"
     r"(?:`+(?P<marked>[^`]+)`+\W*"
-    r"|(?P<bare>(\w+=\S* +)*(python[\d.]*|py|poetry|uv|pipenv|nohup|cd|export|for) .*(?<!\w[.!?])))"
+    r"|(?P<bare>(\w+=\S* +)*(python[\d.]*|py|poetry|uv|pipenv|nohup|cd|export|flwr|for \w+ in) "
+    r"(?![^#]*(, | \())"  # commas, brackets and full stops are signs of a sentence
+    r".*(?<![\w)][.!?])))"
 )
 """A line of a document that is a command, and not a sentence that mentions one."""
 _PLACEHOLDER = re.compile(r"<[\w{][^<>\n]*>|(?<![$\w])\[[^\[\] ][^\[\]\n]*\]|(?<= )(\.\.\.|…)")
