@@ -262,7 +262,9 @@ def newest_run(runs: Path) -> Run:
 
 def sent_bytes(run: Run, round: int) -> int:
     """Return the traffic until an evaluated round, through the server and between the sites."""
-    segment = {one.last: one for one in run.segments}[round]
+    segment = next(segment for segment in run.segments if segment.last >= round)
+    if segment.last > round:  # with sampled sites, a segment may go on after an evaluation
+        return sum(segment._traffic[round])
     return segment.bytes_through_server + segment.bytes_between_clients
 
 
