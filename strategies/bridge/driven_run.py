@@ -409,5 +409,5 @@ def _log_fetches(name: str, run: TrainingRun, rounds: set[int]) -> None:
         return
     if count := len(rounds - {0, run.state.last}):
         size = size_text(count * run.spec.model_bytes)
-        text = "The code of %s needed the global model after %s before the last: %s to the server."
+        text = "The code of %s needed the global model after %s before the last: up to %s."
         log(INFO, text, name, counted(count, "round"), size)

@@ -108,6 +108,9 @@ def _switch(
         f"about {size_text(new.traffic)} of traffic against {size_text(old.traffic)}. Your "
         f"evaluations run {_evaluations(standings, winner)}."
     )
+    mixing = standings.mixing(winner)
+    if (mixing.average_every or mixing.for_devices) and "weighting" not in strategy.kept:
+        price += " All nodes get equal weight."
     num_rounds = max(standings.rounds(winner))
     # The trials have had lower minimums if the project's own are never reached.
     as_tried = structs.replace(winner, least=winner.least or standings.setup.least)
@@ -120,10 +123,10 @@ def _cost(runs: Sequence[FinishedTrial], goal: Goal) -> _Cost:
     costs = []
     for run in runs:
         result, finish = run.result, run.finish(goal)
-        num_trained = len(result.local_updates)  # a run goes on for a round after its arrival
+        last = result.curve[-1].round if result.curve else 0  # a run may go on after its arrival
         arrival = result.arrival(goal)
-        rounds = arrival.round if arrival else num_trained
-        traffic = (result.through_server + result.between_clients) * rounds / max(1, num_trained)
+        rounds = arrival.round if arrival else last
+        traffic = (result.through_server + result.between_clients) * rounds / max(1, last)
         seconds = finish.seconds if arrival else finish.not_before
         costs.append((seconds, rounds, sum(result.local_updates[:rounds]), traffic))
     return _Cost(*map(median, zip(*costs, strict=True)))
