@@ -96,9 +96,10 @@ def test_a_command_names_an_untested_flower_once(command, version, count, monkey
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/install.md"])
-def test_the_install_command_takes_a_tested_flower(page):
-    _, upper_bound = versions.TESTED_FLOWER.split(",")
-    assert f'/flwr-gossip "flwr{upper_bound}"' in (ROOT / page).read_text()
+def test_no_install_command_can_downgrade_flower(page):
+    commands = [line for line in (ROOT / page).read_text().splitlines() if "pip install" in line]
+    assert commands
+    assert not [line for line in commands if "flwr<" in line or "flwr=" in line]
 
 
 def install(folder, name, version, code):
